@@ -162,7 +162,6 @@ fn words(text: &str) -> Vec<String> {
                 words.push(word.to_owned());
             }
         }
-        is_command &= !word.ends_with(['.', ',', ';', ')']);
         // A path with a blank in it is one word of a shell.
         let is_open = |text: &str| text.contains("'/") && text.matches('\'').count() % 2 == 1;
         while let Some(quoted) = words.last_mut().filter(|quoted| is_open(quoted))
@@ -171,6 +170,7 @@ fn words(text: &str) -> Vec<String> {
             quoted.push(' ');
             quoted.push_str(more);
         }
+        is_command &= !words.last().is_some_and(|last| last.ends_with(['.', ',', ';', ')']));
     }
     words
 }
@@ -376,6 +376,10 @@ mod tests {
             "see which:\n  quorate etcd-snapshot save && quorate status\n  Then: rm -r /a b"
         );
         assert_eq!(wrap_text("quorate did not touch the data", 0, 12), "quorate did\nnot touch\nthe data");
+        assert_eq!(
+            wrap_text("to undo it: rm -r '/a b/c'; then start the server", 0, 30),
+            "to undo it: rm -r '/a b/c';\nthen start the server"
+        );
         assert_eq!(fitted_to("kept  as it is", 20), "kept  as it is");
         assert_eq!(
             fitted_to("keep s3://bucket/a-long-name: it is held", 20),

@@ -94,9 +94,6 @@ fn absent(target: &ControlTarget, error: ControlError) -> AppError {
     let ControlTarget::Local(data) = target else { return error.into() };
     match &error {
         ControlError::NotRunning(_) => match starting::read(data.root()) {
-            Some(state) if state.status.is_empty() => {
-                Starting(StartState { status: "it is starting".into(), ..state }).into()
-            }
             Some(state) => Starting(state).into(),
             None => error.into(),
         },

@@ -66,6 +66,17 @@ pub enum Learned {
     Removed(Option<Removal>),
 }
 
+impl Learned {
+    /// The recorded reason.
+    #[must_use]
+    pub fn removal(self) -> Option<Removal> {
+        match self {
+            Self::Removed(removal) => removal,
+            Self::Member => None,
+        }
+    }
+}
+
 /// Asks the etcds at these client URLs about `member` of the cluster, all at the same time; the first answer of a quorum counts. `None` if
 /// there is none within `timeout`.
 pub async fn learn(

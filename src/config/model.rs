@@ -227,6 +227,12 @@ impl Config {
         DataDir::new(&self.data_dir).with_etcd_user(self.etcd.user.clone())
     }
 
+    /// The configured datastore; if none is set, `present`, where the data is.
+    #[must_use]
+    pub fn datastore_or(&self, present: Datastore) -> Datastore {
+        if self.is_datastore_set { self.datastore } else { present }
+    }
+
     /// The names in the server and peer certificates: the node's name and addresses, and `tls-san`.
     #[must_use]
     pub fn certificate_names(&self) -> Names {

@@ -30,7 +30,7 @@ const MAX_BYTES: u64 = 64 << 10;
 pub struct StartState {
     /// Of the process.
     pub pid: u32,
-    /// What it does or waits for, such as `waiting to join: …`; empty at the very beginning.
+    /// What it does or waits for, such as `waiting to join: …`.
     #[serde(default)]
     pub status: String,
     /// What an operator can do about it.
@@ -58,7 +58,13 @@ pub fn note(status: &str, next: Option<&str>) {
 /// What is answered now.
 #[must_use]
 pub fn present() -> StartState {
-    PRESENT.lock().clone().unwrap_or_else(|| StartState { pid: std::process::id(), ..StartState::default() })
+    let beginning = || StartState {
+        pid: std::process::id(),
+        status: "the server is starting".into(),
+        since: clock::rfc3339(clock::now()),
+        next: None,
+    };
+    PRESENT.lock().clone().unwrap_or_else(beginning)
 }
 
 /// Answers until it is dropped.

@@ -72,11 +72,7 @@ pub async fn serve(listeners: Listeners, state: Arc<ServerState>) {
 
 /// Answers probes until the server is there: it may wait for others, or for space. Never returns.
 pub async fn serve_starting(listener: TcpListener) {
-    let waits = async || {
-        let status = starting::present().status;
-        let why = if status.is_empty() { "the server is starting" } else { &status };
-        (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
-    };
+    let waits = async || (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", starting::present().status));
     let router = Router::new().route("/livez", get(routes::health::live)).fallback(waits);
     accept(listener, router, REQUEST_TIMEOUT).await;
 }

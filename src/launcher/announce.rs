@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::child::handle::{ChildStatus, Role, State};
 use crate::clock;
-use crate::config::Config;
+use crate::config::{Config, Datastore};
 use crate::datadir::DataDir;
 use crate::error::with_given_flags;
 use crate::etcd::settings::StartMode;
@@ -35,8 +35,9 @@ pub(crate) fn log_versions(config: &Config, config_file: &str, etcd: Version) {
 
 /// The data decides where it is; the configuration counts for a server without any.
 pub(crate) fn log_datastore(config: &Config, data: &DataDir) {
-    let Some(present) = data.datastore().filter(|present| *present != config.datastore) else { return };
-    if !config.is_datastore_set || data.replacing().exists() {
+    let differs = |present: &Datastore| config.datastore_or(*present) != *present;
+    let Some(present) = data.datastore().filter(differs) else { return };
+    if data.replacing().exists() {
         // It is on its way to the database.
         return;
     }

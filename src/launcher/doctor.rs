@@ -80,8 +80,7 @@ fn failed(check: &'static str, error: &impl Diagnostic) -> CheckRow {
 
 fn server(data: &DataDir, running: Option<&ServerStatus>, starting: Option<&StartState>) -> CheckRow {
     if let Some(StartState { pid, status, next, .. }) = starting {
-        let what = if status.is_empty() { "it is starting" } else { status };
-        return CheckRow { next: next.clone(), ..CheckRow::note("server", format!("pid {pid}: {what}"), "") };
+        return CheckRow { next: next.clone(), ..CheckRow::note("server", format!("pid {pid}: {status}"), "") };
     }
     match running {
         None => CheckRow::note("server", format!("no server runs on {}", data.root().display()), service("start")),
@@ -115,7 +114,8 @@ async fn etcd_data(config: &Config, data: &DataDir, running: Option<&ServerStatu
         );
         return CheckRow::ok("data", what);
     }
-    let state = match data_state(data) {
+    let state = if running.is_some() { data_state(data) } else { data_facts::resting_state(data) };
+    let state = match state {
         Ok(state) => state,
         Err(error) => return failed("data", &error),
     };

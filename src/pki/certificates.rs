@@ -1,6 +1,5 @@
 //! The CAs and leaves of a server as a whole: looked at, planned, and made or renewed as planned. What keeps clients out is here, too.
 
-use std::path::PathBuf;
 use std::time::SystemTime;
 
 use rcgen::{
@@ -135,15 +134,16 @@ pub fn ensure(
     Ok(status)
 }
 
-/// The certificates of the CAs that are here and cannot be used: they, or their keys, were cut, emptied or overwritten.
+/// Why the CAs here cannot be used, for each that is missing, without its key or damaged: cut, emptied or overwritten.
 #[must_use]
-pub fn damaged_authorities(data: &DataDir) -> Vec<PathBuf> {
-    let is_damaged = |name: &&str| {
-        let files = data.certificate(name);
-        let loaded = CertificateAuthority::load(name, &files, CaSource::MustExist, clock::now());
-        matches!(loaded, Err(PkiError::CaInvalid { .. }))
-    };
-    AUTHORITIES.into_iter().filter(is_damaged).map(|name| data.certificate(name).certificate).collect()
+pub fn unusable_authorities(data: &DataDir) -> Vec<PkiError> {
+    let load = |name| CertificateAuthority::load(name, &data.certificate(name), CaSource::MustExist, clock::now());
+    let errors = AUTHORITIES.into_iter().filter_map(|name| load(name).err());
+    errors
+        .filter(|error| {
+            matches!(error, PkiError::CaMissing(_) | PkiError::CaKeyMissing { .. } | PkiError::CaInvalid { .. })
+        })
+        .collect()
 }
 
 /// New keys and certificates for the leaves of this server, while etcd does not run. Programs have one leaf at all servers: theirs is taken

@@ -24,7 +24,7 @@ pub mod token_state;
 pub use crate::plan::renewal::EtcdState;
 pub use authority::{CaBundle, CaSource, PEER_CA, ReceivedCa, SERVER_CA};
 pub use certificates::{
-    CertificateStatus, Expiry, damaged_authorities, ensure, expiries, renew_client, renew_leaves, warm_up,
+    CertificateStatus, Expiry, ensure, expiries, renew_client, renew_leaves, unusable_authorities, warm_up,
 };
 pub use error::PkiError;
 pub use leaf::Names;

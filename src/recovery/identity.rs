@@ -106,8 +106,7 @@ impl Operation<'_> {
         if let Some(seal) = &self.seal {
             return Ok(vec![seal.clone()]);
         }
-        let values = own_values(snapshot, pki::bootstrap::PREFIX).await?;
-        Ok(values.iter().filter_map(|value| BootstrapRecord::seal_in(value)).collect())
+        seals_in(snapshot).await
     }
 
     /// Prepares CAs and token, in the working directory of the operation or, where there are none, in their place.
@@ -150,6 +149,12 @@ impl Operation<'_> {
         }
         Ok(())
     }
+}
+
+/// The seals in the keys of a database, the newest last in the history of each key.
+pub(crate) async fn seals_in(snapshot: &SnapshotFile) -> Result<Vec<Seal>, AppError> {
+    let values = own_values(snapshot, pki::bootstrap::PREFIX).await?;
+    Ok(values.iter().filter_map(|value| BootstrapRecord::seal_in(value)).collect())
 }
 
 /// What quorate itself has stored in the snapshot below this prefix. None if it is damaged: that is found, and named, when the data is built.

@@ -38,16 +38,13 @@ pub enum ReplayError {
     IsolatedEtcd(#[from] IsolatedEtcdError),
 }
 
+/// The entries of the log are lost then, but not the database.
+const RESTORE: &str = "restore the newest snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest. Or restore the file \
+    `snap/db` in that data in the same way, by its path and with --skip-hash-check: it has all but the last writes";
+
 diagnostic! { ReplayError [Write, Held] {
-    // The entries of the log are lost then, but not the database.
-    Self::WalMissing(_) => WalMissing(
-        "restore the newest snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest. Or restore the file `snap/db` in that \
-        data in the same way, by its path and with --skip-hash-check: it has all but the last writes"
-    ),
-    Self::IsolatedEtcd(error @ IsolatedEtcdError::Ended { .. }) => (error)(
-        "restore the newest snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest. Or restore the file `snap/db` in that \
-        data in the same way, by its path and with --skip-hash-check: it has all but the last writes"
-    ),
+    Self::WalMissing(_) => WalMissing(RESTORE),
+    Self::IsolatedEtcd(error @ IsolatedEtcdError::Ended { .. }) => (error)(RESTORE),
     Self::IsolatedEtcd(error) => (error),
     Self::Read { .. } => ReadFailed("check the kernel log (dmesg) for disk errors"),
 }}

@@ -5,9 +5,10 @@ use crate::boltdb::page::{ReadAt, ReadError};
 use crate::boltdb::schema::StoredMember;
 use crate::cluster::record::ClusterRecord;
 use crate::datadir::{DataDir, Datastore};
-use crate::etcd::data_state::{has_v2_data, log_end};
+use crate::etcd::data_state::{DataUnreadable, data_state, has_v2_data, log_end};
 use crate::plan::etcd_version::{self, DataFacts, VersionRefusal, differences};
 use crate::plan::membership::ListedMember;
+use crate::plan::start::DataState;
 use crate::snapshot::browse;
 use crate::snapshot::inspect::marks::Marks;
 use crate::snapshot::live::PinnedDatabase;
@@ -54,11 +55,21 @@ pub fn check(data: &DataDir, record: &ClusterRecord, binary: Version) -> Result<
     etcd_version::check(last, binary, &DataFacts { v2_data: has_v2_data.then(|| data.etcd()), ..facts })
 }
 
+/// [`data_state`], where a log that was cut counts as missing. To be called while no etcd runs on the data.
+///
+/// # Errors
+/// As of [`data_state`].
+pub(crate) fn resting_state(data: &DataDir) -> Result<DataState, DataUnreadable> {
+    Ok(match data_state(data)? {
+        DataState::Present if is_log_cut(data) => DataState::MissingWal,
+        state => state,
+    })
+}
+
 /// Whether the log ends before the last entry that the database has applied: the newest part of it is gone. etcd starts on that, takes each
-/// new entry for one that it has applied already (`shouldApplyV3` in server/etcdserver/server.go), and answers no write. To be called while no
-/// etcd runs on the data. What cannot be read is etcd's to judge.
-#[must_use]
-pub fn is_log_cut(data: &DataDir) -> bool {
+/// new entry for one that it has applied already (`shouldApplyV3` in server/etcdserver/server.go), and answers no write. What cannot be read is
+/// etcd's to judge.
+fn is_log_cut(data: &DataDir) -> bool {
     if !data.datastore().is_some_and(Datastore::is_etcd) {
         return false;
     }

@@ -118,10 +118,7 @@ fn observe(
             dropped_lines: output::DROPPED_LINES.load(std::sync::atomic::Ordering::Relaxed),
         },
         datastore: state.context.binary.datastore,
-        configured_datastore: match &state.context.config {
-            config if config.is_datastore_set => config.datastore,
-            _ => state.context.binary.datastore,
-        },
+        configured_datastore: state.context.config.datastore_or(state.context.binary.datastore),
         member,
         servers: Vec::new(),
         servers_seen: None,

@@ -19,12 +19,11 @@ use crate::job::{blocking, first};
 use crate::launcher::start::join;
 use crate::launcher::start::machine::log_fix;
 use crate::log_failure;
-use crate::pki::bootstrap::{BootstrapRecord, MAX_RECORD_BYTES, PREFIX};
 use crate::pki::seal::Seal;
-use crate::pki::{self, PEER_CA, SERVER_CA};
+use crate::pki::{self, PkiError};
 use crate::plan::command::Invocation;
+use crate::recovery::identity::seals_in;
 use crate::secret::Secret;
-use crate::snapshot::browse;
 use crate::snapshot::file::SnapshotFile;
 use crate::snapshot::list;
 
@@ -53,14 +52,14 @@ diagnostic! { CasLost {
 /// # Errors
 /// If nothing gives them back, and the cluster has other servers. One that is alone gets new ones.
 pub(in crate::launcher) async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
-    let is_there = |name: &&str| {
-        let files = data.certificate(name);
-        files.certificate.exists() && files.key.exists()
-    };
-    let damaged = pki::damaged_authorities(data);
-    if (damaged.is_empty() && [SERVER_CA, PEER_CA].iter().all(is_there)) || !has_data(data) {
+    let unusable = pki::unusable_authorities(data);
+    if unusable.is_empty() || !has_data(data) {
         return Ok(());
     }
+    let damaged: Vec<&PathBuf> = unusable
+        .iter()
+        .filter_map(|error| if let PkiError::CaInvalid { path, .. } = error { Some(path) } else { None })
+        .collect();
     let retired_as = |path: &PathBuf| path.with_extension("damaged");
     for path in &damaged {
         durable::rename(path, &retired_as(path))?;
@@ -76,9 +75,12 @@ pub(in crate::launcher) async fn recover(config: &Config, data: &DataDir) -> Res
         Ok(true) => Ok(()),
         _ if !damaged.is_empty() => Ok(()),
         Ok(false) => {
-            tracing::warn!(
-                "the CAs of this server are gone: making new ones. Clients need the new server-ca.crt and certificates"
-            );
+            // One without its key is not replaced.
+            if unusable.iter().all(|error| matches!(error, PkiError::CaMissing(_))) {
+                tracing::warn!(
+                    "the CAs of this server are gone: making new ones. Clients need the new server-ca.crt and certificates"
+                );
+            }
             Ok(())
         }
         Err(failure) => Err(failure),
@@ -120,31 +122,29 @@ fn log_recovered(from: &str) {
 /// Those in the data, the newest last in the history of each key, and those of the newest snapshots.
 async fn own_seals(config: &Config, data: &DataDir) -> Result<Vec<Seal>, AppError> {
     let (of_work, dir) = (data.clone(), config.snapshot.place(data));
-    let read = move || {
-        let mut seals = Vec::new();
-        match datastore::database_in_use(&of_work) {
-            Ok(Some(database)) => {
-                let size = database.metadata().map_or(0, |found| found.len());
-                let path = of_work.etcd();
-                let file = SnapshotFile {
-                    path,
-                    stored_size: size,
-                    packing: Compression::Raw,
-                    database,
-                    database_size: size,
-                    trailer: None,
-                };
-                let values = browse::values_below(&file, PREFIX, MAX_RECORD_BYTES).unwrap_or_default();
-                seals.extend(values.iter().filter_map(|value| BootstrapRecord::seal_in(value)));
-            }
-            Ok(None) => {}
-            Err(error) => log_failure!(warn, ErrorReport::of(&error), "cannot look for the CAs in the data"),
+    let (database, listed) =
+        blocking(move || (datastore::database_in_use(&of_work), list::list(&dir).unwrap_or_default())).await?;
+    let mut seals = match database {
+        Ok(Some(database)) => {
+            let size = database.metadata().map_or(0, |found| found.len());
+            let file = SnapshotFile {
+                path: data.etcd(),
+                stored_size: size,
+                packing: Compression::Raw,
+                database,
+                database_size: size,
+                trailer: None,
+            };
+            seals_in(&file).await?
         }
-        let newest = list::list(&dir).unwrap_or_default().into_iter().rev();
-        seals.extend(newest.filter_map(|listed| listed.manifest?.seal).take(MAX_SNAPSHOTS));
-        seals
+        Ok(None) => Vec::new(),
+        Err(error) => {
+            log_failure!(warn, ErrorReport::of(&error), "cannot look for the CAs in the data");
+            Vec::new()
+        }
     };
-    Ok(blocking(read).await?)
+    seals.extend(listed.into_iter().rev().filter_map(|listed| listed.manifest?.seal).take(MAX_SNAPSHOTS));
+    Ok(seals)
 }
 
 /// Asks a server as one that joins does: each proves the token to the other.

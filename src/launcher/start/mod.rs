@@ -40,7 +40,6 @@ use crate::datadir::{DataDir, lock};
 use crate::durable::{self, DirError, PRIVATE_FILE};
 use crate::error::{AppError, system_error};
 use crate::etcd::binary;
-use crate::etcd::data_state::data_state;
 use crate::etcd::orphan;
 use crate::etcd::settings::Identity;
 use crate::faults;
@@ -276,10 +275,7 @@ struct DiskState {
 
 /// Looks at the record and at etcd's data.
 fn inspect(data: &DataDir) -> Result<DiskState, AppError> {
-    let state = match data_state(data)? {
-        DataState::Present if data_facts::is_log_cut(data) => DataState::MissingWal,
-        state => state,
-    };
+    let state = data_facts::resting_state(data)?;
     Ok(DiskState { remembered: crate::cluster::file::load(data)?, state })
 }
 

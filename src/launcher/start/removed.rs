@@ -124,16 +124,13 @@ fn error(record: &ClusterRecord, removal: Option<Removal>, config: &Config) -> R
 }
 
 /// Asks the other servers of the record why this one was removed. `None` if no quorum of them answers.
-async fn learn(data: &DataDir, record: &ClusterRecord) -> Option<Option<Removal>> {
+async fn learn(data: &DataDir, record: &ClusterRecord) -> Option<Learned> {
     let others = record.servers.iter().filter(|server| server.member_id != record.member_id);
     let urls: Vec<String> = others.flat_map(|server| server.client_urls.clone()).collect();
     let member = u64::from_str_radix(&record.member_id, 16).ok()?;
     // A learner was not a healthy member of it yet.
     let cluster = record.present_cluster();
-    Some(match removal::learn(data, &urls, (cluster, member), LEARN_TIMEOUT).await? {
-        Learned::Removed(removal) => removal,
-        Learned::Member => None,
-    })
+    removal::learn(data, &urls, (cluster, member), LEARN_TIMEOUT).await
 }
 
 /// Before a start: a server that was removed stays out, or returns if it may. Then its data is retired, and the start goes on as one without
@@ -147,7 +144,7 @@ pub(in crate::launcher) async fn check(data: &DataDir, config: &Config) -> Resul
     let Some(mut removal) = record.removal.clone() else { return Ok(()) };
     if !removal.may_return {
         // It may have been allowed since.
-        removal = learn(data, &record).await.flatten().unwrap_or(removal);
+        removal = learn(data, &record).await.and_then(Learned::removal).unwrap_or(removal);
     }
     if !removal.may_return || ask::other_servers(config, Some(&record)).is_empty() {
         return Err(error(&record, Some(removal), config).into());
@@ -169,7 +166,7 @@ pub(in crate::launcher) async fn learn_and_record(data: &DataDir, config: &Confi
     // The server that leaves has recorded it, but the other servers may have changed it since.
     let learned = learn(data, &record).await;
     let is_unexplained = learned.is_none() && record.removal.is_none() && record.member_count() > 1;
-    let removal = learned.flatten().or_else(|| record.removal.clone());
+    let removal = learned.and_then(Learned::removal).or_else(|| record.removal.clone());
     RemovedFromCluster { is_unexplained, ..self::record(data, config, &record, removal).await }
 }
 

@@ -431,6 +431,8 @@ fn a_log_without_its_end_is_not_gone_on_with() {
     let only = segments.filter(|path| path.extension().is_some_and(|end| end == "wal")).collect::<Vec<_>>();
     fs::OpenOptions::new().write(true).open(&only[0]).unwrap().set_len(30_000).unwrap();
     node.run_server().fails(Code::DataIncomplete, &["member/snap/db --skip-hash-check"]);
+    let examined = node.quorate(&["doctor"]);
+    assert!(examined.code == Some(1) && examined.out.contains("--skip-hash-check"), "{examined:?}");
     let database = format!("--cluster-reset-restore-path={}", node.etcd_dir().join("member/snap/db").display());
     node.run_server_with(&["--cluster-reset", &database, "--skip-hash-check"]).succeeds();
     node.start_ready();
