@@ -13,6 +13,9 @@ use crate::version::Version;
 /// A member of etcd, as the server that is asked knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMember {
+    /// Its `node-name`, if that is not the one in the member name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Empty until it has started.
     pub name: String,
     /// Hexadecimal.

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::plan::membership::MemberRole;
+
 /// All members, as this server sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
@@ -29,30 +31,6 @@ impl Size {
     #[must_use]
     pub const fn shares_database(self) -> bool {
         self.voters > 1 && self.quorum == 1
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum MemberRole {
-    Leader,
-    Voter,
-    Learner,
-    /// It does not answer. Whether it votes is in `is_learner`.
-    #[default]
-    Unreachable,
-}
-
-impl MemberRole {
-    /// As in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Voter => "voter",
-            Self::Learner => "learner",
-            Self::Unreachable => "unreachable",
-        }
     }
 }
 

@@ -363,12 +363,13 @@ mod tests {
     use crate::cli::{Cli, arguments};
     use crate::error::{Code, ErrorReport};
     use crate::host::disk::{DiskUsage, Mount};
+    use crate::plan::cluster_health::tests::servers;
     use crate::plan::cluster_health::{ClockDifference, LauncherSeen, RecentRequests, ServerSeen};
     use crate::plan::command::Invocation;
     use crate::plan::disk_space::{DiskContents, SnapshotGroup};
     use crate::plan::health::{FailingProgram, Presence, Rescued, ServerFacts, WatchedDisk, assess};
+    use crate::plan::membership::tests::running;
     use crate::plan::rejoin::OtherLife;
-    use crate::version::Version;
 
     const FLAGS: &str = " --config=/c.yaml --data-dir=/d";
 
@@ -388,17 +389,11 @@ mod tests {
         found
     }
 
-    fn server(node: &str) -> ServerSeen {
-        ServerSeen {
-            node: node.into(),
-            is_self: node == "node1",
-            answers: true,
-            serves: true,
-            has_leader: (node == "node1").then_some(true),
-            launcher: LauncherSeen::Answers,
-            control_url: Some("https://10.0.0.2:9345".into()),
-            ..ServerSeen::default()
-        }
+    /// The second server has this launcher.
+    fn with_launcher(text: &str, launcher: LauncherSeen) -> Vec<ServerSeen> {
+        let mut all = servers(text);
+        all[1].launcher = launcher;
+        all
     }
 
     type Change = fn(&mut ServerFacts);
@@ -472,32 +467,21 @@ mod tests {
             o.copied = Some(ErrorReport { code: Code::MemberCloned, message, because: Vec::new(), next, exit_code: 4 });
         },
         |o| o.kept = vec![("/d/server/db/etcd-old-1".into(), 3)],
+        |o| o.servers = servers("xvv"),
+        |o| o.servers = servers("xxx"),
         |o| {
-            for server in &mut o.servers {
-                (server.serves, server.answers, server.launcher) = (false, false, LauncherSeen::Silent("late".into()));
-                server.has_leader = server.is_self.then_some(false);
-            }
+            o.servers = servers("vvv");
+            o.servers[0].has_leader = Some(true);
         },
-        |o| {
-            for server in &mut o.servers {
-                (server.serves, server.has_leader) = (false, server.is_self.then_some(false));
-            }
-        },
-        |o| o.servers.iter_mut().for_each(|server| (server.serves, server.answers) = (false, false)),
-        |o| o.servers[1].serves = false,
-        |o| (o.servers[1].serves, o.servers[1].launcher) = (false, LauncherSeen::Unknown),
-        |o| o.servers[1].launcher = LauncherSeen::Silent("late".into()),
-        |o| (o.servers[1].serves, o.servers[1].launcher) = (false, LauncherSeen::Foreign("UnknownIssuer".into())),
-        |o| {
-            for server in &mut o.servers {
-                server.serves = false;
-                (server.answers, server.has_leader) = (server.is_self, server.is_self.then_some(false));
-                server.launcher = if server.is_self { LauncherSeen::Answers } else { LauncherSeen::Waits };
-            }
-        },
-        |o| (o.servers[1].is_learner, o.servers[1].learner_for) = (true, Some(Duration::from_secs(500))),
+        |o| o.servers = servers("VxV"),
+        |o| o.servers = with_launcher("VxV", LauncherSeen::Unknown),
+        |o| o.servers = with_launcher("VVV", LauncherSeen::Silent("late".into())),
+        |o| o.servers = with_launcher("VxV", LauncherSeen::Foreign("UnknownIssuer".into())),
+        |o| o.servers = with_launcher("xv", LauncherSeen::Waits),
+        |o| (o.servers[1].member.listed.is_learner, o.servers[1].learner_for) = (true, Some(Duration::from_secs(500))),
+        |o| o.servers[1].member.node = "node3".into(),
         |o| o.servers[1].clock = Some(ClockDifference { millis: 9000, error: Duration::ZERO }),
-        |o| o.servers[1].etcd_version = Some(Version::new(3, 6, 1)),
+        |o| o.servers[1].member.report = Some(running("3.6.1")),
         |o| o.servers[1].requests = RecentRequests { sent: 9, late: 9 },
     ];
 
@@ -508,7 +492,7 @@ mod tests {
         let mut seen = BTreeSet::new();
         for (number, change) in CONDITIONS.iter().enumerate() {
             let mut facts = ServerFacts {
-                servers: ["node1", "node2", "node3"].map(server).into(),
+                servers: servers("VVV"),
                 heartbeat: Duration::from_millis(100),
                 invocation: Invocation {
                     common: FLAGS.into(),
@@ -517,8 +501,8 @@ mod tests {
                 },
                 ..ServerFacts::default()
             };
-            facts.servers[0].etcd_version = Some(Version::new(3, 5, 30));
             change(&mut facts);
+            facts.servers[1].control_url = Some("https://10.0.0.2:9345".into());
             let found = assess(&facts).problems;
             assert!(!found.is_empty(), "condition {number}");
             for problem in found {

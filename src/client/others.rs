@@ -17,7 +17,7 @@ use crate::cluster::record::{ClusterRecord, ServerRecord};
 use crate::config::server_url::ServerUrl;
 use crate::error::{AppError, diagnostic};
 use crate::job::blocking;
-use crate::plan::membership::node_name;
+use crate::plan::membership::recorded_node;
 
 /// The timeout of each server for a command, which may wait.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,6 +79,7 @@ pub fn merged(record: ClusterRecord, present: Option<ClusterInfo>) -> Vec<Server
             let known = member.control_url.map(|url| url.to_string()).or_else(|| url_of(&member.id));
             ServerRecord {
                 control_url: known.or_else(|| Some(here.with_host_of(member.peer_urls.first()?)?.to_string())),
+                node: member.node,
                 name: member.name,
                 member_id: member.id,
                 peer_urls: member.peer_urls,
@@ -91,9 +92,9 @@ pub fn merged(record: ClusterRecord, present: Option<ClusterInfo>) -> Vec<Server
     all.into_iter().filter(|server| server.member_id != own).collect()
 }
 
-/// The name of a server for people: the member name without its suffix, or what else is known.
+/// The name of a server for people: its node name, or what else is known.
 pub fn node_of(server: &ServerRecord) -> String {
-    match (node_name(&server.name), server.peer_urls.first()) {
+    match (recorded_node(server), server.peer_urls.first()) {
         ("", Some(url)) => url.clone(),
         ("", None) => format!("member {}", server.member_id),
         (name, _) => name.to_owned(),

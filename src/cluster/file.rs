@@ -15,6 +15,7 @@ use crate::datadir::{DataDir, Datastore};
 use crate::durable::WriteError;
 use crate::error::diagnostic;
 use crate::etcd::client::MemberFacts;
+use crate::plan::membership::renamed;
 use crate::plan::owner::Owner;
 use crate::shell;
 use crate::version::Version;
@@ -86,6 +87,8 @@ pub struct RecordInput {
     pub etcd_version: Version,
     /// The control URLs of servers, by member id.
     pub control_urls: BTreeMap<String, String>,
+    /// The present node names of other servers, by member id.
+    pub nodes: BTreeMap<String, String>,
     /// The last entries that other members had applied when they were asked, by member id.
     pub applied: BTreeMap<String, AppliedEntry>,
 }
@@ -143,6 +146,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberFacts) -> Result<Recor
         ..before.clone().unwrap_or_default()
     };
     let listed = facts.member_list.iter().map(|listed| ServerRecord {
+        node: input.nodes.get(&listed.id).and_then(|node| renamed(listed, node)),
         name: listed.name.clone(),
         member_id: listed.id.clone(),
         peer_urls: listed.peer_urls.clone(),

@@ -46,6 +46,9 @@ impl MemberIdentity {
 /// A server of the cluster, this one included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRecord {
+    /// Its `node-name`, if that is not the one in the member name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// etcd's member name; empty if the server is only known to exist.
     #[serde(default)]
     pub name: String,

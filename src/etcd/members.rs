@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use etcd_client::MemberAddOptions;
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use crate::datadir::DataDir;
 use crate::error::diagnostic;
 use crate::etcd::client::{ClientError, EtcdClient, PROBE_KEY, listed, within};
-use crate::plan::membership::ListedMember;
+use crate::plan::membership::{ListedMember, MemberReport};
 
 /// The timeout of the status of one member, over all of its client URLs.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -164,55 +163,6 @@ diagnostic! { MembershipError {
     Self::Request { .. } => EtcdRequestFailed("see the members: quorate member list"),
 }}
 
-/// A member with the status that it reports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberDetail {
-    pub listed: ListedMember,
-    /// What it answered, or why it did not.
-    pub status: Result<MemberReport, String>,
-}
-
-/// The status that a member reports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemberReport {
-    /// Hexadecimal.
-    pub cluster_id: String,
-    pub member_id: u64,
-    /// Of etcd, such as `3.5.30`.
-    pub version: String,
-    /// The id of the leader that this member knows; 0 if it knows none.
-    pub leader_id: u64,
-    pub raft_term: u64,
-    /// The index of the last entry that this member knows to be committed.
-    pub raft_index: u64,
-    /// The index of the last entry that it has applied.
-    pub raft_applied_index: u64,
-    /// Of the keyspace, as far as this member has applied it.
-    pub revision: i64,
-    /// Bytes.
-    pub db_size: i64,
-    /// Bytes.
-    pub db_in_use: i64,
-}
-
-impl MemberReport {
-    fn of(status: &etcd_client::StatusResponse) -> Self {
-        let header = status.header();
-        Self {
-            cluster_id: format!("{:x}", header.map_or(0, etcd_client::ResponseHeader::cluster_id)),
-            member_id: header.map_or(0, etcd_client::ResponseHeader::member_id),
-            version: status.version().to_owned(),
-            leader_id: status.leader(),
-            raft_term: status.raft_term(),
-            raft_index: status.raft_index(),
-            raft_applied_index: status.raft_applied_index(),
-            revision: header.map_or(0, etcd_client::ResponseHeader::revision),
-            db_size: status.db_size(),
-            db_in_use: status.raft_used_db_size(),
-        }
-    }
-}
-
 impl EtcdClient {
     /// All members, as this member knows them. Works without a quorum; may be older than what other members know.
     pub async fn member_list(&mut self) -> Result<Vec<ListedMember>, ClientError> {
@@ -261,7 +211,20 @@ impl EtcdClient {
 
     /// The status of this member; also without a leader, and as a learner.
     pub async fn report(&mut self) -> Result<MemberReport, ClientError> {
-        Ok(MemberReport::of(&within(self.client.status()).await?))
+        let status = within(self.client.status()).await?;
+        let header = status.header();
+        Ok(MemberReport {
+            cluster_id: format!("{:x}", header.map_or(0, etcd_client::ResponseHeader::cluster_id)),
+            member_id: header.map_or(0, etcd_client::ResponseHeader::member_id),
+            version: status.version().to_owned(),
+            leader_id: status.leader(),
+            raft_term: status.raft_term(),
+            raft_index: status.raft_index(),
+            raft_applied_index: status.raft_applied_index(),
+            revision: header.map_or(0, etcd_client::ResponseHeader::revision),
+            db_size: status.db_size(),
+            db_in_use: status.raft_used_db_size(),
+        })
     }
 }
 
@@ -286,17 +249,8 @@ pub async fn move_leader(data: &DataDir, leader: &ListedMember, target: u64) -> 
     client.move_leader(target).await
 }
 
-/// Asks each of `members` for its status, all at the same time, for at most `timeout`. In the order of `members`.
-pub async fn details(data: &DataDir, members: Vec<ListedMember>, timeout: Duration) -> Vec<MemberDetail> {
-    let ask = |listed: ListedMember| async move {
-        let status = report_of(data, &listed, timeout).await;
-        MemberDetail { listed, status }
-    };
-    join_all(members.into_iter().map(ask)).await
-}
-
 /// The first answer over its client URLs, or the reason of the last failure.
-async fn report_of(data: &DataDir, member: &ListedMember, timeout: Duration) -> Result<MemberReport, String> {
+pub async fn report_of(data: &DataDir, member: &ListedMember, timeout: Duration) -> Result<MemberReport, String> {
     if member.client_urls.is_empty() {
         return Err("it has not started yet".into());
     }

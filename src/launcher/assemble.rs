@@ -107,6 +107,7 @@ pub(super) fn assemble(
         defragmentation: defragmentation.clone(),
         member_name: prepared.identity.name.clone(),
         epoch: prepared.epoch,
+        directory: ServerDirectory::remembered(prepared.remembered.as_ref().or(prepared.intended.as_ref())),
         token: prepared.token,
         seal: seal_seen,
         fsync_p99: prepared.fsync_p99,
@@ -122,7 +123,6 @@ pub(super) fn assemble(
     let services = Services {
         context,
         remembered: prepared.remembered.as_ref(),
-        directory: ServerDirectory::remembered(prepared.remembered.as_ref().or(prepared.intended.as_ref())),
         is_listening: prepared.remote.is_some(),
         is_undecided: prepared.undecided.is_some(),
         defragmentation,
@@ -282,7 +282,6 @@ pub(super) struct Services<'a> {
     pub(super) context: Arc<Context>,
     /// The content of `cluster.json` before this start.
     pub(super) remembered: Option<&'a ClusterRecord>,
-    pub(super) directory: ServerDirectory,
     /// Other servers reach the control API.
     pub(super) is_listening: bool,
     /// etcd runs on restored data that the servers have not decided about.
@@ -308,7 +307,7 @@ impl Services<'_> {
         let snapshots = SnapshotService::new(context.clone(), lock.clone(), self.snapshot_settings, uploads);
         let snapshots = Arc::new(snapshots);
         let settings = SettingsService::new(&self.controls, snapshots.settings.clone());
-        let cluster = Arc::new(ClusterService::new(context.clone(), self.directory, self.is_listening));
+        let cluster = Arc::new(ClusterService::new(context.clone(), self.is_listening));
         let members = Arc::new(MembersService::new(context.clone(), snapshots.clone()));
         let disruption = Arc::new(DisruptionService::new(cluster.clone(), members.clone()));
         let pause = Arc::new(PauseService::new(context.clone()));

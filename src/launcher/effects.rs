@@ -211,7 +211,6 @@ impl Effects {
 
     pub(crate) fn record(&mut self, state: &ServerState, facts: MemberFacts) {
         let mut input = state.context.record_input();
-        input.control_urls = state.cluster.directory.urls();
         input.applied = state.view.applied();
         if let Some(own) = state.cluster.control_url() {
             input.control_urls.insert(facts.member_id.clone(), own.to_string());

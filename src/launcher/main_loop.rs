@@ -452,7 +452,9 @@ impl Launcher {
     fn client_urls(&self) -> String {
         let own = Addresses::client_url(&self.state.context.config);
         match self.health.borrow().facts() {
-            Ok(facts) => self.life.borrow().client_urls(own, &facts.member_id, &facts.member_list).join(","),
+            Ok(facts) => {
+                self.life.borrow().client_urls(&self.state.context, own, &facts.member_id, &facts.member_list).join(",")
+            }
             Err(_) => own,
         }
     }

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::error::Code;
+use crate::error::{Code, Diagnostic as _};
 use crate::plan::command::{self, Invocation, listed, on, service};
 use crate::plan::condition::{Condition, Problem, problem};
-use crate::plan::membership::{ClusterSize, MemberView};
+use crate::plan::membership::{ClusterSize, Member, check_names};
 use crate::shell::quote;
 use crate::version::Version;
 
@@ -53,35 +53,29 @@ pub struct RecentRequests {
     pub late: usize,
 }
 
-/// A server of the cluster, as another one sees it.
+/// A server of the cluster, as another one sees it: its member, and its launcher.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "independent observations")]
 pub struct ServerSeen {
-    /// Its node name, or its member id if it has none yet.
-    pub node: String,
-    pub is_self: bool,
-    pub is_learner: bool,
-    /// Its etcd answers.
-    pub answers: bool,
-    /// … and has a leader.
-    pub serves: bool,
+    pub member: Member,
     /// Of this server: whether its etcd has a leader, also while it does not answer clients. `None` if that is not known.
     pub has_leader: Option<bool>,
-    /// Why it does not.
-    pub failure: Option<String>,
     pub launcher: LauncherSeen,
     /// The URL of its control API.
     pub control_url: Option<String>,
     /// The worst problem in its own status.
     pub own_problem: Option<Problem>,
-    pub etcd_version: Option<Version>,
     pub clock: Option<ClockDifference>,
     pub round_trip: Option<Duration>,
     pub requests: RecentRequests,
     /// How long it has been a learner.
     pub learner_for: Option<Duration>,
-    /// It serves without the others, from a database that all of them use.
-    pub shares_database: bool,
+}
+
+impl ServerSeen {
+    #[must_use]
+    pub fn node(&self) -> &str {
+        self.member.name()
+    }
 }
 
 /// Whether the cluster can commit anything.
@@ -98,8 +92,8 @@ pub enum QuorumSeen {
 /// client port says less: etcd opens it only after it has joined in, and a certificate can keep a launcher out.
 #[must_use]
 pub fn quorum_seen(servers: &[ServerSeen]) -> QuorumSeen {
-    let own = servers.iter().find(|server| server.is_self).and_then(|server| server.has_leader);
-    if own == Some(true) || servers.iter().any(|server| server.serves) {
+    let own = servers.iter().find(|server| server.member.is_self).and_then(|server| server.has_leader);
+    if own == Some(true) || servers.iter().any(|server| server.member.serves()) {
         QuorumSeen::Present
     } else if own == Some(false) {
         QuorumSeen::Lost
@@ -111,20 +105,17 @@ pub fn quorum_seen(servers: &[ServerSeen]) -> QuorumSeen {
 /// The size of the cluster; voters that serve are reachable. Fewer than the quorum do not mean that it is lost: see [`quorum_seen`].
 #[must_use]
 pub fn size(servers: &[ServerSeen]) -> ClusterSize {
-    let views: Vec<MemberView> = servers.iter().map(|server| view(server, server.serves)).collect();
-    ClusterSize::of(&views)
+    ClusterSize::of(servers.iter().map(|server| &server.member))
 }
 
 /// True if the voters other than this server are a quorum, and serve.
 #[must_use]
 pub fn others_serve(servers: &[ServerSeen]) -> bool {
-    let serving = servers.iter().filter(|server| !server.is_self && !server.is_learner && server.serves).count();
+    let serving = servers
+        .iter()
+        .filter(|server| !server.member.is_self && server.member.votes() && server.member.serves())
+        .count();
     servers.len() > 1 && serving >= size(servers).quorum()
-}
-
-fn view(server: &ServerSeen, is_reachable: bool) -> MemberView {
-    let (is_learner, shares_database) = (server.is_learner, server.shares_database);
-    MemberView { is_learner, is_reachable, shares_database, ..MemberView::default() }
 }
 
 /// The problems of the cluster, causes before consequences. `heartbeat` is its heartbeat interval. A single server has none.
@@ -133,16 +124,19 @@ pub fn assess(servers: &[ServerSeen], heartbeat: Duration, invocation: &Invocati
     if servers.len() < 2 {
         return Vec::new();
     }
-    let own = servers.iter().find(|server| server.is_self);
-    if let Some(own) = own.filter(|own| own.has_leader == Some(true) && servers.iter().all(|server| !server.answers)) {
+    let own = servers.iter().find(|server| server.member.is_self);
+    if let Some(own) =
+        own.filter(|own| own.has_leader == Some(true) && servers.iter().all(|server| server.member.report.is_none()))
+    {
         return vec![cannot_ask(own, invocation)];
     }
-    let others = || servers.iter().filter(|server| !server.is_self);
+    let others = || servers.iter().filter(|server| !server.member.is_self);
     let mut problems = Vec::from_iter(quorum(servers, invocation));
-    problems.extend(others().filter(|server| !server.serves).map(|server| unreachable(server, invocation)));
-    problems.extend(others().filter(|server| server.serves).filter_map(launcher));
-    problems.extend(others().filter(|server| server.serves).filter_map(|server| ailing(server, invocation)));
+    problems.extend(others().filter(|server| !server.member.serves()).map(|server| unreachable(server, invocation)));
+    problems.extend(others().filter(|server| server.member.serves()).filter_map(launcher));
+    problems.extend(others().filter(|server| server.member.serves()).filter_map(|server| ailing(server, invocation)));
     problems.extend(servers.iter().filter_map(|server| learner(server, invocation)));
+    problems.extend(same_name(servers));
     problems.extend(others().filter_map(clock));
     problems.extend(minors(servers, invocation));
     problems.extend(others().filter_map(|server| round_trip(server, heartbeat)));
@@ -152,10 +146,10 @@ pub fn assess(servers: &[ServerSeen], heartbeat: Duration, invocation: &Invocati
 /// No server answers, not even the etcd next to the launcher, and that has a leader. So the fault is here, such as an expired certificate,
 /// and nothing is known of the others.
 fn cannot_ask(own: &ServerSeen, invocation: &Invocation) -> Problem {
-    let why = own.failure.as_deref().unwrap_or("it does not answer");
+    let why = own.member.reason.as_deref().unwrap_or("it does not answer");
     let message = format!("this launcher cannot ask any server, not even its own etcd, which has a leader: {why}");
     let next = format!("find out what is wrong here: {}", invocation.command("doctor"));
-    problem(Condition::Degraded, Code::MemberUnreachable, message, next).about(&own.node)
+    problem(Condition::Degraded, Code::MemberUnreachable, message, next).about(own.node())
 }
 
 fn quorum(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
@@ -164,8 +158,10 @@ fn quorum(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
         return None;
     }
     let ClusterSize { voters, reachable, .. } = size;
-    let down: Vec<&ServerSeen> =
-        servers.iter().filter(|server| !server.is_learner && !server.serves && !server.is_self).collect();
+    let down: Vec<&ServerSeen> = servers
+        .iter()
+        .filter(|server| server.member.votes() && !server.member.serves() && !server.member.is_self)
+        .collect();
     match quorum_seen(servers) {
         QuorumSeen::Lost => return Some(no_quorum(&down, invocation)),
         // What keeps the etcd of this server from answering is reported on its own.
@@ -173,7 +169,7 @@ fn quorum(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
         QuorumSeen::Present if size.failures_tolerated() > 0 => return None,
         QuorumSeen::Present => {}
     }
-    let names: Vec<&str> = down.iter().map(|server| server.node.as_str()).collect();
+    let names: Vec<&str> = down.iter().map(|server| server.node()).collect();
     let third = "let another server join: set `server` and `token` in its configuration, and start it";
     let (message, next) = match (voters, down.first()) {
         (1, _) => ("the only voter may not fail: the other members are learners".to_owned(), third.to_owned()),
@@ -185,7 +181,7 @@ fn quorum(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
                 listed(&names),
                 by_count(&names, "does", "do")
             ),
-            format!("find out whether each of them runs: {}", on(&first.node, &service("status"))),
+            format!("find out whether each of them runs: {}", on(first.node(), &service("status"))),
         ),
         (_, Some(_)) => (
             format!(
@@ -213,7 +209,7 @@ fn by_count<'a>(nodes: &[&str], one: &'a str, several: &'a str) -> &'a str {
 fn by_launcher<'a>(down: &[&'a ServerSeen]) -> (Vec<&'a str>, Vec<&'a str>) {
     let names = |does_answer: bool| {
         let is_wanted = |server: &&ServerSeen| matches!(server.launcher, LauncherSeen::Answers) == does_answer;
-        down.iter().copied().filter(is_wanted).map(|server| server.node.as_str()).collect()
+        down.iter().copied().filter(is_wanted).map(ServerSeen::node).collect()
     };
     (names(false), names(true))
 }
@@ -255,7 +251,7 @@ fn no_quorum(down: &[&ServerSeen], invocation: &Invocation) -> Problem {
 fn bring_back(down: &[&ServerSeen], invocation: &Invocation) -> String {
     let (silent, _) = by_launcher(down);
     if let Some(foreign) = down.iter().find(|server| matches!(server.launcher, LauncherSeen::Foreign(_))) {
-        return join_again(&foreign.node);
+        return join_again(foreign.node());
     }
     match silent.first() {
         Some(first) => format!(
@@ -285,16 +281,16 @@ fn join_again(node: &str) -> String {
 fn heal(server: &ServerSeen, invocation: &Invocation) -> String {
     let next = server.own_problem.as_ref().and_then(|found| found.next.as_ref());
     match (next, &server.control_url) {
-        (Some(next), _) => on(&server.node, next),
+        (Some(next), _) => on(server.node(), next),
         (None, Some(url)) => format!("see its status: {}", invocation.status_of(url)),
-        (None, None) => on(&server.node, &service("status")),
+        (None, None) => on(server.node(), &service("status")),
     }
 }
 
 fn unreachable(server: &ServerSeen, invocation: &Invocation) -> Problem {
-    let ServerSeen { node, failure, launcher, own_problem, .. } = server;
-    let why = failure.as_deref().unwrap_or("it does not answer");
-    let (message, next) = match (launcher, own_problem) {
+    let node = server.node();
+    let why = server.member.reason.as_deref().unwrap_or("it does not answer");
+    let (message, next) = match (&server.launcher, &server.own_problem) {
         (LauncherSeen::Answers, Some(own)) => {
             (format!("etcd on {node} does not serve: {}", own.message), heal(server, invocation))
         }
@@ -322,13 +318,13 @@ fn ailing(server: &ServerSeen, invocation: &Invocation) -> Option<Problem> {
     let is_over = |code| [Code::EtcdNotServing, Code::NoQuorum].contains(&code);
     let own = server.own_problem.as_ref();
     let own = own.filter(|own| own.condition == Condition::Unhealthy && own.about.is_none() && !is_over(own.code))?;
-    let message = format!("{} is not healthy: {}", server.node, own.message);
-    Some(problem(Condition::Degraded, own.code, message, heal(server, invocation)).about(&server.node))
+    let message = format!("{} is not healthy: {}", server.node(), own.message);
+    Some(problem(Condition::Degraded, own.code, message, heal(server, invocation)).about(server.node()))
 }
 
 fn launcher(server: &ServerSeen) -> Option<Problem> {
     let (LauncherSeen::Silent(why) | LauncherSeen::Foreign(why)) = &server.launcher else { return None };
-    let node = &server.node;
+    let node = server.node();
     let found = problem(
         Condition::Degraded,
         Code::LauncherUnreachable,
@@ -340,7 +336,7 @@ fn launcher(server: &ServerSeen) -> Option<Problem> {
 
 fn learner(server: &ServerSeen, invocation: &Invocation) -> Option<Problem> {
     let waited = server.learner_for.filter(|waited| *waited > LEARNER_TIME)?;
-    let node = &server.node;
+    let node = server.node();
     let found = problem(
         Condition::Degraded,
         Code::LearnerPresent,
@@ -354,13 +350,18 @@ fn learner(server: &ServerSeen, invocation: &Invocation) -> Option<Problem> {
     Some(found.about(node))
 }
 
+fn same_name(servers: &[ServerSeen]) -> Option<Problem> {
+    let same = check_names(servers.iter().filter(|server| server.member.serves()).map(ServerSeen::node)).err()?;
+    Some(problem(Condition::Degraded, same.code(), same.to_string(), same.next_step()?))
+}
+
 fn clock(server: &ServerSeen) -> Option<Problem> {
     let ClockDifference { millis, error } = server.clock?;
     let offset = Duration::from_millis(millis.unsigned_abs());
     if offset.saturating_sub(error) <= CLOCK_OFFSET {
         return None;
     }
-    let (node, seconds) = (&server.node, offset.as_secs_f64());
+    let (node, seconds) = (server.node(), offset.as_secs_f64());
     let direction = if millis > 0 { "ahead of" } else { "behind" };
     let found = problem(
         Condition::Degraded,
@@ -374,8 +375,8 @@ fn clock(server: &ServerSeen) -> Option<Problem> {
 fn minors(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
     let mut nodes: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
     for server in servers {
-        if let Some(Version { major, minor, .. }) = server.etcd_version {
-            nodes.entry((major, minor)).or_default().push(&server.node);
+        if let Some(Version { major, minor, .. }) = server.member.version() {
+            nodes.entry((major, minor)).or_default().push(server.node());
         }
     }
     if nodes.len() < 2 {
@@ -400,7 +401,7 @@ fn minors(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
 }
 
 fn round_trip(server: &ServerSeen, heartbeat: Duration) -> Option<Problem> {
-    let (node, RecentRequests { sent, late }) = (&server.node, server.requests);
+    let (node, RecentRequests { sent, late }) = (server.node(), server.requests);
     if let Some(taken) = server.round_trip.filter(|taken| *taken > heartbeat) {
         let (taken, allowed) = (taken.as_millis(), heartbeat.as_millis());
         let found = problem(
@@ -426,27 +427,22 @@ fn round_trip(server: &ServerSeen, heartbeat: Duration) -> Option<Problem> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::plan::membership::tests::{members, running};
     use proptest::prelude::*;
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
 
-    /// `V` a voter that serves, `v` one that does not answer, `x` one without a leader, `L` a learner. The first is this server.
-    fn servers(text: &str) -> Vec<ServerSeen> {
-        let server = |(number, letter): (usize, char)| ServerSeen {
-            node: format!("node{number}"),
-            is_self: number == 1,
-            is_learner: letter == 'L',
-            answers: letter != 'v',
-            serves: letter.is_ascii_uppercase(),
-            has_leader: (number == 1 && letter != 'v').then(|| letter.is_ascii_uppercase()),
-            failure: (letter == 'v').then(|| "it does not answer".to_owned()),
-            launcher: if letter == 'v' { LauncherSeen::Silent("late".into()) } else { LauncherSeen::Answers },
-            etcd_version: Some(Version::new(3, 5, 30)),
+    /// With the letters of [`members`].
+    pub(crate) fn servers(text: &str) -> Vec<ServerSeen> {
+        let server = |member: Member| ServerSeen {
+            has_leader: (member.is_self && member.report.is_some()).then(|| member.serves()),
+            launcher: if member.report.is_some() { LauncherSeen::Answers } else { LauncherSeen::Silent("late".into()) },
+            member,
             ..ServerSeen::default()
         };
-        (1..).zip(text.chars()).map(server).collect()
+        members(text).into_iter().map(server).collect()
     }
 
     fn found(servers: &[ServerSeen]) -> Vec<&'static str> {
@@ -492,6 +488,7 @@ mod tests {
         let clock = |millis, error| Some(ClockDifference { millis, error: Duration::from_millis(error) });
         let table: &[(Change, &[&str])] = &[
             (|_| {}, &[]),
+            (|one| one.member.node = "node1".into(), &["node-name-taken"]),
             (|one| one.launcher = LauncherSeen::Unknown, &[]),
             (|one| one.launcher = LauncherSeen::Silent("late".into()), &["launcher-unreachable"]),
             (|one| one.round_trip = Some(HEARTBEAT), &[]),
@@ -500,9 +497,9 @@ mod tests {
             (|one| one.requests = RecentRequests { sent: 20, late: 5 }, &["peer-round-trip"]),
             (|one| one.learner_for = Some(LEARNER_TIME), &[]),
             (|one| one.learner_for = Some(LEARNER_TIME * 2), &["learner-present"]),
-            (|one| one.etcd_version = Some(Version::new(3, 5, 1)), &[]),
-            (|one| one.etcd_version = Some(Version::new(3, 6, 1)), &["etcd-minors-differ"]),
-            (|one| one.etcd_version = None, &[]),
+            (|one| one.member.report = Some(running("3.5.1")), &[]),
+            (|one| one.member.report = Some(running("3.6.1")), &["etcd-minors-differ"]),
+            (|one| one.member.report = None, &[]),
         ];
         for (number, (change, expected)) in table.iter().enumerate() {
             let mut all = servers("VVV");
@@ -577,7 +574,7 @@ mod tests {
         #[test]
         fn nothing_is_said_only_if_a_voter_may_fail(text in "[Vvx]{2,7}") {
             let all = servers(&text);
-            let serving = all.iter().filter(|server| server.serves).count();
+            let serving = all.iter().filter(|server| server.member.serves()).count();
             let survives = serving >= all.len() / 2 + 2;
             let is_known = serving > 0 || all[0].has_leader.is_some();
             let codes = found(&all);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::{Code, diagnostic};
 use crate::plan::etcd_version::{changes_passwords, join_obstacle};
-use crate::plan::membership::{ListedMember, node_name};
+use crate::plan::membership::ListedMember;
 use crate::version::Version;
 
 /// The settings that all servers of a cluster have in common.
@@ -105,13 +105,16 @@ pub fn check_passwords(own: Version, cluster: Version, has_authentication: bool)
 }
 
 /// What has to happen before `node` is added at `peer_url`, where its launcher has answered. URLs and names are compared as a whole:
-/// 10.0.0.2 is not 10.0.0.20.
-pub fn plan(members: &[ListedMember], node: &str, peer_url: &str) -> Result<JoinStep, JoinRefusal> {
+/// 10.0.0.2 is not 10.0.0.20. `node_of` gives the present node name of a member.
+pub fn plan(
+    members: &[ListedMember],
+    node_of: impl Fn(&ListedMember) -> String,
+    node: &str,
+    peer_url: &str,
+) -> Result<JoinStep, JoinRefusal> {
     let at_our_url = members.iter().find(|member| member.peer_urls.iter().any(|url| url == peer_url));
     let elsewhere = members.iter().find(|member| {
-        !member.name.is_empty()
-            && node_name(&member.name) == node
-            && !member.peer_urls.iter().any(|url| url == peer_url)
+        !member.name.is_empty() && node_of(member) == node && !member.peer_urls.iter().any(|url| url == peer_url)
     });
     if let Some(other) = elsewhere {
         return Err(JoinRefusal::NameTaken {
@@ -198,6 +201,18 @@ mod tests {
         }
     }
 
+    fn as_joined(member: &ListedMember) -> String {
+        crate::plan::membership::node_name(&member.name).to_owned()
+    }
+
+    #[test]
+    fn a_renamed_server_has_its_new_name_and_frees_the_old_one() {
+        let members = [member("1", "a-11111111", "https://10.0.0.1:2380", false)];
+        let planned = |node: &str| plan(&members, |_| "b".into(), node, "https://10.0.0.2:2380");
+        assert!(matches!(planned("b"), Err(JoinRefusal::NameTaken { .. })));
+        assert_eq!(planned("a"), Ok(JoinStep::Add));
+    }
+
     #[test]
     fn names_and_urls_are_compared_as_a_whole() {
         let members = [
@@ -205,7 +220,7 @@ mod tests {
             member("2", "b-c-22222222", "https://10.0.0.3:2380", false),
             member("3", "", "https://10.0.0.4:2380", true),
         ];
-        let planned = |node: &str, url: &str| plan(&members, node, url);
+        let planned = |node: &str, url: &str| plan(&members, as_joined, node, url);
         assert_eq!(planned("d", "https://10.0.0.2:2380"), Ok(JoinStep::Add), "a part of another address");
         assert_eq!(planned("b", "https://10.0.0.2:2380"), Ok(JoinStep::Add), "a part of another name");
         assert!(matches!(planned("a", "https://10.0.0.2:2380"), Err(JoinRefusal::NameTaken { .. })));
@@ -228,7 +243,7 @@ mod tests {
                 .enumerate()
                 .map(|(id, (node, last, is_learner))| member(&id.to_string(), &format!("{node}-0000000{id}"), &url(*last), *is_learner))
                 .collect();
-            if let Ok(JoinStep::RemoveLearner(id) | JoinStep::ReplaceVoter(id)) = plan(&members, &node, &url(last)) {
+            if let Ok(JoinStep::RemoveLearner(id) | JoinStep::ReplaceVoter(id)) = plan(&members, as_joined, &node, &url(last)) {
                 let removed = members.iter().find(|member| member.id == id).unwrap();
                 prop_assert_eq!(&removed.peer_urls[0], &url(last));
             }

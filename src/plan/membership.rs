@@ -2,6 +2,12 @@
 //!
 //! Observations are those of one member: it may see the others in part, or not at all.
 
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::record::ServerRecord;
+use crate::error::diagnostic;
 use crate::version::Version;
 
 /// A member whose log is at most this many entries behind has all that matters for a change of leadership; how many
@@ -35,22 +41,124 @@ pub fn member_number(id: &str) -> u64 {
     u64::from_str_radix(id, 16).unwrap_or(0)
 }
 
-/// A member, as another one sees it.
+/// The status that a member reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "independent observations")]
-pub struct MemberView {
-    pub id: u64,
-    /// etcd's member name; empty until it has started.
-    pub name: String,
-    pub is_learner: bool,
-    /// It answers, and has a leader.
-    pub is_reachable: bool,
-    pub is_leader: bool,
+pub struct MemberReport {
+    /// Hexadecimal.
+    pub cluster_id: String,
+    pub member_id: u64,
+    /// Of etcd, such as `3.5.30`.
+    pub version: String,
+    /// The id of the leader that this member knows; 0 if it knows none.
+    pub leader_id: u64,
+    pub raft_term: u64,
+    /// The index of the last entry that this member knows to be committed.
+    pub raft_index: u64,
+    /// The index of the last entry that it has applied.
+    pub raft_applied_index: u64,
+    /// Of the keyspace, as far as this member has applied it.
+    pub revision: i64,
+    /// Bytes.
+    pub db_size: i64,
+    /// Bytes.
+    pub db_in_use: i64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberRole {
+    Leader,
+    Voter,
+    Learner,
+    /// It does not answer. Whether it votes is in `is_learner`.
+    #[default]
+    Unreachable,
+}
+
+impl MemberRole {
+    /// As in JSON.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+/// A member, as a server sees it: what etcd lists, and what the member has answered. Every decision and every list is made from this.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    pub listed: ListedMember,
+    /// The present name of its server, which etcd does not learn if it changes; empty until it has started.
+    pub node: String,
+    /// True for the member of the server that looks.
+    pub is_self: bool,
+    pub role: MemberRole,
+    /// `None` if it does not answer.
+    pub report: Option<MemberReport>,
+    /// Why it is unreachable.
+    pub reason: Option<String>,
     /// Entries of the log that it has not applied yet; `None` if it does not answer.
     pub lag: Option<u64>,
-    pub version: Option<Version>,
     /// It has its data in a database that all of them use: each serves without the others.
     pub shares_database: bool,
+}
+
+impl Member {
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.listed.number()
+    }
+
+    /// Its node name, or its id if it has none yet.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        if self.node.is_empty() { &self.listed.id } else { &self.node }
+    }
+
+    #[must_use]
+    pub const fn votes(&self) -> bool {
+        !self.listed.is_learner
+    }
+
+    /// It answers, and has a leader.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.role != MemberRole::Unreachable
+    }
+
+    /// Of its etcd.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.report.as_ref()?.version.parse().ok()
+    }
+
+    /// It answers, and knows no leader.
+    pub fn lose_leader(&mut self) {
+        (self.role, self.reason) = (MemberRole::Unreachable, Some("it has no leader".to_owned()));
+    }
+}
+
+/// Gives each member its role and lag, from the reports of all. Returns the id of the leader; 0 if there is none.
+pub fn assign_roles(members: &mut [Member]) -> u64 {
+    let reports = || members.iter().filter_map(|member| member.report.as_ref());
+    // Members that were cut off may still believe in an earlier leader.
+    let leader = reports().max_by_key(|report| report.raft_term).map_or(0, |report| report.leader_id);
+    let last_index = reports().map(|report| report.raft_index).max().unwrap_or(0);
+    for member in members {
+        let Some(report) = &member.report else { continue };
+        member.lag = Some(last_index.saturating_sub(report.raft_applied_index));
+        match report.leader_id {
+            0 => member.lose_leader(),
+            _ if member.id() == leader => member.role = MemberRole::Leader,
+            _ if member.votes() => member.role = MemberRole::Voter,
+            _ => member.role = MemberRole::Learner,
+        }
+    }
+    leader
 }
 
 /// How many voters must agree.
@@ -79,12 +187,12 @@ pub struct ClusterSize {
 
 impl ClusterSize {
     #[must_use]
-    pub fn of<'a>(members: impl IntoIterator<Item = &'a MemberView>) -> Self {
+    pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let mut size = Self { members: 0, voters: 0, reachable: 0, shares_database: false };
         for member in members {
             size.members += 1;
-            size.voters += usize::from(!member.is_learner);
-            size.reachable += usize::from(!member.is_learner && member.is_reachable);
+            size.voters += usize::from(member.votes());
+            size.reachable += usize::from(member.votes() && member.serves());
             size.shares_database |= member.shares_database;
         }
         size
@@ -125,9 +233,9 @@ pub enum RemovalRefusal {
 
 /// # Errors
 /// Why `id` may not be removed. A member that is not listed changes nothing.
-pub fn plan_removal(members: &[MemberView], id: u64) -> Result<RemovalEffect, RemovalRefusal> {
+pub fn plan_removal(members: &[Member], id: u64) -> Result<RemovalEffect, RemovalRefusal> {
     let now = ClusterSize::of(members);
-    let after = ClusterSize::of(members.iter().filter(|member| member.id != id));
+    let after = ClusterSize::of(members.iter().filter(|member| member.id() != id));
     if after.voters == 0 {
         return Err(RemovalRefusal::LastVoter);
     }
@@ -141,12 +249,12 @@ pub fn plan_removal(members: &[MemberView], id: u64) -> Result<RemovalEffect, Re
 /// The member to which `own` passes leadership: the one that takes over the soonest. One with the same version as
 /// `own` is preferred, since it behaves as the present leader does.
 #[must_use]
-pub fn successor(members: &[MemberView], own: u64) -> Option<&MemberView> {
-    let own_version = members.iter().find(|member| member.id == own).and_then(|member| member.version);
-    let can_lead = |member: &&MemberView| member.id != own && !member.is_learner && member.is_reachable;
+pub fn successor(members: &[Member], own: u64) -> Option<&Member> {
+    let own_version = members.iter().find(|member| member.id() == own).and_then(Member::version);
+    let can_lead = |member: &&Member| member.id() != own && member.votes() && member.serves();
     members.iter().filter(can_lead).min_by_key(|member| {
         let lag = member.lag.unwrap_or(u64::MAX);
-        (lag > NEAR_LAG, member.version != own_version, lag, member.id)
+        (lag > NEAR_LAG, member.version() != own_version, lag, member.id())
     })
 }
 
@@ -160,6 +268,32 @@ pub fn node_name(member_name: &str) -> &str {
     }
 }
 
+/// `node`, if that is not the name that the member joined with.
+#[must_use]
+pub fn renamed(member: &ListedMember, node: &str) -> Option<String> {
+    (node_name(&member.name) != node).then(|| node.to_owned())
+}
+
+/// The node name that a server had when it was seen last; empty if its member had not started.
+#[must_use]
+pub fn recorded_node(server: &ServerRecord) -> &str {
+    server.node.as_deref().unwrap_or_else(|| node_name(&server.name))
+}
+
+/// A join is refused for that, but a member can be started with the configuration of another one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("several servers have the node name {0}, and operations on all servers need one name for each")]
+pub struct SameNodeName(String);
+
+diagnostic!(SameNodeName => NodeNameTaken("set another `node-name` on one of them, and restart it there: systemctl restart quorate-server"));
+
+/// # Errors
+/// With the first name that is there twice.
+pub fn check_names<'a>(nodes: impl IntoIterator<Item = &'a str>) -> Result<(), SameNodeName> {
+    let mut seen = BTreeSet::new();
+    nodes.into_iter().find(|node| !seen.insert(*node)).map_or(Ok(()), |node| Err(SameNodeName(node.to_owned())))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SelectError {
     NoSuchMember,
@@ -167,38 +301,82 @@ pub enum SelectError {
     Ambiguous(Vec<u64>),
 }
 
-/// The one member that `text` names: by its node name, member name, or id in hexadecimal. Names are compared exactly.
-pub fn select<'a>(members: &'a [MemberView], text: &str) -> Result<&'a MemberView, SelectError> {
+/// The one member that `text` names: by its node name, member name, or id in hexadecimal; if none has it, by the node name that it joined
+/// with. Names are compared exactly.
+pub fn select<'a>(members: &'a [Member], text: &str) -> Result<&'a Member, SelectError> {
     let id = u64::from_str_radix(text, 16).ok();
-    let is_named = |member: &&MemberView| {
-        let by_name = !member.name.is_empty() && (member.name == text || node_name(&member.name) == text);
-        by_name || Some(member.id) == id
-    };
-    let named: Vec<&MemberView> = members.iter().filter(is_named).collect();
+    let is_text = |name: &str| !name.is_empty() && name == text;
+    let is_named = |member: &&Member| is_text(&member.node) || is_text(&member.listed.name) || Some(member.id()) == id;
+    let mut named: Vec<&Member> = members.iter().filter(is_named).collect();
+    if named.is_empty() {
+        named.extend(members.iter().filter(|member| is_text(node_name(&member.listed.name))));
+    }
     match named[..] {
         [] => Err(SelectError::NoSuchMember),
         [member] => Ok(member),
-        _ => Err(SelectError::Ambiguous(named.iter().map(|member| member.id).collect())),
+        _ => Err(SelectError::Ambiguous(named.iter().map(|member| member.id()).collect())),
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// `V` a reachable voter, `v` one that is not, `L` a learner, `l` one that does not answer. Ids count from 1.
-    fn members(text: &str) -> Vec<MemberView> {
-        let member = |(id, letter): (u64, char)| MemberView {
-            id,
-            name: format!("node{id}-0123abcd"),
-            is_learner: letter.eq_ignore_ascii_case(&'l'),
-            is_reachable: letter.is_ascii_uppercase(),
-            lag: letter.is_ascii_uppercase().then_some(0),
-            version: Some(Version::new(3, 5, 30)),
-            ..MemberView::default()
+    /// `V` a voter that serves, `v` one that does not answer, `x` one without a leader, `L` a learner, `l` one that does not answer. Ids
+    /// count from 1, and the first is that of the server that looks.
+    pub(crate) fn members(text: &str) -> Vec<Member> {
+        let member = |(id, letter): (u64, char)| Member {
+            listed: ListedMember {
+                id: format!("{id:x}"),
+                name: format!("node{id}-0123abcd"),
+                is_learner: letter.eq_ignore_ascii_case(&'l'),
+                ..ListedMember::default()
+            },
+            node: format!("node{id}"),
+            is_self: id == 1,
+            report: "VLx"
+                .contains(letter)
+                .then(|| MemberReport { leader_id: (letter != 'x').into(), ..running("3.5.30") }),
+            ..Member::default()
         };
-        (1..).zip(text.chars()).map(member).collect()
+        let mut all: Vec<Member> = (1..).zip(text.chars()).map(member).collect();
+        assign_roles(&mut all);
+        all
+    }
+
+    pub(crate) fn running(version: &str) -> MemberReport {
+        MemberReport { version: version.into(), ..MemberReport::default() }
+    }
+
+    #[test]
+    fn the_leader_is_that_of_the_newest_term_and_lags_are_behind_the_longest_log() {
+        use MemberRole::{Leader, Learner, Unreachable, Voter};
+        let mut all = members("VVLxv");
+        for (member, (leader_id, raft_term, index)) in all.iter_mut().zip([(1, 2, 5), (2, 3, 9), (2, 3, 8), (0, 1, 2)])
+        {
+            member.report = Some(MemberReport {
+                leader_id,
+                raft_term,
+                raft_index: index,
+                raft_applied_index: index,
+                ..running("")
+            });
+        }
+        assert_eq!(assign_roles(&mut all), 2);
+        let seen: Vec<_> = all.iter().map(|member| (member.role, member.lag)).collect();
+        assert_eq!(
+            seen,
+            [(Voter, Some(4)), (Leader, Some(0)), (Learner, Some(1)), (Unreachable, Some(7)), (Unreachable, None)]
+        );
+    }
+
+    #[test]
+    fn a_present_node_name_goes_before_an_earlier_one() {
+        let mut all = members("VVV");
+        (all[0].node, all[1].node) = ("db1".into(), "node1".into());
+        let found = ["db1", "node1", "node2", "node1-0123abcd"].map(|text| select(&all, text).map(Member::id));
+        assert_eq!(found, [Ok(1), Ok(2), Ok(2), Ok(1)]);
     }
 
     #[test]
@@ -264,11 +442,11 @@ mod tests {
         let with = |changes: [(u64, u32); 4]| {
             let mut all = members("VVVV");
             for (member, (lag, patch)) in all.iter_mut().zip(changes) {
-                (member.lag, member.version) = (Some(lag), Some(Version::new(3, 5, patch)));
+                (member.lag, member.report) = (Some(lag), Some(running(&format!("3.5.{patch}"))));
             }
             all
         };
-        let next = |members: &[MemberView]| successor(members, 1).map(|member| member.id);
+        let next = |members: &[Member]| successor(members, 1).map(Member::id);
         assert_eq!(next(&members("V")), None);
         assert_eq!(next(&members("VvLl")), None);
         assert_eq!(next(&members("VvLV")), Some(4));
@@ -284,9 +462,9 @@ mod tests {
     #[test]
     fn a_member_is_named_exactly() {
         let mut all = members("VVV");
-        all[1].name = "node1-x".into();
-        all[2] = MemberView { id: 0xab, ..MemberView::default() };
-        let found = |text: &str| select(&all, text).map(|member| member.id);
+        all[1].listed.name = "node1-x".into();
+        all[2] = Member { listed: ListedMember { id: "ab".into(), ..ListedMember::default() }, ..Member::default() };
+        let found = |text: &str| select(&all, text).map(Member::id);
         for (text, expected) in [
             ("node1", Ok(1)),
             ("node1-0123abcd", Ok(1)),
@@ -301,12 +479,12 @@ mod tests {
             assert_eq!(found(text), expected, "{text}");
         }
         let mut twice = members("VVV");
-        twice[2].name = "node1-89abcdef".into();
+        twice[2].node = "node1".into();
         assert_eq!(select(&twice, "node1"), Err(SelectError::Ambiguous(vec![1, 3])));
         // A node may be called like the id of another member.
-        twice[2].name = "2-89abcdef".into();
+        (twice[2].node, twice[2].listed.name) = ("2".into(), "2-89abcdef".into());
         assert_eq!(select(&twice, "2"), Err(SelectError::Ambiguous(vec![2, 3])));
-        assert_eq!(select(&twice, "2-89abcdef").map(|member| member.id), Ok(3));
+        assert_eq!(select(&twice, "2-89abcdef").map(Member::id), Ok(3));
     }
 
     #[test]
@@ -324,16 +502,9 @@ mod tests {
         }
     }
 
-    fn cluster() -> impl Strategy<Value = Vec<MemberView>> {
-        prop::collection::vec((any::<bool>(), any::<bool>(), prop::option::of(0u64..300)), 0..8).prop_map(|all| {
-            let member = |(id, (is_learner, is_reachable, lag))| MemberView {
-                id,
-                is_learner,
-                is_reachable,
-                lag,
-                ..MemberView::default()
-            };
-            (1..).zip(all).map(member).collect()
+    fn cluster() -> impl Strategy<Value = Vec<Member>> {
+        ("[VvxLl]{0,7}", prop::collection::vec(prop::option::of(0u64..300), 7)).prop_map(|(text, lags)| {
+            members(&text).into_iter().zip(lags).map(|(member, lag)| Member { lag, ..member }).collect()
         })
     }
 
@@ -341,9 +512,9 @@ mod tests {
         #[test]
         fn after_a_removal_a_quorum_is_reachable(all in cluster(), id in 1u64..9) {
             if let Ok(effect) = plan_removal(&all, id) {
-                let rest: Vec<MemberView> = all.iter().filter(|member| member.id != id).cloned().collect();
-                let voters = rest.iter().filter(|member| !member.is_learner);
-                let (reachable, all_voters) = (voters.clone().filter(|member| member.is_reachable).count(), voters.count());
+                let rest: Vec<Member> = all.iter().filter(|member| member.id() != id).cloned().collect();
+                let voters = rest.iter().filter(|member| member.votes());
+                let (reachable, all_voters) = (voters.clone().filter(|member| member.serves()).count(), voters.count());
                 prop_assert!(2 * reachable > all_voters, "{effect:?}");
                 prop_assert_eq!((effect.after.voters, effect.after.reachable), (all_voters, reachable));
                 prop_assert!(effect.now.has_quorum());
@@ -353,7 +524,7 @@ mod tests {
         #[test]
         fn what_cannot_vote_or_does_not_answer_can_be_removed_while_there_is_a_quorum(all in cluster(), id in 1u64..9) {
             let has_quorum = ClusterSize::of(&all).has_quorum();
-            let counts = all.iter().any(|member| member.id == id && !member.is_learner && member.is_reachable);
+            let counts = all.iter().any(|member| member.id() == id && member.votes() && member.serves());
             if has_quorum && !counts {
                 let effect = plan_removal(&all, id);
                 prop_assert!(effect.is_ok_and(|effect| effect.after.failures_tolerated() >= effect.now.failures_tolerated()));
@@ -362,7 +533,7 @@ mod tests {
 
         #[test]
         fn leadership_goes_to_another_voter_that_is_reachable(all in cluster(), own in 1u64..9) {
-            let can_lead = |member: &&MemberView| member.id != own && !member.is_learner && member.is_reachable;
+            let can_lead = |member: &&Member| member.id() != own && member.votes() && member.serves();
             let next = successor(&all, own);
             prop_assert_eq!(next.is_some(), all.iter().any(|member| can_lead(&member)));
             prop_assert!(next.is_none_or(|next| can_lead(&next)));

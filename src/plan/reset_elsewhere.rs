@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::life::{AnnouncedReset, LogPosition};
 use crate::cluster::record::{ClusterRecord, ServerRecord};
 use crate::error::{Code, Diagnostic};
-use crate::plan::membership::{node_name, quorum};
+use crate::plan::membership::{quorum, recorded_node};
 use crate::plan::rejoin::{OwnMember, SurveyAnswer};
 
 /// `POST /v1/survey/announce`: a server is about to reset or restore its cluster.
@@ -126,7 +126,7 @@ pub fn check(own: &OwnMember, answers: &[SurveyAnswer], is_restore: bool, again:
 pub fn silent(record: &ClusterRecord, has_answered: impl Fn(&str) -> bool) -> Vec<String> {
     let others = record.servers.iter().filter(|server| server.member_id != record.member_id);
     let silent = others.filter(|server| !server.control_url.as_deref().is_some_and(&has_answered));
-    let node = |server: &ServerRecord| match node_name(&server.name) {
+    let node = |server: &ServerRecord| match recorded_node(server) {
         "" => server.control_url.clone().unwrap_or_else(|| server.member_id.clone()),
         node => node.to_owned(),
     };

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::plan::membership::MemberView;
+use crate::plan::membership::Member;
 
 /// How far a member may be behind the leader, in entries, during the disruption of another one.
 const MAX_LAG: u64 = 1000;
@@ -121,20 +121,19 @@ pub fn answer(own: &AskedServer<'_>, request: &DisruptionRequest) -> DisruptionA
 
 /// Why a member must go on serving, from what it sees of the others; `None` if it need not.
 #[must_use]
-pub fn obstacle(members: &[MemberView], own: u64) -> Option<String> {
-    let name =
-        |member: &MemberView| if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
-    let others = || members.iter().filter(|member| member.id != own);
-    if let Some(gone) = others().find(|member| !member.is_reachable) {
-        return Some(format!("the member {} does not serve", name(gone)));
+pub fn obstacle(members: &[Member], own: u64) -> Option<String> {
+    let others = || members.iter().filter(|member| member.id() != own);
+    if let Some(gone) = others().find(|member| !member.serves()) {
+        return Some(format!("the member {} does not serve", gone.name()));
     }
-    let is_behind = |member: &&MemberView| member.lag.is_none_or(|lag| lag > MAX_LAG);
-    others().find(is_behind).map(|behind| format!("the member {} has not caught up", name(behind)))
+    let is_behind = |member: &&Member| member.lag.is_none_or(|lag| lag > MAX_LAG);
+    others().find(is_behind).map(|behind| format!("the member {} has not caught up", behind.name()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plan::membership::tests::members;
     use proptest::prelude::*;
 
     #[test]
@@ -176,14 +175,14 @@ mod tests {
 
     #[test]
     fn nothing_begins_while_another_member_is_down_or_behind() {
-        let member = |id, is_reachable, lag| MemberView { id, is_reachable, lag, ..MemberView::default() };
-        let well = [member(1, true, Some(0)), member(2, true, Some(3)), member(3, true, Some(0))];
+        let mut well = members("VVV");
+        well[1].lag = Some(3);
         assert_eq!(obstacle(&well, 1), None);
         assert_eq!(obstacle(&well[..1], 1), None);
-        let down = [well[0].clone(), member(2, false, None), well[2].clone()];
+        let down = members("VvV");
         assert!(obstacle(&down, 1).unwrap().contains("does not serve"));
         assert_eq!(obstacle(&down[..2], 2), None, "its own state does not matter");
-        let behind = [well[0].clone(), member(2, true, Some(100_000))];
+        let behind = [well[0].clone(), Member { lag: Some(100_000), ..well[1].clone() }];
         assert!(obstacle(&behind, 1).unwrap().contains("caught up"));
     }
 

@@ -25,7 +25,7 @@ use crate::snapshot::manifest::Manifest;
 /// The condition of this server, with what is wrong with its cluster.
 #[must_use]
 pub fn assess_now(state: &ServerState) -> Assessment {
-    let seen = state.view.present().map(|view| view.facts()).unwrap_or_default();
+    let seen = state.view.present().map(|view| view.servers.clone()).unwrap_or_default();
     assess(&ServerFacts { servers: seen, ..observe(state) })
 }
 
@@ -39,7 +39,6 @@ fn observe(state: &ServerState) -> ServerFacts {
     let child = state.context.child.borrow().clone();
     let health = state.context.health.borrow().clone();
     let history = state.snapshots.history();
-    let others = state.view.present().map(|view| view.facts()).unwrap_or_default();
     let (alarms, db_size) = match &health {
         Health::Healthy(facts) => (facts.alarms.clone(), u64::try_from(facts.db_size).unwrap_or(0)),
         _ => (Vec::new(), 0),
@@ -88,7 +87,7 @@ fn observe(state: &ServerState) -> ServerFacts {
         undecided_without: state.restore.silent(),
         copied: state.context.copied.lock().clone(),
         other_life: state.life.borrow().other().cloned(),
-        others_serve: cluster_health::others_serve(&others),
+        others_serve: state.view.present().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),
         heartbeat: Duration::from_millis(state.context.config.cluster_timing().0.into()),
         etcd_dir: state.context.data.etcd(),

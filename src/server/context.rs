@@ -17,6 +17,8 @@ use crate::etcd::client::{ClientError, EtcdClient, MemberFacts};
 use crate::etcd::settings::Addresses;
 use crate::pki::seal::Seal;
 use crate::pki::token_holder::TokenHolder;
+use crate::plan::membership::{ListedMember, node_name};
+use crate::server::cluster::directory::ServerDirectory;
 use crate::server::etcd_health::{Defragmentation, Health};
 use crate::server::on_event::EventHook;
 use crate::server::scheduler::Scheduler;
@@ -30,6 +32,7 @@ pub struct Context {
     pub started: SystemTime,
     pub member_name: String,
     pub epoch: u64,
+    pub directory: ServerDirectory,
     /// The present token of the cluster.
     pub token: TokenHolder,
     /// The CAs, sealed with that token, as they are in etcd; `None` until they are.
@@ -66,6 +69,15 @@ impl Context {
         EtcdClient::connect(&self.data, &Addresses::local_client_url(&self.config)).await
     }
 
+    /// The present node name of a member; empty until it has started. The member name keeps the one that it joined with.
+    #[must_use]
+    pub fn node_of(&self, member: &ListedMember) -> String {
+        if member.name == self.member_name {
+            return self.config.node_name.clone();
+        }
+        self.directory.node(&member.id).unwrap_or_else(|| node_name(&member.name).to_owned())
+    }
+
     /// Makes the health monitor check soon, because the membership has changed.
     pub fn check_health(&self) {
         self.defragmentation.check_now.notify_one();
@@ -79,7 +91,8 @@ impl Context {
             epoch: self.epoch,
             member_name: self.member_name.clone(),
             etcd_version: self.binary.version,
-            control_urls: BTreeMap::new(),
+            control_urls: self.directory.urls(),
+            nodes: self.directory.nodes(),
             applied: BTreeMap::new(),
         }
     }

@@ -14,13 +14,12 @@ use crate::client::post_to_all;
 use crate::clock;
 use crate::config::server_url::ServerUrl;
 use crate::error::{AppError, diagnostic};
-use crate::etcd::members::STATUS_TIMEOUT;
 use crate::faults;
-use crate::plan::membership::{MemberView, node_name};
+use crate::plan::membership::Member;
 use crate::plan::rolling::{AskedServer, DisruptionAnswer, DisruptionRequest, StepState, answer, obstacle};
 use crate::random::{about, random_digits};
 use crate::server::cluster::service::ClusterService;
-use crate::server::members::{MembersService, leader};
+use crate::server::members::{ClusterView, MembersService, leader};
 
 /// How long a disruption is allowed without being asked for again. Its server asks much more often.
 const ALLOWED_FOR: Duration = Duration::from_secs(30);
@@ -144,17 +143,17 @@ impl DisruptionService {
     /// # Errors
     /// If the members are not known.
     pub async fn end_earlier(&self) -> Result<(), AppError> {
-        let (own, _, members) = self.members.views(STATUS_TIMEOUT).await?;
+        let view = self.members.view().await?;
         let request = EndRequest { node: self.node().to_owned(), id: None };
-        self.post::<()>(&self.others(&members, own), "/v1/disruption/end", &request).await;
+        self.post::<()>(&self.others(&view.members), "/v1/disruption/end", &request).await;
         Ok(())
     }
 
     /// The other members that have a launcher, with their names.
-    fn others(&self, members: &[MemberView], own: u64) -> Vec<(String, ServerUrl)> {
-        let url = |member: &MemberView| self.cluster.directory.control_url(&format!("{:x}", member.id));
-        let others = members.iter().filter(|member| member.id != own);
-        others.filter_map(|member| Some((member.name.clone(), url(member)?))).collect()
+    fn others(&self, members: &[Member]) -> Vec<(String, ServerUrl)> {
+        let url = |member: &Member| self.cluster.context.directory.control_url(&member.listed.id);
+        let others = members.iter().filter(|member| !member.is_self);
+        others.filter_map(|member| Some((member.listed.name.clone(), url(member)?))).collect()
     }
 
     fn node(&self) -> &str {
@@ -208,21 +207,20 @@ impl DisruptionService {
         if self.known().allowed.is_some() {
             return Ok(Err(NotDisrupted::Busy));
         }
-        let (own, leader, members) = match self.observe().await {
+        let view = match self.observe().await {
             Ok(seen) => seen,
             Err(failure) => return Ok(Err(self.unfit(failure.to_report().message))),
         };
-        if let Some(why) = obstacle(&members, own) {
+        if let Some(why) = obstacle(&view.members, view.own) {
             return Ok(Err(self.unfit(why)));
         }
-        let leads = members.iter().find(|member| member.id == leader);
         let request = DisruptionRequest {
             node: self.node().to_owned(),
-            leader: leads.map(|member| node_name(&member.name).to_owned()),
+            leader: view.member(view.leader).map(|leader| leader.node.clone()),
             operation: operation.map(str::to_owned),
         };
         let id = random_digits().map_err(crate::error::system_error("get random numbers"))?;
-        let attempt = Attempt { id, request, others: self.others(&members, own) };
+        let attempt = Attempt { id, request, others: self.others(&view.members) };
         let refused = self.ask(&attempt).await.into_iter().find_map(|answer| match answer {
             DisruptionAnswer::Allowed => None,
             DisruptionAnswer::Later => Some(NotDisrupted::Busy),
@@ -245,9 +243,9 @@ impl DisruptionService {
         }
     }
 
-    /// The ID of this member, that of the leader, and all members, also one that has joined a moment ago.
-    async fn observe(&self) -> Result<(u64, u64, Vec<MemberView>), AppError> {
-        let seen = self.members.views(STATUS_TIMEOUT).await?;
+    /// All members, also one that has joined a moment ago.
+    async fn observe(&self) -> Result<ClusterView, AppError> {
+        let seen = self.members.view().await?;
         self.cluster.present_members(&self.cluster.facts()?).await?;
         Ok(seen)
     }

@@ -59,10 +59,11 @@ impl HistoryService {
         let fsyncs = etcd_metrics::fsyncs(&self.context.config).await;
         let fsync_ms = fsyncs.since(before).quantile_99().filter(|seconds| seconds.is_finite());
         *before = fsyncs;
-        let servers = self.view.present().map(|view| view.facts()).unwrap_or_default();
-        let round_trips: BTreeMap<String, f64> = servers
-            .into_iter()
-            .filter_map(|server| Some((server.node, server.round_trip?.as_secs_f64() * 1000.0)))
+        let view = self.view.present();
+        let round_trips: BTreeMap<String, f64> = view
+            .iter()
+            .flat_map(|view| &view.servers)
+            .filter_map(|server| Some((server.node().to_owned(), server.round_trip?.as_secs_f64() * 1000.0)))
             .collect();
         Some(Sample {
             at: clock::unix_seconds(clock::now()),

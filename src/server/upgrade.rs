@@ -11,12 +11,12 @@ use crate::boltdb::walk::{CONTINUE, Flow, Visitor};
 use crate::datadir::Datastore;
 use crate::error::{AppError, ErrorReport, diagnostic};
 use crate::etcd::data_state::has_v2_data;
-use crate::etcd::members::{self, MemberDetail, STATUS_TIMEOUT};
 use crate::job::blocking;
 use crate::plan::etcd_version::{self, DataFacts, RunningFacts};
-use crate::plan::membership::{ListedMember, node_name};
+use crate::plan::membership::ListedMember;
 use crate::server::cluster::service::ClusterService;
 use crate::server::context::Context;
+use crate::server::members;
 use crate::snapshot::data_facts;
 use crate::snapshot::live::PinnedDatabase;
 use crate::version::Version;
@@ -71,11 +71,8 @@ pub async fn check(context: &Context, next: Version) -> Result<(), AppError> {
 
 /// What the members run, as far as they answer, by node.
 pub async fn versions(context: &Context, members: &[ListedMember]) -> Vec<(String, Version)> {
-    let details = members::details(&context.data, members.to_vec(), STATUS_TIMEOUT).await;
-    let version = |detail: MemberDetail| {
-        Some((node_name(&detail.listed.name).to_owned(), detail.status.ok()?.version.parse::<Version>().ok()?))
-    };
-    details.into_iter().filter_map(version).collect()
+    let asked = members::ask(context, members.to_vec()).await;
+    asked.iter().filter_map(|member| Some((member.node.clone(), member.version()?))).collect()
 }
 
 /// Whether etcd asks its clients for users, as far as that can be read.
@@ -115,7 +112,7 @@ pub async fn check_all(cluster: &Arc<ClusterService>, next: Version) -> Result<V
     let mut servers: Vec<ServerUpgrade> = others()
         .map(|member| {
             let refusal = answers.remove(&member.id).and_then(Result::ok);
-            let node = node_name(&member.name).to_owned();
+            let node = cluster.context.node_of(member);
             ServerUpgrade { node, is_known: refusal.is_some(), refusal: refusal.flatten() }
         })
         .collect();

@@ -1,17 +1,15 @@
-//! `quorate member list`, and which member a name means.
+//! `quorate member list`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::api::members::{MemberItem, MemberList, MemberRole};
-use crate::api::status::{ServerStatus, ServerView};
+use crate::api::status::ServerStatus;
 use crate::cli::output::{self, Column, Format, WIDTH, table};
 use crate::cli::request::ask;
 use crate::cli::servers::summary;
 use crate::client::ControlTarget;
 use crate::datadir::Datastore;
 use crate::error::{AppError, Exit, with_given_flags};
-use crate::plan::membership::node_name;
 use crate::text::{escape_control, format_bytes};
 
 /// The server asks all members at the same time, each for two seconds.
@@ -31,13 +29,12 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(target: &ControlTarget, args: &Args) -> Result<Exit, AppError> {
-    let (members, status) = (ask(target, "/v1/members", REQUEST_TIMEOUT)?, status(target));
-    let datastore = status.as_ref().map(|status| status.datastore);
-    let list = described(members, &names_of(status));
+    let list = described(ask(target, "/v1/members", REQUEST_TIMEOUT)?);
     if !output::structured(&list, args.output)? {
         let columns = output::columns().unwrap_or(WIDTH);
         let mut text = text(&list, columns);
-        if datastore == Some(Datastore::Sqlite) {
+        let status = || ask::<ServerStatus>(target, "/v1/status", REQUEST_TIMEOUT);
+        if list.size.members == 1 && status().is_ok_and(|status| status.datastore == Datastore::Sqlite) {
             let migrate = with_given_flags("quorate datastore migrate --to=etcd");
             text.push_str("SQLite is for one server. For three, stop it and move its data to an etcd:\n  ");
             text.push_str(&(migrate + "\n"));
@@ -47,13 +44,8 @@ pub(super) fn run(target: &ControlTarget, args: &Args) -> Result<Exit, AppError>
     Ok(Exit::Done)
 }
 
-/// With the present node names, by which the members are sorted.
-fn described(mut list: MemberList, names: &BTreeMap<String, PresentName>) -> MemberList {
-    for item in &mut list.items {
-        if let Some(name) = names.get(&item.id) {
-            item.node.clone_from(&name.node);
-        }
-    }
+/// Sorted by node name.
+fn described(mut list: MemberList) -> MemberList {
     list.items.sort_by(|left, right| (&left.node, &left.id).cmp(&(&right.node, &right.id)));
     // A member has a leader only with a quorum, also where others do not answer here.
     list.size.has_quorum |= list.items.iter().any(|item| item.role != MemberRole::Unreachable);
@@ -118,74 +110,22 @@ fn shown(item: &MemberItem) -> String {
     escape_control(if item.node.is_empty() { &item.id } else { &item.node })
 }
 
-// Node names of members: as they are now, and as etcd knows them.
-
-/// The timeout of the status request.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(super) struct PresentName {
-    pub(super) node: String,
-    /// etcd knows the member by the name that its node had when it was added.
-    pub(super) is_new: bool,
-}
-
-fn status(target: &ControlTarget) -> Option<ServerStatus> {
-    ask(target, "/v1/status", STATUS_TIMEOUT).ok()
-}
-
-/// Present node names by member id.
-pub(super) fn present_names(target: &ControlTarget) -> BTreeMap<String, PresentName> {
-    names_of(status(target))
-}
-
-fn names_of(status: Option<ServerStatus>) -> BTreeMap<String, PresentName> {
-    // A member whose name is not known there yet is called by its id.
-    let named = |status: ServerStatus| {
-        let servers = status.servers.into_iter().filter(|server| !server.node.is_empty() && server.node != server.id);
-        let name = |server: ServerView| {
-            let is_new = node_name(&server.name) != server.node;
-            (server.id, PresentName { node: server.node, is_new })
-        };
-        servers.map(name).collect()
-    };
-    status.map(named).unwrap_or_default()
-}
-
-/// etcd knows the name that a server joined with: gives the present one instead.
-pub(super) fn rename(names: &BTreeMap<String, PresentName>, id: &str, node: &mut String) {
-    if let Some(present) = names.get(id) {
-        node.clone_from(&present.node);
-    }
-}
-
-/// The member that is meant: its id for a node name that etcd does not know. Anything else is compared with what etcd knows.
-pub(super) fn meant(names: &BTreeMap<String, PresentName>, given: &str) -> String {
-    let mut named = names.iter().filter(|(_, name)| name.node == given);
-    match (named.next(), named.next()) {
-        (Some((id, name)), None) if name.is_new => id.clone(),
-        _ => given.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::members::Size;
 
     #[test]
-    fn members_are_shown_by_their_present_names_and_one_with_a_leader_has_a_quorum() {
+    fn members_are_sorted_by_name_and_one_with_a_leader_has_a_quorum() {
         let item =
             |id: &str, node: &str, role| MemberItem { id: id.into(), node: node.into(), role, ..MemberItem::default() };
         let size = Size { members: 3, voters: 3, reachable: 1, quorum: 2, failures_tolerated: 0, has_quorum: false };
         let items = vec![item("1", "b", MemberRole::Unreachable), item("2", "a", MemberRole::Voter)];
-        let list = described(
-            MemberList { items, size },
-            &[("2".to_owned(), PresentName { node: "db2".into(), is_new: true })].into(),
-        );
-        assert_eq!(list.items.iter().map(|item| item.node.as_str()).collect::<Vec<_>>(), ["b", "db2"]);
+        let list = described(MemberList { items, size });
+        assert_eq!(list.items.iter().map(|item| item.node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
         assert!(list.size.has_quorum && list.size.reachable == 1);
         let items = vec![item("1", "b", MemberRole::Unreachable)];
-        assert!(!described(MemberList { items, size }, &BTreeMap::new()).size.has_quorum);
+        assert!(!described(MemberList { items, size }).size.has_quorum);
     }
 
     #[test]

@@ -9,7 +9,6 @@ use clap::Subcommand;
 use crate::api::members::{LeaderMoved, MoveLeaderRequest, PromoteRequest, Promoted};
 use crate::cli::interrupt;
 use crate::cli::locate::{Intent, locate};
-use crate::cli::member::list::{meant, present_names, rename};
 use crate::cli::options::ClientOptions;
 use crate::cli::output::{self, Format};
 use crate::cli::request::{call_server, target};
@@ -81,11 +80,8 @@ struct PromoteArgs {
 }
 
 fn promote(target: &ControlTarget, args: &PromoteArgs) -> Result<Exit, AppError> {
-    let names = present_names(target);
-    let request = PromoteRequest { node: meant(&names, &args.node) };
-    let mut promoted: Promoted =
-        call_server(target, "/v1/members/promote", &request, "quorate member list", |_, _, _| {})?;
-    rename(&names, &promoted.member.id, &mut promoted.member.node);
+    let request = PromoteRequest { node: args.node.clone() };
+    let promoted: Promoted = call_server(target, "/v1/members/promote", &request, "quorate member list", |_, _, _| {})?;
     if !output::structured(&promoted, args.output)? {
         let member = &promoted.member;
         let line = format!("{} ({}) votes now\n", escape_control(&member.node), escape_control(&member.id));
@@ -110,13 +106,9 @@ struct MoveLeaderArgs {
 }
 
 fn move_leader(target: &ControlTarget, args: &MoveLeaderArgs) -> Result<Exit, AppError> {
-    let names = present_names(target);
-    let request = MoveLeaderRequest { node: args.node.as_ref().map(|node| meant(&names, node)) };
-    let mut moved: LeaderMoved =
+    let request = MoveLeaderRequest { node: args.node.clone() };
+    let moved: LeaderMoved =
         call_server(target, "/v1/members/move-leader", &request, "quorate member list", |_, _, _| {})?;
-    for member in [&mut moved.from, &mut moved.to] {
-        rename(&names, &member.id, &mut member.node);
-    }
     if !output::structured(&moved, args.output)? {
         let LeaderMoved { from, to, took_ms } = &moved;
         let (before, now) = (escape_control(&from.node), escape_control(&to.node));

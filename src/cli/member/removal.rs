@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 
 use crate::api::members::{RemoveRequest, Removed, Size};
 use crate::cli::confirm::confirm;
-use crate::cli::member::list::{meant, present_names, rename};
 use crate::cli::output::{self, Column, Format, WIDTH, fitted, table};
 use crate::cli::progress::Progress;
 use crate::cli::request::{call_server, query_server};
@@ -42,19 +41,13 @@ pub(super) fn remove(
     node: Option<&str>,
     options: &RemovalOptions,
 ) -> Result<Exit, AppError> {
-    let names = present_names(target);
-    let renamed = |mut removed: Removed| {
-        rename(&names, &removed.id, &mut removed.node);
-        removed
-    };
     let request = |node: &str, dry_run: bool| RemoveRequest {
         node: node.to_owned(),
         may_return: options.may_return,
         no_snapshot: options.no_snapshot,
         dry_run,
     };
-    let node = node.map(|node| meant(&names, node)).unwrap_or_default();
-    let planned = renamed(query_server(target, path, &request(&node, true))?);
+    let planned: Removed = query_server(target, path, &request(node.unwrap_or_default(), true))?;
     if options.dry_run {
         return print(&planned, options);
     }
@@ -71,7 +64,7 @@ pub(super) fn remove(
         progress.set_of(what, done, all);
     })?;
     drop(progress);
-    print(&renamed(removed), options)
+    print(&removed, options)
 }
 
 fn print(removed: &Removed, options: &RemovalOptions) -> Result<Exit, AppError> {

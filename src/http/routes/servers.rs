@@ -8,19 +8,19 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::api::members::{MemberRole, Size};
-use crate::api::status::{Reachable, ServerStatus, ServerView};
+use crate::api::status::{OwnStatus, Reachable, ServerStatus, ServerView};
 use crate::clock;
 use crate::etcd::settings::Addresses;
-use crate::plan::cluster_health::{self, LauncherSeen};
-use crate::plan::membership::{ClusterSize, ListedMember, node_name};
-use crate::server::cluster::look::{SeenServer, View};
+use crate::plan::cluster_health::{self, LauncherSeen, ServerSeen};
+use crate::plan::membership::{ClusterSize, ListedMember, Member};
+use crate::server::cluster::look::View;
 use crate::server::members;
 use crate::server::state::ServerState;
 
 /// Adds all servers, and what the cluster survives.
 pub(super) fn add(status: &mut ServerStatus, state: &ServerState, view: Option<&View>) {
     status.servers = match view {
-        Some(view) => view.servers.iter().map(row).collect(),
+        Some(view) => view.servers.iter().map(|seen| row(seen, view.statuses.get(&seen.member.listed.id))).collect(),
         None => status.member.as_ref().and_then(|_| alone(state)).into_iter().collect(),
     };
     status.servers_seen = view.map(|view| clock::rfc3339(view.taken));
@@ -38,7 +38,7 @@ fn size(state: &ServerState, view: Option<&View>) -> Size {
         let count = usize::from(state.context.facts().ok().is_some());
         ClusterSize { members: count, voters: count, reachable: count, shares_database: false }
     };
-    members::size(view.map_or_else(single, |view| cluster_health::size(&view.facts())))
+    members::size(view.map_or_else(single, |view| cluster_health::size(&view.servers)))
 }
 
 /// The row of a single server.
@@ -64,38 +64,43 @@ fn alone(state: &ServerState) -> Option<ServerView> {
     })
 }
 
-fn row(seen: &SeenServer) -> ServerView {
-    let (item, report) = (seen.item.clone(), seen.report.as_ref());
+/// `status`: what its launcher says of itself.
+fn row(seen: &ServerSeen, status: Option<&OwnStatus>) -> ServerView {
+    let Member { listed, node, is_self, role, report, reason, lag, .. } = seen.member.clone();
+    let said = status.and_then(|status| status.member.as_ref()).filter(|_| seen.member.serves());
+    let numbers = report.as_ref().map(|report| [report.revision, report.db_size, report.db_in_use]);
+    let numbers = numbers.or(said.map(|said| [said.revision, said.db_size, said.db_in_use]));
+    let [revision, db_size, db_in_use] = numbers.map(|all| all.map(Some)).unwrap_or_default();
     let (reachable, silent) = match &seen.launcher {
         LauncherSeen::Answers => (Reachable::ControlApi, None),
-        _ if item.version.is_none() => (Reachable::No, None),
+        _ if report.is_none() => (Reachable::No, None),
         LauncherSeen::Unknown | LauncherSeen::Waits => (Reachable::Etcd, None),
         LauncherSeen::Silent(why) | LauncherSeen::Foreign(why) => {
             (Reachable::Etcd, Some(format!("its launcher does not answer: {why}")))
         }
     };
     ServerView {
-        node: if item.node.is_empty() { node_name(&item.name).to_owned() } else { item.node },
-        id: item.id,
-        name: item.name,
-        role: item.role,
-        is_learner: item.is_learner,
-        is_self: item.is_self,
+        node,
+        id: listed.id,
+        name: listed.name,
+        role,
+        is_learner: listed.is_learner,
+        is_self,
         reachable,
-        reason: item.reason.or(silent),
-        health: report.map(|report| report.status.health),
-        control_url: seen.control_url.clone(),
-        peer_urls: item.peer_urls,
-        client_urls: item.client_urls,
-        version: report.map(|report| report.status.launcher.version.clone()),
-        etcd_version: item.version,
-        revision: item.revision,
-        raft_lag: item.raft_lag,
-        db_size: item.db_size,
-        db_in_use: item.db_in_use,
-        round_trip_ms: report.map(|report| (report.round_trip.as_secs_f64() * 100_000.0).round() / 100.0),
-        clock_offset_ms: report.and_then(|report| report.clock).map(|clock| clock.millis),
-        certificates: report.map(|report| report.status.certificates.clone()).unwrap_or_default(),
+        reason: reason.or(silent),
+        health: status.map(|status| status.health),
+        control_url: seen.control_url.as_ref().and_then(|url| url.parse().ok()),
+        peer_urls: listed.peer_urls,
+        client_urls: listed.client_urls,
+        version: status.map(|status| status.launcher.version.clone()),
+        etcd_version: report.map(|report| report.version),
+        revision,
+        raft_lag: lag,
+        db_size,
+        db_in_use,
+        round_trip_ms: seen.round_trip.map(|taken| (taken.as_secs_f64() * 100_000.0).round() / 100.0),
+        clock_offset_ms: seen.clock.map(|clock| clock.millis),
+        certificates: status.map(|status| status.certificates.clone()).unwrap_or_default(),
     }
 }
 
@@ -105,19 +110,12 @@ pub(super) fn client_urls(state: &ServerState) -> Vec<String> {
     let (own, members): (String, Vec<ListedMember>) = match (state.context.facts().ok(), state.view.present()) {
         (Some(facts), _) => (facts.member_id, facts.member_list),
         (None, Some(view)) => {
-            let own = view.servers.iter().find(|server| server.item.is_self).map(|server| server.item.id.clone());
-            let listed = view.servers.iter().map(|server| ListedMember {
-                id: server.item.id.clone(),
-                name: server.item.name.clone(),
-                client_urls: server.item.client_urls.clone(),
-                is_learner: server.item.is_learner,
-                ..ListedMember::default()
-            });
-            (own.unwrap_or_default(), listed.collect())
+            let own = view.members().find(|member| member.is_self).map(|member| member.listed.id.clone());
+            (own.unwrap_or_default(), view.members().map(|member| member.listed.clone()).collect())
         }
         (None, None) => return vec![local],
     };
-    state.life.borrow().client_urls(local, &own, &members)
+    state.life.borrow().client_urls(&state.context, local, &own, &members)
 }
 
 type Labels = [(&'static str, String); 1];
@@ -126,8 +124,8 @@ type Labels = [(&'static str, String); 1];
 pub(super) fn register(registry: &mut Registry, state: &ServerState) {
     let view = state.view.present();
     let size = size(state, view.as_deref());
-    let is_reachable = |server: &&SeenServer| server.item.role != MemberRole::Unreachable;
-    let reachable = view.as_ref().map_or(size.reachable, |view| view.servers.iter().filter(is_reachable).count());
+    let reachable =
+        view.as_ref().map_or(size.reachable, |view| view.members().filter(|member| member.serves()).count());
     for (name, help, count) in [
         ("cluster_members", "Members of the cluster, learners included", size.members),
         ("cluster_voters", "Members that vote", size.voters),
@@ -143,11 +141,11 @@ pub(super) fn register(registry: &mut Registry, state: &ServerState) {
     registry.register("cluster_leader_changes", help, ConstCounter::new(state.view.leader_changes()));
     let (round_trips, offsets) =
         (Family::<Labels, Gauge<f64, AtomicU64>>::default(), Family::<Labels, Gauge<f64, AtomicU64>>::default());
-    let reports = view.iter().flat_map(|view| &view.servers);
-    for (server, report) in reports.filter_map(|server| Some((server, server.report.as_ref()?))) {
-        let labels = [("node", server.facts().node)];
-        round_trips.get_or_create(&labels).set(report.round_trip.as_secs_f64());
-        if let Some(clock) = report.clock {
+    for server in view.iter().flat_map(|view| &view.servers) {
+        let Some(round_trip) = server.round_trip else { continue };
+        let labels = [("node", server.node().to_owned())];
+        round_trips.get_or_create(&labels).set(round_trip.as_secs_f64());
+        if let Some(clock) = server.clock {
             #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats")]
             offsets.get_or_create(&labels).set(clock.millis as f64 / 1000.0);
         }

@@ -39,7 +39,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let mut status = observe(&state, &sample, condition::assess_now(&state));
     servers::add(&mut status, &state, view.as_deref());
     // Also where fewer voters answer here.
-    let has_leader = |view: &View| cluster_health::quorum_seen(&view.facts()) == QuorumSeen::Present;
+    let has_leader = |view: &View| cluster_health::quorum_seen(&view.servers) == QuorumSeen::Present;
     status.size.has_quorum |= view.as_deref().is_some_and(has_leader);
     status.maintenance = state.pause.present().await;
     answer(&status)

@@ -7,6 +7,7 @@ use std::error::Error as _;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -355,19 +356,14 @@ impl Joiner<'_> {
 
     /// The peer URLs of voters that are not reached from here.
     async fn probe_members(&self, info: &ClusterInfo) -> Vec<Unreached> {
-        let mut probes = JoinSet::new();
         let own = Addresses::peer_url(self.config);
-        for member in info.members.iter().filter(|member| !member.is_learner) {
-            for url in member.peer_urls.iter().filter(|url| **url != own).cloned() {
-                let data = self.data.clone();
-                probes.spawn(async move {
-                    let error = peer::probe_etcd(&data, &url).await.err()?;
-                    let because = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-                    Some(Unreached { url, why: format!("{error}{because}") })
-                });
-            }
-        }
-        probes.join_all().await.into_iter().flatten().collect()
+        let voters = info.members.iter().filter(|member| !member.is_learner);
+        let probes = voters.flat_map(|member| &member.peer_urls).filter(|url| **url != own).map(|url| async move {
+            let error = peer::probe_etcd(self.data, url).await.err()?;
+            let because = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+            Some(Unreached { url: url.clone(), why: format!("{error}{because}") })
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     fn settings(&self) -> CommonSettings {
@@ -378,6 +374,7 @@ impl Joiner<'_> {
     /// The intention, which survives an interrupted join.
     fn record(&self, info: &ClusterInfo) -> ClusterRecord {
         let server = |member: &crate::api::cluster::ClusterMember| ServerRecord {
+            node: member.node.clone(),
             name: member.name.clone(),
             member_id: member.id.clone(),
             control_url: member.control_url.as_ref().map(ServerUrl::to_string),

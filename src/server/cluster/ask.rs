@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 
 use crate::client::{ClientTls, Credentials, RemoteConnection, RemoteError};
 use crate::clock;
@@ -144,57 +145,47 @@ impl Survey {
             Ok(Err(error)) => return tracing::debug!(%error, "cannot ask the other servers without certificates"),
             Err(_) => return,
         };
-        let mut asked = JoinSet::new();
-        let all = urls.iter().map(|url| (url, false)).chain(former.iter().map(|url| (url, true)));
-        for (url, is_former) in all.filter(|(url, _)| !self.heard.contains_key(url)) {
-            let (url, credentials, request) = (url.clone(), Credentials::Launcher(tls.clone()), request.clone());
-            asked.spawn(async move {
-                if is_former && !is_there(&url).await {
+        let credentials = &Credentials::Launcher(tls);
+        let mut asked = FuturesUnordered::new();
+        for url in urls.iter().chain(former).filter(|url| !self.heard.contains_key(url)).cloned() {
+            asked.push(async move {
+                if !urls.contains(&url) && !is_there(&url).await {
                     return (url, None);
                 }
-                let answer = tokio::time::timeout(TIMEOUT, ask_one(&url, &credentials, &request)).await;
+                let answer = tokio::time::timeout(TIMEOUT, ask_one(&url, credentials, request)).await;
                 (url, answer.ok())
             });
         }
-        // Each has its own timeout.
-        let all = async {
-            while let Some(answered) = asked.join_next().await {
-                let Ok((url, answer)) = answered else { continue };
-                match answer {
-                    None => {
-                        self.is_incomplete = true;
-                        tracing::debug!(%url, "another server does not answer in time");
+        while let Some((url, answer)) = asked.next().await {
+            match answer {
+                None => {
+                    self.is_incomplete = true;
+                    tracing::debug!(%url, "another server does not answer in time");
+                }
+                Some(Ok(answer)) => {
+                    // Now: the others may be waited for.
+                    let answer = SurveyAnswer { heard: Some(clock::unix_seconds(clock::now())), ..answer };
+                    let is_enough = is_decisive(&answer);
+                    self.heard.insert(url, Some(answer));
+                    if is_enough {
+                        return;
                     }
-                    Some(Ok(answer)) => {
-                        // Now: the others may be waited for.
-                        let answer = SurveyAnswer { heard: Some(clock::unix_seconds(clock::now())), ..answer };
-                        let is_enough = is_decisive(&answer);
-                        self.heard.insert(url, Some(answer));
-                        if is_enough {
-                            return;
-                        }
+                }
+                Some(Err(error)) if error.is_temporary() && !matches!(error, RemoteError::NotReady { .. }) => {
+                    tracing::debug!(code = error.code().name(), %error, "another server does not answer");
+                }
+                Some(Err(error)) => {
+                    // It may have the CA of another cluster now, which an operator should know.
+                    if !matches!(error, RemoteError::NotQuorate { .. } | RemoteError::NotReady { .. }) {
+                        log_failure!(warn, ErrorReport::of(&error), "another server cannot be asked about the cluster");
                     }
-                    Some(Err(error)) if error.is_temporary() && !matches!(error, RemoteError::NotReady { .. }) => {
-                        tracing::debug!(code = error.code().name(), %error, "another server does not answer");
-                    }
-                    Some(Err(error)) => {
-                        // It may have the CA of another cluster now, which an operator should know.
-                        if !matches!(error, RemoteError::NotQuorate { .. } | RemoteError::NotReady { .. }) {
-                            log_failure!(
-                                warn,
-                                ErrorReport::of(&error),
-                                "another server cannot be asked about the cluster"
-                            );
-                        }
-                        self.heard.insert(url, None);
-                        if matches!(error, RemoteError::CasReplaced { .. }) {
-                            self.newer_cas = Some(error);
-                        }
+                    self.heard.insert(url, None);
+                    if matches!(error, RemoteError::CasReplaced { .. }) {
+                        self.newer_cas = Some(error);
                     }
                 }
             }
-        };
-        all.await;
+        }
     }
 }
 

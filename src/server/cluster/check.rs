@@ -9,7 +9,7 @@ use crate::etcd::peer::{self, Look, ProbeError};
 use crate::job::blocking;
 use crate::pki::{SERVER_CA, token};
 use crate::plan::join::CommonSettings;
-use crate::plan::membership::{ListedMember, node_name};
+use crate::plan::membership::ListedMember;
 use crate::server::cluster::join::AbsentVoters;
 use crate::server::cluster::service::ClusterService;
 
@@ -38,7 +38,7 @@ pub async fn check(service: &Arc<ClusterService>, request: LookRequest) -> Resul
             Some(Ok(found)) => (Some(found), None),
             Some(Err(failure)) => (None, Some(failure.to_report())),
         };
-        Looked { node: node_name(&member.name).to_owned(), found, failure }
+        Looked { node: service.context.node_of(member), found, failure }
     };
     let servers: Vec<Looked> = facts.member_list.iter().map(looked).collect();
     let waits = AbsentVoters::default().describe(service, &facts.member_list).await;

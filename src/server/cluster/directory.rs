@@ -1,4 +1,4 @@
-//! Where the launchers of the other servers are.
+//! Where the launchers of the other servers are, and their node names.
 
 use std::collections::BTreeMap;
 
@@ -58,6 +58,9 @@ impl ServerDirectory {
             if let Some(url) = server.control_url.as_ref().and_then(|text| text.parse().ok()) {
                 directory.learn(&server.member_id, url);
             }
+            if let Some(node) = &server.node {
+                directory.learn_node(&server.member_id, node);
+            }
         }
         directory
     }
@@ -94,6 +97,12 @@ impl ServerDirectory {
     #[must_use]
     pub fn node(&self, member_id: &str) -> Option<String> {
         self.nodes.lock().get(member_id).cloned()
+    }
+
+    /// All that are known, by member id.
+    #[must_use]
+    pub fn nodes(&self) -> BTreeMap<String, String> {
+        self.nodes.lock().clone()
     }
 
     /// Learns where the launchers of `members` are from what they have published in etcd.

@@ -8,16 +8,17 @@ use crate::api::cluster::{AbortRequest, JoinRequest, Joined, ProbeRequest};
 use crate::clock;
 use crate::error::{AppError, Code, system_error};
 use crate::etcd::client::EtcdClient;
-use crate::etcd::members::{self, MembershipRefusal, STATUS_TIMEOUT};
+use crate::etcd::members::MembershipRefusal;
 use crate::etcd::peer;
 use crate::faults;
 use crate::plan::command::Invocation;
 use crate::plan::etcd_version::changes_passwords;
 use crate::plan::join::{self, CommonSettings, JoinStep};
-use crate::plan::membership::{ListedMember, member_number, node_name, quorum};
+use crate::plan::membership::{ListedMember, Member, member_number, quorum};
 use crate::random;
 use crate::server::cluster::error::ClusterError;
 use crate::server::cluster::service::ClusterService;
+use crate::server::members;
 use crate::server::upgrade;
 use crate::shell::quote;
 
@@ -69,7 +70,7 @@ pub async fn join(
     loop {
         let mut etcd = service.etcd().await?;
         let listed = etcd.linearizable_member_list().await?;
-        let step = join::plan(&listed, &request.node, &request.peer_url)?;
+        let step = join::plan(&listed, |member| service.context.node_of(member), &request.node, &request.peer_url)?;
         // Not at each try: while etcd refuses, several a second are made.
         let is_fresh = |(members, at): &(Vec<ListedMember>, Instant)| *members == listed && at.elapsed() < PROBE_VALID;
         if !probed.as_ref().is_some_and(is_fresh) {
@@ -92,7 +93,7 @@ pub async fn join(
                     peer_url = request.peer_url,
                     "a server joins: it was added as a learner"
                 );
-                service.directory.learn(&learner.id, request.control_url.clone());
+                service.context.directory.learn(&learner.id, request.control_url.clone());
                 service.has_learner.store(true, Ordering::Relaxed);
                 faults::point("join::added").map_err(system_error("answer the server that joins"))?;
                 return Ok(Joined { member_id: learner.id, info: service.info_of(&facts, &all) });
@@ -137,9 +138,8 @@ impl AbsentVoters {
             return described.clone();
         }
         let voters = listed.iter().filter(|member| !member.is_learner).cloned().collect();
-        let details = members::details(&service.context.data, voters, STATUS_TIMEOUT).await;
-        let absent: Vec<&ListedMember> =
-            details.iter().filter(|detail| detail.status.is_err()).map(|detail| &detail.listed).collect();
+        let voters = members::ask(&service.context, voters).await;
+        let absent: Vec<&Member> = voters.iter().filter(|voter| voter.report.is_none()).collect();
         let config = &service.context.config;
         let described = describe_absent(&absent, &config.node_name, &config.invocation);
         self.described = Some((clock::monotonic(), described.clone()));
@@ -147,13 +147,9 @@ impl AbsentVoters {
     }
 }
 
-fn describe_absent(absent: &[&ListedMember], node: &str, invocation: &Invocation) -> Option<String> {
-    let word = |member: &ListedMember| match node_name(&member.name) {
-        "" => member.id.clone(),
-        name => name.to_owned(),
-    };
-    let named = |member: &&ListedMember| format!("{} at {}", word(member), member.peer_urls.join(","));
-    let remove = |member: &&ListedMember| invocation.command(&format!("member remove {}", quote(&word(member))));
+fn describe_absent(absent: &[&Member], node: &str, invocation: &Invocation) -> Option<String> {
+    let named = |member: &&Member| format!("{} at {}", member.name(), member.listed.peer_urls.join(","));
+    let remove = |member: &&Member| invocation.command(&format!("member remove {}", quote(member.name())));
     let (names, commands): (Vec<String>, Vec<String>) = absent.iter().map(|one| (named(one), remove(one))).unzip();
     (!absent.is_empty()).then(|| {
         format!(
@@ -188,8 +184,7 @@ async fn replace(
     let others: Vec<ListedMember> =
         listed.iter().filter(|other| other.id != id && !other.is_learner).cloned().collect();
     let voters = others.len();
-    let details = members::details(&service.context.data, others, STATUS_TIMEOUT).await;
-    let reachable = details.iter().filter(|detail| detail.status.is_ok()).count();
+    let reachable = members::ask(&service.context, others).await.iter().filter(|other| other.report.is_some()).count();
     if voters == 0 || reachable < quorum(voters) {
         let member = listed.iter().find(|member| member.id == id);
         return Err(ClusterError::CannotReplace {
@@ -229,7 +224,7 @@ async fn probe_from_all(
             reachable += 1;
             continue;
         }
-        let Some(url) = service.directory.control_url(&voter.id) else {
+        let Some(url) = service.context.directory.control_url(&voter.id) else {
             tracing::warn!(member = voter.name, "the control API of this server is not known; it is not asked");
             continue;
         };
@@ -265,13 +260,12 @@ async fn check_unreached(
     if suspects.is_empty() {
         return Ok(());
     }
-    let details = members::details(&service.context.data, suspects, STATUS_TIMEOUT).await;
-    match details.into_iter().find(|detail| detail.status.is_ok()) {
-        Some(detail) => Err(ClusterError::MemberUnreachable {
+    match members::ask(&service.context, suspects).await.into_iter().find(|suspect| suspect.report.is_some()) {
+        Some(Member { listed, .. }) => Err(ClusterError::MemberUnreachable {
             node: request.node.clone(),
-            member: detail.listed.name.clone(),
-            peer_url: detail.listed.peer_urls.join(","),
-            why: reason(&detail.listed).map(|reason| reason.why.clone()).unwrap_or_default(),
+            member: listed.name.clone(),
+            peer_url: listed.peer_urls.join(","),
+            why: reason(&listed).map(|reason| reason.why.clone()).unwrap_or_default(),
         }
         .into()),
         None => Ok(()),
@@ -302,16 +296,16 @@ mod tests {
 
     #[test]
     fn the_wait_for_absent_members_has_their_names_and_the_command() {
-        let member = |name: &str| ListedMember {
+        let listed = ListedMember {
             id: "1a2b".into(),
-            name: name.into(),
             peer_urls: vec!["https://10.0.0.3:2380".into()],
             ..ListedMember::default()
         };
+        let member = |node: &str| Member { node: node.into(), listed: listed.clone(), ..Member::default() };
         let invocation = Invocation { common: " --data-dir=/srv/x".into(), ..Invocation::default() };
-        let described = |absent: &[&ListedMember]| describe_absent(absent, "n1", &invocation);
+        let described = |absent: &[&Member]| describe_absent(absent, "n1", &invocation);
         assert_eq!(described(&[]), None);
-        let (named, unnamed) = (member("n3-0a1b2c3d"), member(""));
+        let (named, unnamed) = (member("n3"), member(""));
         let one = described(&[&named]).unwrap();
         assert!(one.contains("n3 at https://10.0.0.3:2380") && one.contains("on n1: "), "{one}");
         assert!(one.ends_with("quorate member remove n3 --data-dir=/srv/x"), "{one}");

@@ -17,7 +17,7 @@ use crate::etcd::client::{EtcdClient, MemberFacts};
 use crate::faults;
 use crate::job::blocking;
 use crate::log_failure;
-use crate::plan::membership::{ListedMember, node_name};
+use crate::plan::membership::ListedMember;
 use crate::plan::rejoin::{self, OtherLife, Rejoin, SurveyRequest};
 use crate::random::about;
 use crate::server::cluster::ask::{self, Survey};
@@ -72,10 +72,9 @@ impl LifeState {
     /// Where clients connect: `first`, the URL of this server, whose member is `own`, and then those of the other voters. One that serves
     /// another life is left out: clients would read and write there.
     #[must_use]
-    pub fn client_urls(&self, first: String, own: &str, members: &[ListedMember]) -> Vec<String> {
-        let has_left = |member: &ListedMember| {
-            self.other().is_some_and(|other| other.nodes.iter().any(|node| node == node_name(&member.name)))
-        };
+    pub fn client_urls(&self, context: &Context, first: String, own: &str, members: &[ListedMember]) -> Vec<String> {
+        let has_left =
+            |member: &ListedMember| self.other().is_some_and(|other| other.nodes.contains(&context.node_of(member)));
         let others = members.iter().filter(|member| member.id != own && !member.is_learner && !has_left(member));
         let mut urls = vec![first];
         for url in others.flat_map(|member| &member.client_urls) {

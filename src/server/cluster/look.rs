@@ -1,25 +1,24 @@
 //! One look at all servers of the cluster: each etcd and each launcher is asked at the same time.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 
 use crate::api::cluster::ServerTime;
-use crate::api::members::{MemberItem, MemberRole};
 use crate::api::status::OwnStatus;
 use crate::client::RemoteError;
 use crate::clock;
 use crate::config::server_url::ServerUrl;
 use crate::error::causes;
+use crate::etcd::members::STATUS_TIMEOUT;
 use crate::plan::cluster_health::{self, ClockDifference, LauncherSeen, QuorumSeen, RecentRequests, ServerSeen};
 use crate::plan::command::Invocation;
 use crate::plan::condition::{Condition, Problem};
-use crate::plan::membership::{ListedMember, member_number};
+use crate::plan::membership::{ClusterSize, ListedMember, Member, MemberRole, member_number};
 use crate::server::cluster::service::ClusterService;
 use crate::server::etcd_metrics;
-use crate::server::members;
+use crate::server::members::ClusterView;
 use crate::text::escape_control;
 
 /// The timeout of everything that one launcher is asked for.
@@ -39,56 +38,12 @@ const REMEMBERED_REQUESTS: usize = 20;
 const FIRST_ELECTIONS: u32 = 4;
 
 /// What one launcher says.
-#[derive(Clone, Debug)]
-pub struct LauncherReport {
-    pub status: OwnStatus,
-    pub round_trip: Duration,
+struct LauncherReport {
+    status: OwnStatus,
+    round_trip: Duration,
     /// Whether each request was late.
-    pub(super) late: Vec<bool>,
-    pub clock: Option<ClockDifference>,
-}
-
-/// A server, as it was seen.
-#[derive(Clone, Debug)]
-pub struct SeenServer {
-    pub item: MemberItem,
-    pub control_url: Option<ServerUrl>,
-    pub launcher: LauncherSeen,
-    /// Of another server whose launcher answers.
-    pub report: Option<LauncherReport>,
-    /// How long it has been a learner.
-    pub learner_for: Option<Duration>,
-    /// Of this server: whether its etcd has a leader.
-    pub(super) has_leader: Option<bool>,
-    pub(super) requests: RecentRequests,
-    pub(super) shares_database: bool,
-}
-
-impl SeenServer {
-    /// The facts that its health is assessed by.
-    #[must_use]
-    pub fn facts(&self) -> ServerSeen {
-        let item = &self.item;
-        let report = self.report.as_ref();
-        ServerSeen {
-            node: if item.node.is_empty() { item.id.clone() } else { item.node.clone() },
-            is_self: item.is_self,
-            is_learner: item.is_learner,
-            answers: item.version.is_some(),
-            serves: item.role != MemberRole::Unreachable,
-            has_leader: self.has_leader,
-            failure: item.reason.clone(),
-            launcher: self.launcher.clone(),
-            control_url: self.control_url.as_ref().map(ToString::to_string),
-            own_problem: report.and_then(|report| worst(&report.status)),
-            etcd_version: item.version.as_deref().and_then(|version| version.parse().ok()),
-            clock: report.and_then(|report| report.clock),
-            round_trip: report.map(|report| report.round_trip),
-            requests: self.requests,
-            learner_for: self.learner_for,
-            shares_database: self.shares_database,
-        }
-    }
+    late: Vec<bool>,
+    clock: Option<ClockDifference>,
 }
 
 /// What keeps a server from serving, in its own words.
@@ -102,19 +57,20 @@ fn worst(status: &OwnStatus) -> Option<Problem> {
 #[derive(Clone, Debug)]
 pub struct View {
     pub taken: SystemTime,
-    pub servers: Vec<SeenServer>,
+    pub servers: Vec<ServerSeen>,
+    /// What the other launchers say of themselves, by member id.
+    pub statuses: BTreeMap<String, OwnStatus>,
 }
 
 impl View {
-    #[must_use]
-    pub fn facts(&self) -> Vec<ServerSeen> {
-        self.servers.iter().map(SeenServer::facts).collect()
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.servers.iter().map(|server| &server.member)
     }
 
     /// True if every server takes part fully, and its launcher answers in time.
     pub(super) fn is_calm(&self) -> bool {
         self.servers.iter().all(|server| {
-            matches!(server.item.role, MemberRole::Leader | MemberRole::Voter)
+            matches!(server.member.role, MemberRole::Leader | MemberRole::Voter)
                 && !matches!(server.launcher, LauncherSeen::Silent(_) | LauncherSeen::Foreign(_) | LauncherSeen::Waits)
                 && server.requests.late == 0
         })
@@ -122,17 +78,17 @@ impl View {
 
     /// True if nothing in it is worth another look: a server that was down a moment ago may be back.
     pub(super) fn is_fine(&self) -> bool {
-        self.is_calm() && cluster_health::assess(&self.facts(), Duration::MAX, &Invocation::default()).is_empty()
+        self.is_calm() && cluster_health::assess(&self.servers, Duration::MAX, &Invocation::default()).is_empty()
     }
 
     /// True if there is a leader, and fewer voters than the quorum answer: either others join in, or the leader steps down soon.
     pub(super) fn is_doubtful(&self) -> bool {
-        let facts = self.facts();
-        cluster_health::quorum_seen(&facts) == QuorumSeen::Present && !cluster_health::size(&facts).has_quorum()
+        cluster_health::quorum_seen(&self.servers) == QuorumSeen::Present
+            && !cluster_health::size(&self.servers).has_quorum()
     }
 
     pub(super) fn is_of(&self, members: &[ListedMember]) -> bool {
-        let shown: Vec<_> = self.servers.iter().map(|server| (&server.item.id, server.item.is_learner)).collect();
+        let shown: Vec<_> = self.members().map(|member| (&member.listed.id, member.listed.is_learner)).collect();
         shown.len() == members.len() && members.iter().all(|member| shown.contains(&(&member.id, member.is_learner)))
     }
 }
@@ -181,101 +137,91 @@ async fn has_leader(service: &ClusterService) -> Option<bool> {
 }
 
 /// Asks every server: its etcd, and its launcher if it is known where that is.
-pub(super) async fn look(service: &Arc<ClusterService>, known: &Known, before: &mut SeenBefore) -> View {
-    service.directory.forget_former(&known.members);
+pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut SeenBefore) -> View {
+    let directory = &service.context.directory;
+    directory.forget_former(&known.members);
     before.forget_former(&known.members);
     let others = || known.members.iter().filter(|member| member.id != known.own);
-    let unknown: Vec<_> = others().filter(|member| service.directory.control_url(&member.id).is_none()).collect();
+    let unknown: Vec<_> = others().filter(|member| directory.control_url(&member.id).is_none()).collect();
     if !unknown.is_empty() && service.facts().is_ok() {
-        let learn = async { service.directory.learn_published(&mut service.etcd().await?, unknown.into_iter()).await };
+        let learn = async { directory.learn_published(&mut service.etcd().await?, unknown.into_iter()).await };
         let _ = tokio::time::timeout(LAUNCHER_TIMEOUT, learn).await;
     }
-    let own = member_number(&known.own);
+    let etcds = ClusterView::ask(&service.context, member_number(&known.own), known.members.clone(), STATUS_TIMEOUT);
     let ids: Vec<String> = others().map(|member| member.id.clone()).collect();
-    let (list, mut launchers) =
-        tokio::join!(members::ask(&service.context, own, known.members.clone()), ask_launchers(service, ids));
+    let (ClusterView { members, .. }, mut launchers) = tokio::join!(etcds, ask_launchers(service, ids));
     // Now, and not when the silent ones were asked: a leader steps down meanwhile.
-    let has_leader = if list.size.has_quorum { None } else { has_leader(service).await };
-    let now = clock::monotonic();
-    let server = |mut item: MemberItem| {
-        let since = item.is_learner.then(|| *before.learners.entry(item.id.clone()).or_insert(now));
-        let is_self = item.is_self;
-        let present =
-            if is_self { Some(service.context.config.node_name.clone()) } else { service.directory.node(&item.id) };
-        item.node = present.unwrap_or(item.node);
-        if is_self && has_leader == Some(false) && item.role != MemberRole::Unreachable {
-            (item.role, item.reason) = (MemberRole::Unreachable, Some("it has no leader".to_owned()));
-        }
-        let answer = item.version.as_ref().map(|_| item.role != MemberRole::Unreachable);
-        let mut server = SeenServer {
-            control_url: service.directory.control_url(&item.id),
-            launcher: if is_self { LauncherSeen::Answers } else { LauncherSeen::Unknown },
-            report: None,
-            learner_for: since.map(|since| now.saturating_duration_since(since)),
-            has_leader: answer.or(has_leader).filter(|_| is_self),
-            requests: RecentRequests::default(),
-            shares_database: service.context.binary.datastore.is_shared(),
-            item,
+    let has_leader = if ClusterSize::of(&members).has_quorum() { None } else { has_leader(service).await };
+    let mut view = View { taken: clock::now(), servers: Vec::new(), statuses: BTreeMap::new() };
+    for member in members {
+        let id = member.listed.id.clone();
+        let since = (!member.votes()).then(|| *before.learners.entry(id.clone()).or_insert_with(clock::monotonic));
+        let url = service.control_url().filter(|_| member.is_self).or_else(|| directory.control_url(&id));
+        let mut server = ServerSeen {
+            member,
+            control_url: url.map(|url| url.to_string()),
+            learner_for: since.map(|since| since.elapsed()),
+            ..ServerSeen::default()
         };
-        if let Some(own) = service.control_url().filter(|_| is_self) {
-            server.control_url = Some(own);
-        }
-        match launchers.remove(&server.item.id) {
+        match launchers.remove(&id) {
+            None if server.member.is_self => add_own(&mut server, has_leader),
             None => {}
             Some(Ok(report)) => {
-                add(&mut server.item, &report.status);
-                service.directory.learn_node(&server.item.id, &report.status.node);
-                server.item.node = service.directory.node(&server.item.id).unwrap_or(server.item.node);
-                server.requests = before.add_requests(&server.item.id, &report.late);
-                server.launcher = LauncherSeen::Answers;
-                server.report = Some(report);
+                add_launcher(service, &mut server, &report);
+                server.requests = before.add_requests(&id, &report.late);
+                view.statuses.insert(id, report.status);
             }
             Some(Err(why)) => {
                 // That it was down is no packet loss.
-                before.requests.remove(&server.item.id);
+                before.requests.remove(&id);
                 server.launcher = why;
             }
         }
-        server
-    };
-    let mut servers: Vec<SeenServer> = list.items.into_iter().map(server).collect();
-    servers.sort_by(|left, right| (&left.item.node, &left.item.id).cmp(&(&right.item.node, &right.item.id)));
-    View { taken: clock::now(), servers }
+        view.servers.push(server);
+    }
+    view.servers.sort_by_key(|server| (server.member.node.clone(), server.member.id()));
+    view
 }
 
-/// Adds what a launcher says of its etcd, which does not answer here.
-fn add(item: &mut MemberItem, status: &OwnStatus) {
-    let (None, Some(member)) = (&item.version, &status.member) else { return };
-    if member.id != item.id || member.leader_id == "0" {
+/// Adds what this server knows of itself. `has_leader` is from etcd's metrics, and newer than the report.
+fn add_own(server: &mut ServerSeen, has_leader: Option<bool>) {
+    let member = &mut server.member;
+    if has_leader == Some(false) && member.serves() {
+        member.lose_leader();
+    }
+    server.has_leader = member.report.as_ref().map(|_| member.serves()).or(has_leader);
+    server.launcher = LauncherSeen::Answers;
+}
+
+/// Adds what the launcher of another server says: its name, and the role of its etcd if that does not answer here.
+fn add_launcher(service: &ClusterService, server: &mut ServerSeen, report: &LauncherReport) {
+    server.launcher = LauncherSeen::Answers;
+    server.own_problem = worst(&report.status);
+    (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
+    let (member, said) = (&mut server.member, report.status.member.as_ref());
+    // Another server may have its address now.
+    if said.is_some_and(|said| said.id != member.listed.id) {
         return;
     }
-    item.role = if member.is_leader { MemberRole::Leader } else { MemberRole::Voter };
-    item.revision = Some(member.revision);
-    item.db_size = Some(member.db_size);
-    item.db_in_use = Some(member.db_in_use);
+    service.context.directory.learn_node(&member.listed.id, &report.status.node);
+    member.node = service.context.node_of(&member.listed);
+    if let Some(said) = said.filter(|said| member.report.is_none() && said.leader_id != "0") {
+        member.role = if said.is_leader { MemberRole::Leader } else { MemberRole::Voter };
+    }
 }
 
 /// Asks the launchers of these members at the same time. Those of which it is not known where they are, are missing.
 async fn ask_launchers(
-    service: &Arc<ClusterService>,
+    service: &ClusterService,
     ids: Vec<String>,
 ) -> BTreeMap<String, Result<LauncherReport, LauncherSeen>> {
-    let mut asked = JoinSet::new();
-    for id in ids {
-        let Some(url) = service.directory.control_url(&id) else { continue };
-        let service = service.clone();
-        asked.spawn(async move {
-            let late =
-                || LauncherSeen::Silent(format!("it does not answer within {} ms", LAUNCHER_TIMEOUT.as_millis()));
-            let report = tokio::time::timeout(LAUNCHER_TIMEOUT, ask_launcher(&service, &url)).await;
-            (id, report.unwrap_or_else(|_| Err(late())))
-        });
-    }
-    let mut reports = BTreeMap::new();
-    while let Some(answered) = asked.join_next().await {
-        reports.extend(answered.ok());
-    }
-    reports
+    let late = || LauncherSeen::Silent(format!("it does not answer within {} ms", LAUNCHER_TIMEOUT.as_millis()));
+    let asked = ids.into_iter().map(|id| async move {
+        let url = service.context.directory.control_url(&id)?;
+        let report = tokio::time::timeout(LAUNCHER_TIMEOUT, ask_launcher(service, &url)).await;
+        Some((id, report.unwrap_or_else(|_| Err(late()))))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 async fn ask_launcher(service: &ClusterService, url: &ServerUrl) -> Result<LauncherReport, LauncherSeen> {

@@ -83,7 +83,7 @@ async fn look(service: &ClusterService, pause: &PauseService, progress: &mut Pro
 
 /// What its launcher says of the copy; 0 if it does not answer.
 async fn copied(service: &ClusterService, learner: &ListedMember) -> u64 {
-    let Some(url) = service.directory.control_url(&learner.id) else { return 0 };
+    let Some(url) = service.context.directory.control_url(&learner.id) else { return 0 };
     let asked = async { service.connect(&url).await?.get::<CopyProgress>("/v1/copy").await };
     match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
         Ok(Ok(progress)) => progress.copied,
@@ -101,9 +101,8 @@ async fn evict_if_stalled(
         return;
     }
     progress.asked = Some(now);
-    let details = members::details(&service.context.data, vec![learner.clone()], STATUS_TIMEOUT).await;
-    let applied =
-        details.first().and_then(|detail| detail.status.as_ref().ok()).map_or(0, |report| report.raft_applied_index);
+    let report = members::report_of(&service.context.data, learner, STATUS_TIMEOUT).await;
+    let applied = report.map_or(0, |report| report.raft_applied_index);
     let copied = copied(service, learner).await;
     let (before, bytes_before) = progress.reached;
     if progress.member != learner.id || applied > before || copied > bytes_before {

@@ -68,7 +68,7 @@ async fn exchange(service: &ClusterService, facts: &MemberFacts) -> Result<(), A
         }
     }
     let others = facts.member_list.iter().filter(|member| member.id != facts.member_id);
-    service.directory.learn_published(&mut etcd, others).await?;
+    service.context.directory.learn_published(&mut etcd, others).await?;
     if facts.is_leader {
         remove_strangers(&mut etcd, facts).await?;
     }
@@ -94,7 +94,7 @@ async fn share_lives(service: &ClusterService, etcd: &mut EtcdClient, facts: &Me
             entry.write(etcd).await?;
         }
     } else if let Some(entry) = stored.filter(|entry| !entry.lives.is_empty()) {
-        service.directory.learn_lives(&entry.lives);
+        service.context.directory.learn_lives(&entry.lives);
         blocking(move || file::remember_lives(&data, entry.epoch, entry.lives)).await??;
     }
     Ok(())

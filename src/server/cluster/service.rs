@@ -19,15 +19,13 @@ use crate::job::blocking;
 use crate::pki::seal::Seal;
 use crate::pki::{CaBundle, PkiError};
 use crate::plan::join::CommonSettings;
-use crate::plan::membership::ListedMember;
-use crate::server::cluster::directory::ServerDirectory;
+use crate::plan::membership::{ListedMember, renamed};
 use crate::server::cluster::error::ClusterError;
 use crate::server::context::Context;
 
 #[derive(Debug)]
 pub struct ClusterService {
     pub context: Arc<Context>,
-    pub directory: ServerDirectory,
     /// The control API listens for other servers.
     pub is_listening: AtomicBool,
     /// Joins that are waiting or running here.
@@ -38,9 +36,9 @@ pub struct ClusterService {
 
 impl ClusterService {
     #[must_use]
-    pub fn new(context: Arc<Context>, directory: ServerDirectory, is_listening: bool) -> Self {
+    pub fn new(context: Arc<Context>, is_listening: bool) -> Self {
         let is_listening = AtomicBool::new(is_listening);
-        Self { context, directory, is_listening, joining: AtomicUsize::new(0), has_learner: AtomicBool::new(false) }
+        Self { context, is_listening, joining: AtomicUsize::new(0), has_learner: AtomicBool::new(false) }
     }
 
     /// Where the control API of this server is, if it listens for other servers.
@@ -80,17 +78,20 @@ impl ClusterService {
     pub async fn present_members(&self, facts: &MemberFacts) -> Result<Vec<ListedMember>, ClientError> {
         let mut etcd = self.etcd().await?;
         let members = etcd.member_list().await?;
-        let is_unknown =
-            |member: &&ListedMember| member.id != facts.member_id && self.directory.control_url(&member.id).is_none();
-        self.directory.learn_published(&mut etcd, members.iter().filter(is_unknown)).await?;
+        let is_unknown = |member: &&ListedMember| {
+            member.id != facts.member_id && self.context.directory.control_url(&member.id).is_none()
+        };
+        self.context.directory.learn_published(&mut etcd, members.iter().filter(is_unknown)).await?;
         Ok(members)
     }
 
     pub(super) fn info_of(&self, facts: &MemberFacts, members: &[ListedMember]) -> ClusterInfo {
         let CommonSettings { etcd_version, heartbeat, election } = self.settings();
         let own_url = || self.context.config.control_url();
-        let url = |id: &str| if id == facts.member_id { Some(own_url()) } else { self.directory.control_url(id) };
+        let url =
+            |id: &str| if id == facts.member_id { Some(own_url()) } else { self.context.directory.control_url(id) };
         let member = |listed: &ListedMember| ClusterMember {
+            node: renamed(listed, &self.context.node_of(listed)),
             name: listed.name.clone(),
             id: listed.id.clone(),
             peer_urls: listed.peer_urls.clone(),
@@ -101,8 +102,8 @@ impl ClusterService {
         ClusterInfo {
             cluster_id: facts.cluster_id.clone(),
             epoch: self.context.epoch,
-            lineage: self.directory.lineage(),
-            lives: self.directory.lives(),
+            lineage: self.context.directory.lineage(),
+            lives: self.context.directory.lives(),
             node: self.context.config.node_name.clone(),
             control_url: self.context.config.control_url(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -153,7 +154,7 @@ impl ClusterService {
     /// # Errors
     /// If that is not known yet.
     pub fn control_url_of(&self, member: &ListedMember) -> Result<ServerUrl, ClusterError> {
-        self.directory.control_url(&member.id).ok_or(ClusterError::NoControlUrl)
+        self.context.directory.control_url(&member.id).ok_or(ClusterError::NoControlUrl)
     }
 
     /// Sends one request to the launchers of these members at the same time. Gives the answer of each, by member id; one that does not answer

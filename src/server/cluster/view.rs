@@ -12,9 +12,10 @@ use tokio::sync::{Notify, watch};
 use crate::clock;
 use crate::cluster::record::{AppliedEntry, ClusterRecord};
 use crate::faults;
+use crate::plan::cluster_health::ServerSeen;
 use crate::plan::membership::ListedMember;
 use crate::random::about;
-use crate::server::cluster::look::{Known, PAGE_TIMEOUT, SeenBefore, SeenServer, View, look};
+use crate::server::cluster::look::{Known, PAGE_TIMEOUT, SeenBefore, View, look};
 use crate::server::cluster::service::ClusterService;
 use crate::server::etcd_health::Health;
 
@@ -84,11 +85,13 @@ impl ViewService {
     fn remember_applied(&self, view: &View) {
         let at = clock::unix_seconds(view.taken);
         let mut applied = self.applied.lock();
-        let others = view.servers.iter().map(|server| &server.item).filter(|item| !item.is_self);
-        for (id, index) in others.filter_map(|item| Some((&item.id, item.raft_applied_index?))) {
+        let others = view.members().filter(|member| !member.is_self);
+        for (id, index) in
+            others.filter_map(|member| Some((&member.listed.id, member.report.as_ref()?.raft_applied_index)))
+        {
             applied.insert(id.clone(), AppliedEntry { index, at });
         }
-        applied.retain(|id, _| view.servers.iter().any(|server| server.item.id == *id));
+        applied.retain(|id, _| view.members().any(|member| member.listed.id == *id));
     }
 
     /// What was seen last; `None` for a single server, and before the others were asked.
@@ -153,10 +156,10 @@ impl ViewService {
     /// This member has a leader now, which is newer than the last view: the next one takes seconds while a server is silent.
     fn learn_leader(&self) {
         self.view.send_if_modified(|view| {
-            let is_lost = |server: &SeenServer| server.has_leader == Some(false);
+            let is_lost = |server: &ServerSeen| server.has_leader == Some(false);
             let Some(old) = view.as_ref().filter(|view| view.servers.iter().any(is_lost)) else { return false };
             let mut new = View::clone(old);
-            new.servers.iter_mut().filter(|server| server.item.is_self).for_each(|own| own.has_leader = Some(true));
+            new.servers.iter_mut().filter(|server| server.member.is_self).for_each(|own| own.has_leader = Some(true));
             *view = Some(Arc::new(new));
             true
         });

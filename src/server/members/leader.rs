@@ -8,7 +8,7 @@ use crate::error::ErrorReport;
 use crate::etcd::members::{self, MembershipError, MembershipRefusal, STATUS_TIMEOUT};
 use crate::faults;
 use crate::log_failure;
-use crate::plan::membership::{self, MemberView};
+use crate::plan::membership::{self, Member};
 use crate::server::context::Context;
 use crate::server::members::{Change, ClusterView, MembersError, MembersService, make, observe, reference, shown};
 
@@ -23,20 +23,19 @@ const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn move_leader(service: &MembersService, request: MoveLeaderRequest) -> Result<LeaderMoved, MembersError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     service.check_changeable()?;
-    let (view, _) = observe(&service.context, STATUS_TIMEOUT).await?;
-    let views = view.views();
+    let view = service.view().await?;
     let target = match &request.node {
         Some(name) => view.select(name)?,
-        None => membership::successor(&views, view.leader).cloned().ok_or(MembersError::NoSuccessor)?,
+        None => membership::successor(&view.members, view.leader).ok_or(MembersError::NoSuccessor)?,
     };
-    let refused = |why| Err(MembersError::CannotLead { node: shown(&target), why });
-    if target.is_learner {
+    let refused = |why| Err(MembersError::CannotLead { node: shown(target), why });
+    if !target.votes() {
         return refused("it is a learner, and does not vote");
     }
-    if !target.is_reachable {
+    if !target.serves() {
         return refused("it is unreachable");
     }
-    transfer(&service.context, &view, &target).await
+    transfer(&service.context, &view, target).await
 }
 
 /// Before this member does not serve for a while: if it leads, the one that takes over the soonest becomes the leader.
@@ -49,27 +48,25 @@ pub async fn move_away(service: &MembersService) -> Result<(), MembersError> {
         return Ok(());
     }
     let _turn = service.changing.lock().await;
-    let (view, _) = observe(&service.context, STATUS_TIMEOUT).await?;
+    let view = service.view().await?;
     if view.leader != view.own {
         return Ok(());
     }
-    let target = membership::successor(&view.views(), view.leader).cloned().ok_or(MembersError::NoSuccessor)?;
-    transfer(&service.context, &view, &target).await.map(drop)
+    let target = membership::successor(&view.members, view.leader).ok_or(MembersError::NoSuccessor)?;
+    transfer(&service.context, &view, target).await.map(drop)
 }
 
 /// Makes `target` the leader, unless it is already.
 pub(super) async fn transfer(
     context: &Context,
     view: &ClusterView,
-    target: &MemberView,
+    target: &Member,
 ) -> Result<LeaderMoved, MembersError> {
     let begun = clock::monotonic();
-    let views = view.views();
     let no_leader = MembershipError::Refused { act: "move leadership", refusal: MembershipRefusal::NoLeader };
-    let leader = views.iter().find(|member| member.id == view.leader);
-    let (Some(leader), Some(listed)) = (leader, view.listed(view.leader)) else { return Err(no_leader.into()) };
-    if leader.id != target.id {
-        members::move_leader(&context.data, listed, target.id).await?;
+    let leader = view.member(view.leader).ok_or(no_leader)?;
+    if leader.id() != target.id() {
+        members::move_leader(&context.data, &leader.listed, target.id()).await?;
     }
     let moved = LeaderMoved {
         from: reference(leader),
@@ -117,13 +114,13 @@ async fn try_move_before_stop(context: &Context) -> Result<(), MembersError> {
     if view.leader != view.own {
         return Ok(());
     }
-    let mut views = view.views();
+    let mut candidates = view.members.clone();
     loop {
-        let Some(target) = membership::successor(&views, view.own).cloned() else {
+        let Some(target) = membership::successor(&candidates, view.own).cloned() else {
             return Err(MembersError::NoSuccessor);
         };
-        if let Ok(Ok(())) = tokio::time::timeout(TAKE_OVER_TIMEOUT, client.move_leader(target.id)).await {
-            let own = views.iter().find(|member| member.id == view.own).map(reference);
+        if let Ok(Ok(())) = tokio::time::timeout(TAKE_OVER_TIMEOUT, client.move_leader(target.id())).await {
+            let own = view.member(view.own).map(reference);
             log_moved(&LeaderMoved {
                 from: own.unwrap_or_else(|| reference(&target)),
                 to: reference(&target),
@@ -131,7 +128,7 @@ async fn try_move_before_stop(context: &Context) -> Result<(), MembersError> {
             });
             return Ok(());
         }
-        views.retain(|member| member.id != target.id);
+        candidates.retain(|member| member.id() != target.id());
     }
 }
 
@@ -140,12 +137,12 @@ pub async fn promote(service: &MembersService, request: PromoteRequest) -> Resul
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     let (view, mut client) = observe(&service.context, STATUS_TIMEOUT).await?;
     let learner = view.select(&request.node)?;
-    if !learner.is_learner {
-        return Err(MembersError::NotALearner { node: shown(&learner) });
+    if learner.votes() {
+        return Err(MembersError::NotALearner { node: shown(learner) });
     }
     faults::point("member::before_promote").map_err(MembersError::Step)?;
-    make(Change::Promote(learner.id), &mut client).await?;
-    let member = reference(&learner);
+    make(Change::Promote(learner.id()), &mut client).await?;
+    let member = reference(learner);
     tracing::info!(event = "member-promoted", node = member.node, id = member.id, "the learner is a voter now");
     Ok(Promoted { member })
 }

@@ -10,11 +10,13 @@ pub mod remove;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::members::{MemberItem, MemberList, MemberRef, MemberRole, Size};
+use futures_util::future::join_all;
+
+use crate::api::members::{MemberItem, MemberList, MemberRef, Size};
 use crate::clock;
 use crate::etcd::client::EtcdClient;
-use crate::etcd::members::{self, MemberDetail, MembershipError, MembershipRefusal};
-use crate::plan::membership::{self, ClusterSize, ListedMember, MemberView, SelectError};
+use crate::etcd::members::{self, MembershipError, MembershipRefusal};
+use crate::plan::membership::{self, ClusterSize, ListedMember, Member, SelectError};
 use crate::random;
 use crate::server::context::Context;
 use crate::server::snapshots::service::SnapshotService;
@@ -47,13 +49,12 @@ impl MembersService {
         if self.context.binary.datastore.is_shared() { Err(MembersError::SharesDatabase) } else { Ok(()) }
     }
 
-    /// The id of this member, that of the leader (0 if there is none), and all members. `timeout`: for the status of each.
+    /// All members, each asked for its status.
     ///
     /// # Errors
     /// If the etcd of this server does not answer.
-    pub async fn views(&self, timeout: Duration) -> Result<(u64, u64, Vec<MemberView>), MembersError> {
-        let (view, _) = observe(&self.context, timeout).await?;
-        Ok((view.own, view.leader, view.views()))
+    pub async fn view(&self) -> Result<ClusterView, MembersError> {
+        Ok(observe(&self.context, members::STATUS_TIMEOUT).await?.0)
     }
 }
 
@@ -61,11 +62,10 @@ impl MembersService {
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     /// The id of the member of this server.
-    own: u64,
+    pub own: u64,
     /// The id of the leader; 0 if there is none.
-    leader: u64,
-    members: Vec<MemberDetail>,
-    shares_database: bool,
+    pub leader: u64,
+    pub members: Vec<Member>,
 }
 
 /// Asks etcd on this server for the members, and each member for its status. Works without a quorum.
@@ -76,124 +76,91 @@ async fn observe(context: &Context, timeout: Duration) -> Result<(ClusterView, E
     Ok((ClusterView::ask(context, own, listed, timeout).await, client))
 }
 
-/// The members of a list that is known already, each asked for its status. Works without the etcd of this server, whose id is `own`.
-pub async fn ask(context: &Context, own: u64, listed: Vec<ListedMember>) -> MemberList {
-    ClusterView::ask(context, own, listed, members::STATUS_TIMEOUT).await.list()
+/// Some members of a list that is known already, each asked for its status.
+pub async fn ask(context: &Context, listed: Vec<ListedMember>) -> Vec<Member> {
+    let own = listed.iter().find(|member| member.name == context.member_name).map_or(0, ListedMember::number);
+    ClusterView::ask(context, own, listed, members::STATUS_TIMEOUT).await.members
 }
 
 /// All members, as this server sees them.
 pub async fn list(service: &MembersService) -> Result<MemberList, MembersError> {
-    Ok(observe(&service.context, members::STATUS_TIMEOUT).await?.0.list())
+    let members = service.view().await?.members;
+    Ok(MemberList { size: size(ClusterSize::of(&members)), items: members.into_iter().map(item).collect() })
 }
 
 impl ClusterView {
-    async fn ask(context: &Context, own: u64, listed: Vec<ListedMember>, timeout: Duration) -> Self {
-        let members = members::details(&context.data, listed, timeout).await;
-        // Members that were cut off may still believe in an earlier leader.
-        let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
-        let leader = reports.max_by_key(|report| report.raft_term).map_or(0, |report| report.leader_id);
-        Self { own, leader, members, shares_database: context.binary.datastore.is_shared() }
-    }
-
-    /// The newest index of the log that a member knows.
-    fn last_index(&self) -> u64 {
-        let index = |member: &MemberDetail| member.status.as_ref().ok().map(|report| report.raft_index);
-        self.members.iter().filter_map(index).max().unwrap_or(0)
-    }
-
-    fn views(&self) -> Vec<MemberView> {
-        let last_index = self.last_index();
-        let view = |member: &MemberDetail| {
-            let report = member.status.as_ref().ok();
-            let id = member.listed.number();
-            MemberView {
-                id,
-                name: member.listed.name.clone(),
-                is_learner: member.listed.is_learner,
-                is_reachable: report.is_some_and(|report| report.leader_id != 0),
-                is_leader: id == self.leader,
-                lag: report.map(|report| last_index.saturating_sub(report.raft_applied_index)),
-                version: report.and_then(|report| report.version.parse().ok()),
-                shares_database: self.shares_database,
+    /// Asks all at the same time, for at most `timeout`. Works without the etcd of this server, whose id is `own`.
+    pub async fn ask(context: &Context, own: u64, listed: Vec<ListedMember>, timeout: Duration) -> Self {
+        let ask = |listed: ListedMember| async move {
+            let report = members::report_of(&context.data, &listed, timeout).await;
+            let is_self = listed.number() == own;
+            Member {
+                // A new member has no name in etcd yet.
+                node: if is_self { context.config.node_name.clone() } else { context.node_of(&listed) },
+                is_self,
+                reason: report.as_ref().err().cloned(),
+                report: report.ok(),
+                shares_database: context.binary.datastore.is_shared(),
+                listed,
+                ..Member::default()
             }
         };
-        self.members.iter().map(view).collect()
+        let mut members = join_all(listed.into_iter().map(ask)).await;
+        Self { own, leader: membership::assign_roles(&mut members), members }
     }
 
-    fn list(&self) -> MemberList {
-        let views = self.views();
-        let items = self.members.iter().zip(&views).map(|(member, view)| self.item(member, view)).collect();
-        MemberList { items, size: size(ClusterSize::of(&views)) }
-    }
-
-    fn item(&self, member: &MemberDetail, view: &MemberView) -> MemberItem {
-        let ListedMember { id, name, peer_urls, client_urls, is_learner } = member.listed.clone();
-        let report = member.status.as_ref().ok();
-        let reason = match &member.status {
-            Err(why) => Some(why.clone()),
-            Ok(report) if report.leader_id == 0 => Some("it has no leader".to_owned()),
-            Ok(_) => None,
-        };
-        let role = match (view.is_reachable, view.is_leader, is_learner) {
-            (false, ..) => MemberRole::Unreachable,
-            (true, true, _) => MemberRole::Leader,
-            (true, false, true) => MemberRole::Learner,
-            (true, false, false) => MemberRole::Voter,
-        };
-        MemberItem {
-            node: membership::node_name(&name).to_owned(),
-            id,
-            name,
-            peer_urls,
-            client_urls,
-            role,
-            is_learner,
-            is_self: view.id == self.own,
-            reason,
-            version: report.map(|report| report.version.clone()),
-            revision: report.map(|report| report.revision),
-            raft_term: report.map(|report| report.raft_term),
-            raft_index: report.map(|report| report.raft_index),
-            raft_applied_index: report.map(|report| report.raft_applied_index),
-            raft_lag: view.lag,
-            db_size: report.map(|report| report.db_size),
-            db_in_use: report.map(|report| report.db_in_use),
-        }
+    #[must_use]
+    pub fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id() == id)
     }
 
     /// The one member that `name` names.
-    fn select(&self, name: &str) -> Result<MemberView, MembersError> {
-        let views = self.views();
-        membership::select(&views, name).cloned().map_err(|error| {
-            let name = escape_control(name);
-            match error {
-                SelectError::NoSuchMember => MembersError::NotFound { name, found: names(&views) },
-                SelectError::Ambiguous(ids) => {
-                    let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
-                    MembersError::Ambiguous { name, ids: ids.join(", ") }
-                }
+    fn select(&self, name: &str) -> Result<&Member, MembersError> {
+        membership::select(&self.members, name).map_err(|error| match error {
+            SelectError::NoSuchMember => self.not_found(name),
+            SelectError::Ambiguous(ids) => {
+                let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+                MembersError::Ambiguous { name: escape_control(name), ids: ids.join(", ") }
             }
         })
     }
 
-    fn listed(&self, id: u64) -> Option<&ListedMember> {
-        self.members.iter().map(|member| &member.listed).find(|listed| listed.number() == id)
+    fn not_found(&self, name: &str) -> MembersError {
+        let found: Vec<String> = self.members.iter().map(shown).collect();
+        MembersError::NotFound { name: escape_control(name), found: found.join(", ") }
     }
 }
 
-/// The members by their node names; by the id where there is none yet.
-fn names(views: &[MemberView]) -> String {
-    let names: Vec<String> = views.iter().map(shown).collect();
-    names.join(", ")
+fn shown(member: &Member) -> String {
+    escape_control(member.name())
 }
 
-fn shown(view: &MemberView) -> String {
-    if view.name.is_empty() { format!("{:x}", view.id) } else { escape_control(membership::node_name(&view.name)) }
+fn reference(member: &Member) -> MemberRef {
+    MemberRef { node: member.node.clone(), id: member.listed.id.clone(), name: member.listed.name.clone() }
 }
 
-fn reference(view: &MemberView) -> MemberRef {
-    let (node, name) = (membership::node_name(&view.name).to_owned(), view.name.clone());
-    MemberRef { node, id: format!("{:x}", view.id), name }
+fn item(member: Member) -> MemberItem {
+    let ListedMember { id, name, peer_urls, client_urls, is_learner } = member.listed;
+    let report = member.report.as_ref();
+    MemberItem {
+        node: member.node,
+        id,
+        name,
+        peer_urls,
+        client_urls,
+        role: member.role,
+        is_learner,
+        is_self: member.is_self,
+        reason: member.reason,
+        version: report.map(|report| report.version.clone()),
+        revision: report.map(|report| report.revision),
+        raft_term: report.map(|report| report.raft_term),
+        raft_index: report.map(|report| report.raft_index),
+        raft_applied_index: report.map(|report| report.raft_applied_index),
+        raft_lag: member.lag,
+        db_size: report.map(|report| report.db_size),
+        db_in_use: report.map(|report| report.db_in_use),
+    }
 }
 
 /// The size as in the control API.

@@ -13,11 +13,9 @@ use crate::etcd::members::{self, STATUS_TIMEOUT};
 use crate::faults;
 use crate::job::blocking;
 use crate::log_failure;
-use crate::plan::membership::{self, MemberView, RemovalEffect, RemovalRefusal};
+use crate::plan::membership::{self, Member, RemovalEffect, RemovalRefusal};
 use crate::plan::snapshot_name::NamePrefix;
-use crate::server::members::{
-    Change, ClusterView, MembersError, MembersService, leader, make, names, observe, shown, size,
-};
+use crate::server::members::{Change, ClusterView, MembersError, MembersService, leader, make, observe, shown, size};
 use crate::server::snapshots::save::{self, SaveOrder};
 
 /// The base name of the snapshot, and its reason.
@@ -55,12 +53,12 @@ pub async fn remove(
             selected => selected?,
         },
     };
-    let effect = plan(&view.views(), &member)?;
+    let effect = plan(&view.members, member)?;
     let mut removed = Removed {
-        node: membership::node_name(&member.name).to_owned(),
-        id: format!("{:x}", member.id),
-        name: member.name.clone(),
-        is_self: member.id == view.own,
+        node: member.node.clone(),
+        id: member.listed.id.clone(),
+        name: member.listed.name.clone(),
+        is_self: member.is_self,
         now: Some(size(effect.now)),
         after: Some(size(effect.after)),
         may_return: request.may_return,
@@ -76,15 +74,15 @@ pub async fn remove(
         removed.snapshot = Some(snapshot(service, progress.clone()).await?);
     }
     progress("removing", 0, 0);
-    let (new_leader, is_recorded) = Box::pin(remove_now(service, &member, request.may_return)).await?;
+    let (new_leader, is_recorded) = Box::pin(remove_now(service, member, request.may_return)).await?;
     removed.new_leader = new_leader;
     removed.may_return &= is_recorded;
     removed.done = true;
     Ok(removed)
 }
 
-fn plan(views: &[MemberView], member: &MemberView) -> Result<RemovalEffect, MembersError> {
-    membership::plan_removal(views, member.id).map_err(|refusal| match refusal {
+fn plan(members: &[Member], member: &Member) -> Result<RemovalEffect, MembersError> {
+    membership::plan_removal(members, member.id()).map_err(|refusal| match refusal {
         RemovalRefusal::QuorumLost(size) => MembersError::QuorumLost(size),
         RemovalRefusal::QuorumWouldBeLost(effect) => MembersError::QuorumWouldBeLost { node: shown(member), effect },
         RemovalRefusal::LastVoter => MembersError::LastVoter { node: shown(member) },
@@ -108,7 +106,7 @@ async fn snapshot(
 /// and whether the removal is recorded.
 async fn remove_now(
     service: &MembersService,
-    member: &MemberView,
+    member: &Member,
     may_return: bool,
 ) -> Result<(Option<String>, bool), MembersError> {
     let context = &service.context;
@@ -116,19 +114,14 @@ async fn remove_now(
     let mut client = executor(service, &view, own, member).await?;
     // What a quorum knows, not only this member.
     let listed = client.linearizable_member_list().await.map_err(MembersError::List)?;
-    if listed.len() != view.members.len() || listed.iter().any(|listed| view.listed(listed.number()).is_none()) {
+    if listed.len() != view.members.len() || listed.iter().any(|listed| view.member(listed.number()).is_none()) {
         return Err(MembersError::Changed);
     }
-    let views = view.views();
-    plan(&views, member)?;
-    let removal = Removal {
-        node: membership::node_name(&member.name).to_owned(),
-        by: RemovedBy::Person,
-        may_return,
-        at: clock::rfc3339(clock::now()),
-    };
+    plan(&view.members, member)?;
+    let removal =
+        Removal { node: member.node.clone(), by: RemovedBy::Person, may_return, at: clock::rfc3339(clock::now()) };
     faults::point("member::before_record").map_err(MembersError::Step)?;
-    let announced = removals::announce(&mut client, member.id, &removal).await;
+    let announced = removals::announce(&mut client, member.id(), &removal).await;
     let is_recorded = announced.is_ok();
     match announced {
         // Only without this member there may be room again, since all others must serve for that; or the alarm CORRUPT is over.
@@ -142,26 +135,28 @@ async fn remove_now(
     }
     let removed = async {
         faults::point("member::before_move").map_err(MembersError::Step)?;
-        let successor = membership::successor(&views, member.id);
-        let new_leader = match successor.filter(|_| view.leader == member.id) {
+        let successor = membership::successor(&view.members, member.id());
+        let new_leader = match successor.filter(|_| view.leader == member.id()) {
             Some(successor) => Some(leader::transfer(context, &view, successor).await?.to.node),
             None => None,
         };
         faults::point("member::before_remove").map_err(MembersError::Step)?;
-        make(Change::Remove(member.id), &mut client).await?;
+        make(Change::Remove(member.id()), &mut client).await?;
         Ok(new_leader)
     };
     let done = match removed.await {
-        Err(MembersError::Membership(error)) if error.refusal().is_none() && is_gone(&mut client, member.id).await => {
+        Err(MembersError::Membership(error))
+            if error.refusal().is_none() && is_gone(&mut client, member.id()).await =>
+        {
             Ok(None)
         }
         done => done,
     };
     match done {
         Ok(new_leader) => {
-            let (node, id) = (&removal.node, format!("{:x}", member.id));
+            let (node, id) = (&removal.node, &member.listed.id);
             tracing::warn!(event = "member-removed", node, id, may_return, "the member was removed from the cluster");
-            if member.id == view.own {
+            if member.is_self {
                 record_own(service, &removal).await;
             } else {
                 forget_oldest(&mut client).await;
@@ -172,7 +167,7 @@ async fn remove_now(
             // Without an answer it may have been removed, or still be. A record of a member means nothing.
             let has_no_answer = matches!(&error, MembersError::Membership(error) if error.refusal().is_none());
             if !has_no_answer {
-                let _ = removals::withdraw(&mut client, member.id).await;
+                let _ = removals::withdraw(&mut client, member.id()).await;
             }
             Err(error)
         }
@@ -184,11 +179,11 @@ async fn executor(
     service: &MembersService,
     view: &ClusterView,
     own: EtcdClient,
-    member: &MemberView,
+    member: &Member,
 ) -> Result<EtcdClient, MembersError> {
-    let other = membership::successor(&view.views(), member.id).and_then(|other| view.listed(other.id));
-    match other.filter(|_| member.id == view.own) {
-        Some(other) => members::connect_to(&service.context.data, other).await.map_err(MembersError::List),
+    let other = membership::successor(&view.members, member.id());
+    match other.filter(|_| member.is_self) {
+        Some(other) => members::connect_to(&service.context.data, &other.listed).await.map_err(MembersError::List),
         None => Ok(own),
     }
 }
@@ -224,18 +219,15 @@ async fn allow_return(
     let id = u64::from_str_radix(&request.node, 16).ok().filter(|_| request.node.len() >= MIN_ID_DIGITS);
     let all = removals::all(client).await.map_err(MembersError::List)?;
     let named = all.into_iter().filter(|(member, removal)| {
-        view.listed(*member).is_none() && (removal.node == request.node || Some(*member) == id)
+        view.member(*member).is_none() && (removal.node == request.node || Some(*member) == id)
     });
     let recorded = named.max_by(|(_, one), (_, other)| one.at.cmp(&other.at));
     let unrecorded = || {
         let (node, at) = (String::new(), clock::rfc3339(clock::now()));
-        let member = id.filter(|member| view.listed(*member).is_none())?;
+        let member = id.filter(|member| view.member(*member).is_none())?;
         Some((member, Removal { node, by: RemovedBy::Person, may_return: true, at }))
     };
-    let Some((member, removal)) = recorded.or_else(unrecorded) else {
-        let name = crate::text::escape_control(&request.node);
-        return Err(MembersError::NotFound { name, found: names(&view.views()) });
-    };
+    let (member, removal) = recorded.or_else(unrecorded).ok_or_else(|| view.not_found(&request.node))?;
     let removal = Removal { may_return: true, ..removal };
     if !request.dry_run {
         removals::announce(client, member, &removal).await.map_err(MembersError::Announce)?;

@@ -11,7 +11,7 @@ use crate::error::AppError;
 use crate::etcd::settings::Addresses;
 use crate::host;
 use crate::job::blocking;
-use crate::plan::membership::{node_name, quorum};
+use crate::plan::membership::{check_names, quorum, recorded_node};
 use crate::plan::rejoin::{OwnMember, SurveyRequest};
 use crate::server::cluster::ask::Survey;
 use crate::server::restore_all::error::RestoreRefusal;
@@ -56,7 +56,7 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
     let known = others.into_iter().map(|other| {
         let url = control_url(&other);
         // A member without a name is known by its address.
-        let named = match (node_name(&other.name), &url) {
+        let named = match (recorded_node(&other), &url) {
             ("", Some(url)) => url.host.clone(),
             (name, _) => name.to_owned(),
         };
@@ -75,6 +75,7 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
         control_url: config.control_url(),
     };
     let mut participants = choose(own, known.collect(), exclude)?;
+    check_names(participants.servers.iter().map(|server| server.node.as_str()))?;
     let free = |server: &NewServer| {
         let is_own = server.node == config.node_name;
         let free =

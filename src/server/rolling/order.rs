@@ -9,12 +9,12 @@ use crate::api::rolling::{RollingAct, RollingOperation, RollingRequest, RollingS
 use crate::client::{RemoteError, post_to_all};
 use crate::clock;
 use crate::error::{AppError, Diagnostic as _, system_error};
-use crate::etcd::members::STATUS_TIMEOUT;
 use crate::job::blocking;
 use crate::pki;
-use crate::plan::membership::{MemberView, node_name};
+use crate::plan::membership::{Member, check_names};
 use crate::plan::rolling::{Rank, StepState, obstacle};
 use crate::random::random_digits;
+use crate::server::members::ClusterView;
 use crate::server::rolling::error::RollingRefusal;
 use crate::server::rolling::part::Part;
 use crate::server::rolling::{RollingService, certificates};
@@ -27,12 +27,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// If a member does not serve, or another operation is in progress. Nothing is begun then.
 pub async fn order(service: &RollingService, request: &RollingRequest) -> Result<RollingStatus, AppError> {
-    let (own, leader, members) = service.members.views(STATUS_TIMEOUT).await?;
+    let view = service.members.view().await?;
     // For every member, the others must be able to serve in its place.
-    if let Some(why) = members.iter().find_map(|member| obstacle(&members, member.id)) {
+    if let Some(why) = view.members.iter().find_map(|member| obstacle(&view.members, member.id())) {
         return Err(RollingRefusal::Unfit(why).into());
     }
-    let servers = servers(service, own, leader, &members).await?;
+    check_names(view.members.iter().map(Member::name))?;
+    let servers = servers(service, &view).await?;
     let operation = RollingOperation {
         id: random_digits().map_err(system_error("get random numbers"))?,
         act: request.act,
@@ -79,27 +80,23 @@ pub async fn order(service: &RollingService, request: &RollingRequest) -> Result
 ///
 /// # Errors
 /// If it is not known where the launcher of one is.
-async fn servers(
-    service: &RollingService,
-    own: u64,
-    leader: u64,
-    members: &[MemberView],
-) -> Result<Vec<RollingServer>, AppError> {
+async fn servers(service: &RollingService, view: &ClusterView) -> Result<Vec<RollingServer>, AppError> {
     // One may have joined a moment ago.
     service.cluster.present_members(&service.cluster.facts()?).await?;
-    let leader = members.iter().find(|member| member.id == leader).map(|member| node_name(&member.name));
-    let server = |member: &MemberView| {
-        let (node, control_url) = if member.id == own {
-            (service.node().to_owned(), service.cluster.context.config.control_url())
+    let context = &service.cluster.context;
+    let leader = view.member(view.leader).map(Member::name);
+    let server = |member: &Member| {
+        let node = member.name().to_owned();
+        let url = if member.is_self {
+            Some(context.config.control_url())
         } else {
-            let url = service.cluster.directory.control_url(&format!("{:x}", member.id));
-            let unknown = || RollingRefusal::Unfit(format!("it is not known where the launcher of {} is", member.name));
-            let url = url.ok_or_else(unknown)?;
-            (node_name(&member.name).to_owned(), url)
+            context.directory.control_url(&member.listed.id)
         };
+        let control_url =
+            url.ok_or_else(|| RollingRefusal::Unfit(format!("it is not known where the launcher of {node} is")))?;
         Ok((Rank::new(&node, leader), RollingServer { node, control_url }))
     };
-    Ok(members.iter().map(server).collect::<Result<BTreeMap<_, _>, AppError>>()?.into_values().collect())
+    Ok(view.members.iter().map(server).collect::<Result<BTreeMap<_, _>, AppError>>()?.into_values().collect())
 }
 
 fn unknown(node: &str) -> RollingStep {

@@ -46,6 +46,14 @@ fn a_server_with_data_waits_for_its_address() {
 fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
     let _timed = Timed::start();
     let Some(mut cluster) = voters(3) else { return };
+    // Under a name that etcd does not know, it was given to the clients of the others.
+    cluster[0].stop();
+    cluster[0].name = "db1".into();
+    cluster[0].start_ready();
+    eventually("the new name", || {
+        cluster[1].status();
+        record(&cluster[1])["servers"].to_string().contains("\"db1\"").then_some(())
+    });
     cluster.network().isolate(0);
     cluster[0].stop();
     // Without the network its clock goes wrong, and nothing corrects it before the network is back.
@@ -72,7 +80,7 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
     }
     for number in [1, 2] {
         cluster[number].wait_ready();
-        cluster[number].wait_code(Code::ClusterConflict, &["node1", "--rejoin", "--undo-reset"]);
+        cluster[number].wait_code(Code::ClusterConflict, &["db1", "--rejoin", "--undo-reset"]);
         assert_eq!(cluster[number].retire().len(), 0);
     }
     // Neither clients nor the list of members take the reset server for one of this cluster.

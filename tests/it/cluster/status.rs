@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate::error::Code;
 use serde_json::Value;
 
 use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
@@ -180,6 +181,49 @@ fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
         let planned: Value = serde_json::from_str(planned.succeeds()).unwrap();
         assert!(planned["node"] == "db3" && planned["name"].as_str().unwrap().starts_with("node3-"), "{planned}");
     }
+    cluster.stop();
+}
+
+/// Only lists had the new name. Hints, records of removals and the order of operations had the one that the server had joined with.
+#[test]
+fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_problem() {
+    let _timed = Timed::start();
+    let mut cluster = cluster(&Etcd::usual(), 3);
+    start(&mut cluster);
+    let rename = |node: &mut Node, name: &str| {
+        node.stop();
+        node.name = name.into();
+        node.start_ready();
+    };
+    cluster[0].etcdctl(&["put", "a", "1"]);
+    cluster[0].quorate(&["etcd-snapshot", "save", "--name=one"]).succeeds();
+    let restore = ["etcd", "snapshot-restore", "--name=one", "--dry-run"];
+    rename(&mut cluster[2], "node1");
+    wait_for(&cluster[0], &["node-name-taken"]);
+    for command in [&restore[..], &["rolling-restart", "--dry-run"]] {
+        cluster[0].quorate(command).fails(Code::NodeNameTaken, &["node1", "node-name"]);
+    }
+    rename(&mut cluster[2], "db3");
+    wait_for(&cluster[0], &[]);
+    let order = cluster[0].quorate(&["rolling-restart", "--dry-run", "-o", "json"]);
+    assert!(order.succeeds().contains("db3") && !order.out.contains("node3"), "{order:?}");
+    let record = cluster[0].server_dir().join("cluster.json");
+    eventually("the name in the record", || fs::read_to_string(&record).unwrap().contains("\"db3\"").then_some(()));
+
+    // Where it cannot be asked for its name.
+    cluster[2].stop();
+    cluster[0].quorate(&[&restore[..], &["--exclude=db3"]].concat()).succeeds();
+    cluster[1].stop();
+    cluster[0].stop();
+    let reset = cluster[0].run_server_with(&["--cluster-reset", "--dry-run"]);
+    assert!(format!("{}{}", reset.succeeds(), reset.err).contains("db3 and node2"), "{reset:?}");
+    cluster[0].start();
+    cluster[1].start_ready();
+    wait_for(&cluster[0], &["no-failure-tolerated", "member-unreachable"]);
+    cluster[0].quorate(&["member", "remove", "db3", "--yes"]).succeeds();
+    cluster[0].quorate(&["member", "remove", "db3", "--may-return"]).succeeds();
+    cluster[2].start_ready();
+    wait_for(&cluster[0], &[]);
     cluster.stop();
 }
 
