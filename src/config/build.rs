@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::config::client_certificates::{self, ClientCertificate};
 use crate::config::datastore;
-use crate::config::endpoint::SharedConfig;
+use crate::config::datastore::SharedConfig;
 use crate::config::layers::{Builder, Reader, Resolved};
 use crate::config::model::{
     Config, DashboardConfig, EtcdConfig, LogFormat, MaintenanceConfig, OwnCertificate, SnapshotConfig,

@@ -1,24 +1,23 @@
 //! Files, environment and flags become one typed, validated [`Config`].
 //!
-//! `options` is the table of all options; flags, environment variables, keys of `config.yaml`, `--print-config` and the tests of
-//! `config.yaml.example` are derived from it. `raw` keeps the origin of each value, `files` finds the files, `input` reads one as text,
-//! `yaml` parses it with line numbers, `merge` checks and merges its entries. `kubernetes` recognises files of other programs, `rke1`
-//! translates a `cluster.yml`, `suggest` finds the intended name. `layers` merges the sources by precedence, `value_types` checks single
-//! texts and reads them as they are meant, `build` creates the typed value, `checks` compares options, `s3` configures object storage,
-//! `token_file` reads a token, `load` does all of that and reports, `print` shows values and origins.
+//! | step | files |
+//! |---|---|
+//! | what there is | `options`: flags, variables, keys of `config.yaml` and `--print-config` follow from its table |
+//! | sources | `raw` (flags and variables), `files`, `yaml` (with line numbers), `merge` (entries of files), `layers` (precedence) |
+//! | files of other programs | `kubernetes` recognises them, `rke1` translates a `cluster.yml` |
+//! | single values | `value_types`, `server_url`, `datastore`, `s3`, `client_certificates`, `token_file` |
+//! | the whole | `build` makes the [`Config`] of `model`, `checks` compares options, `load` does all steps |
+//! | what is said | `problem`, `suggest` (the intended name), `print`, `dashboard_file` |
 //!
 //! All problems are reported at once, and nothing starts with an invalid configuration. This module reads files, and never uses the
 //! network.
 
 mod build;
-pub mod changes;
 mod checks;
 mod client_certificates;
 pub mod dashboard_file;
-mod datastore;
-pub mod endpoint;
+pub mod datastore;
 pub mod files;
-mod input;
 pub mod kubernetes;
 pub mod layers;
 mod load;

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::compression::Compression;
 use crate::config::client_certificates::ClientCertificate;
-use crate::config::datastore::Datastore;
-use crate::config::endpoint::SharedConfig;
+use crate::config::datastore::{Datastore, SharedConfig};
 use crate::config::s3::S3Config;
 use crate::config::server_url::ServerUrl;
 use crate::config::value_types::EtcdArg;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use crate::config::{input, value_types};
+use crate::config::{files, value_types};
 use crate::pki;
 use crate::secret::Secret;
 
@@ -64,7 +64,7 @@ pub fn from_reader(input: impl io::Read) -> Result<Secret, TokenFileError> {
     if bytes.len() as u64 > MAX_TOKEN_BYTES {
         return Err(TokenFileError::TooLarge);
     }
-    checked(&input::decode(&bytes).map_err(io::Error::other)?)
+    checked(&files::decode(&bytes).map_err(io::Error::other)?)
 }
 
 /// `text` as a token: a complete one, or a password.

@@ -1,7 +1,7 @@
 //! SIGHUP: reads the configuration again, applies the reloadable keys, and reports those that require a restart. An
 //! invalid configuration changes nothing.
 
-use crate::config::changes::compare;
+use crate::config::layers::compare;
 use crate::config::options::{self, DEFAULT_CONFIG};
 use crate::config::{self, Config, Loaded, RawOptions, Resolved};
 use crate::error::{Diagnostic, ErrorReport};

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 use crate::child::handle::{ChildStatus, Handle, Role, State};
 use crate::clock;
 use crate::config::Config;
-use crate::config::endpoint::Endpoint;
+use crate::config::datastore::Endpoint;
 use crate::datadir::DataDir;
 use crate::etcd::client::{EtcdClient, Expected, MemberFacts, NotHealthy};
 use crate::etcd::settings::Addresses;

@@ -30,7 +30,7 @@ use super::remote::servers::Facts;
 use super::store::{self, Identity, Store, StoreError};
 use crate::boltdb::membership::{Membership, MembershipError};
 use crate::clock;
-use crate::config::endpoint::SharedConfig;
+use crate::config::datastore::SharedConfig;
 use crate::datadir::{DataDir, SQLITE_FILE};
 use crate::durable::{self, WriteError};
 use crate::error::{ErrorReport, causes};

@@ -1,11 +1,10 @@
 //! Object storage: the options `etcd-s3…` and their evaluation.
 //!
 //! Values are kept as text, because a request or the file of `etcd-s3-config-file` may add to them later;
-//! [`S3Config::target`] evaluates them. Secrets never appear in `Debug` output. `endpoint` parses the endpoint, `parse`
-//! other single texts, `settings` reads the files that they name.
+//! [`S3Config::target`] evaluates them. Secrets never appear in `Debug` output. `endpoint` parses the endpoint, `settings`
+//! the other texts, and the files that they name.
 
 pub(super) mod endpoint;
-mod parse;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -14,8 +13,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use endpoint::{Endpoint, wrong};
-use parse::{bucket_name, certificates, encryption, folder, proxy};
 use settings::read_settings;
+use settings::{bucket_name, certificates, encryption, folder, proxy};
 
 use crate::config::layers::{Reader, Resolved};
 use crate::config::options::{self, OPTIONS, Spec};
@@ -25,7 +24,7 @@ use crate::secret::Secret;
 use crate::text::duration;
 
 pub use endpoint::S3ConfigError;
-pub use parse::Encryption;
+pub use settings::Encryption;
 
 /// The switch; the names of all other options begin with it and a hyphen.
 pub const ENABLED: &str = "etcd-s3";
@@ -53,7 +52,7 @@ pub fn from_here(option: &str, text: &str) -> String {
     let is = |spec: &Spec| option == spec.name;
     match text.strip_prefix("sse-c:") {
         _ if is(&options::ETCD_S3_CONFIG_FILE) => absolute(text).unwrap_or_else(|| text.to_owned()),
-        _ if is(&options::ETCD_S3_ENDPOINT_CA) => parse::with_absolute_paths(text),
+        _ if is(&options::ETCD_S3_ENDPOINT_CA) => settings::with_absolute_paths(text),
         Some(file) if is(&options::ETCD_S3_SSE) => {
             absolute(file).map_or_else(|| text.to_owned(), |path| format!("sse-c:{path}"))
         }
@@ -67,7 +66,7 @@ pub fn is_path(option: &str, text: &str) -> bool {
     let is = |spec: &Spec| option == spec.name;
     is(&options::ETCD_S3_CONFIG_FILE)
         || (is(&options::ETCD_S3_SSE) && text.starts_with("sse-c:"))
-        || (is(&options::ETCD_S3_ENDPOINT_CA) && parse::has_paths(text))
+        || (is(&options::ETCD_S3_ENDPOINT_CA) && settings::has_paths(text))
 }
 
 /// True for an option of object storage.

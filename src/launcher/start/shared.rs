@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::config::Config;
-use crate::config::endpoint::{Endpoint, SharedConfig};
+use crate::config::datastore::{Endpoint, SharedConfig};
 use crate::datadir::{self, DataDir, DataDirError, Datastore, SQLITE_FILE};
 use crate::datastore;
 use crate::durable;

@@ -8,7 +8,7 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Row as _};
 
 use super::error::{DatabaseError, of_statement};
-use crate::config::endpoint::{Encryption, Endpoint, Kind, Place};
+use crate::config::datastore::{Encryption, Endpoint, Kind, Place};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -14,7 +14,7 @@ use super::connection::{CONNECT_TIMEOUT, Open, connect};
 use super::entry::Malformed;
 use super::error::{DatabaseError, of_statement};
 use super::pool::Pool;
-use crate::config::endpoint::{Endpoint, Kind, Place};
+use crate::config::datastore::{Endpoint, Kind, Place};
 
 /// Of a short statement. An entry that takes longer is added again.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);

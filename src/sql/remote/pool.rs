@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::connection::Open;
-use crate::config::endpoint::Endpoint;
+use crate::config::datastore::Endpoint;
 
 /// Entries, reads, what the others do, and images: each has one statement at a time.
 pub const MOST_CONNECTIONS: usize = 4;
