@@ -85,22 +85,31 @@ from_suite() { # SUITE
     from_packages "Debian $suite" "$@"
 }
 
-from_go() { # MINOR
-    has go || return 1
-    mkdir -p "$work/go" "$work/bin"
+from_modules() { # VERSION
+    rm -rf "$work/go" && mkdir -p "$work/go" "$work/bin"
     (
         # Joined, because errexit does not hold on the left side of `||`.
         cd "$work/go" &&
             printf 'module quorate.invalid/etcd\n\ngo 1.24\n' >go.mod &&
-            version=$(go list -m -versions go.etcd.io/etcd/server/v3 | tr ' ' '\n' | grep -E "^v$1\.[0-9]+\$" | sort -V | tail -n 1) &&
-            [ -n "$version" ] &&
-            go get "go.etcd.io/etcd/server/v3@$version" "go.etcd.io/etcd/etcdctl/v3@$version" \
-                "go.etcd.io/etcd/etcdutl/v3@$version" &&
+            go get "go.etcd.io/etcd/server/v3@$1" "go.etcd.io/etcd/etcdctl/v3@$1" "go.etcd.io/etcd/etcdutl/v3@$1" &&
             go build -trimpath -ldflags '-s -w' -o "$work/bin/etcd" go.etcd.io/etcd/server/v3 &&
             go build -trimpath -ldflags '-s -w' -o "$work/bin/etcdctl" go.etcd.io/etcd/etcdctl/v3 &&
             go build -trimpath -ldflags '-s -w' -o "$work/bin/etcdutl" go.etcd.io/etcd/etcdutl/v3
-    ) >"$work/go.log" 2>&1 || return 1
+    ) >"$work/go.log" 2>&1 || {
+        say "cannot build etcd $1: $(tail -n 3 "$work/go.log")"
+        return 1
+    }
     take "$work/bin/etcd" "$work/bin/etcdctl" "its Go modules"
+}
+
+# The newest of three patch versions that can be built: a download can fail, and a proxy may list a version before it has all of its modules.
+from_go() { # MINOR
+    has go || return 1
+    versions=$(cd "$work" && go list -m -versions go.etcd.io/etcd/server/v3 | tr ' ' '\n' | grep -E "^v$1\.[0-9]+\$" | sort -rV | head -n 3)
+    for version in $versions; do
+        from_modules "$version" && return 0
+    done
+    return 1
 }
 
 from_release() { # VERSION
