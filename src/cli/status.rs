@@ -396,6 +396,10 @@ mod tests {
         all
     }
 
+    fn moved() -> Presence {
+        Presence::Moved { from: "/d/server/db".into(), to: "/x".into() }
+    }
+
     type Change = fn(&mut ServerFacts);
 
     #[allow(clippy::unnecessary_wraps, reason = "same type as the field")]
@@ -413,17 +417,17 @@ mod tests {
     /// A condition for each problem of docs/status.md.
     const CONDITIONS: &[Change] = &[
         |o| (o.storage.database, o.storage.log) = (Presence::Missing, Presence::Missing),
-        |o| (o.storage.database, o.storage.log) = (Presence::Moved("/x/y/db".into()), Presence::Moved("/x/y".into())),
+        |o| (o.storage.database, o.storage.log) = (moved(), moved()),
         |o| (o.storage.database, o.storage.log) = (Presence::Replaced, Presence::Replaced),
         |o| {
             o.storage.database = Presence::Missing;
             o.rescued = Some(Rescued { snapshot: "/s/rescue-1".into(), revision: 7 });
         },
         |o| (o.storage.database, o.others_serve) = (Presence::Missing, true),
-        |o| o.storage.database = Presence::Moved("/x/y/db".into()),
+        |o| o.storage.database = moved(),
         |o| o.storage.database = Presence::Replaced,
         |o| o.storage.log = Presence::Missing,
-        |o| o.storage.log = Presence::Moved("/x/0.wal".into()),
+        |o| o.storage.log = moved(),
         |o| o.storage.log = Presence::Replaced,
         |o| o.storage.data_disk = disk(|usage| usage.free = 0),
         |o| {
@@ -449,6 +453,7 @@ mod tests {
         |o| o.not_serving = Some("etcd does not answer".into()),
         |o| (o.not_serving, o.others_serve) = (Some("etcd does not answer".into()), true),
         |o| o.alarms = vec!["NOSPACE".into(), "CORRUPT".into(), "NEW".into()],
+        |o| (o.lost_certificate, o.is_running) = (Some("/d/server/tls/etcd/server-client.crt".into()), true),
         |o| o.recent_exits = 2,
         |o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20),
         |o| o.snapshot_failures = 3,

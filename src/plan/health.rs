@@ -55,7 +55,11 @@ pub enum Presence {
     Present,
     /// Its path does not exist: it was deleted, or its file system was unmounted.
     Missing,
-    Moved(PathBuf),
+    /// The file, or the directory above it that was moved with all that is in it.
+    Moved {
+        from: PathBuf,
+        to: PathBuf,
+    },
     /// Another file is in its place.
     Replaced,
 }
@@ -74,6 +78,8 @@ pub struct StorageFacts {
     pub database: Presence,
     /// The newest segment of etcd's log.
     pub log: Presence,
+    /// Where the database and that segment belong.
+    pub places: [PathBuf; 2],
     pub data_disk: Option<WatchedDisk>,
     /// Of the snapshot directory; `None` if it does not exist yet.
     pub snapshot_disk: Option<WatchedDisk>,
@@ -254,24 +260,13 @@ fn lost_certificate(seen: &ServerFacts) -> Option<Problem> {
 fn files(seen: &ServerFacts) -> Vec<Problem> {
     let member = seen.etcd_dir.join("member");
     let (database, log) = (&seen.storage.database, &seen.storage.log);
-    let is_same_kind = std::mem::discriminant(database) == std::mem::discriminant(log);
-    let (data, log_directory) = (moved_directory(database, 2), moved_directory(log, 1));
-    let named = if is_same_kind {
-        vec![([Code::DataMissing, Code::DataMoved, Code::DataReplaced], "data", member, &data)]
+    let [of_database, of_log] = seen.storage.places.clone();
+    let named = if database == log {
+        vec![([Code::DataMissing, Code::DataMoved, Code::DataReplaced], "data", member, database)]
     } else {
         vec![
-            (
-                [Code::DatabaseMissing, Code::DatabaseMoved, Code::DatabaseReplaced],
-                "database",
-                member.join("snap").join("db"),
-                database,
-            ),
-            (
-                [Code::LogMissing, Code::LogMoved, Code::LogReplaced],
-                "write-ahead log",
-                member.join("wal"),
-                &log_directory,
-            ),
+            ([Code::DatabaseMissing, Code::DatabaseMoved, Code::DatabaseReplaced], "database", of_database, database),
+            ([Code::LogMissing, Code::LogMoved, Code::LogReplaced], "write-ahead log", of_log, log),
         ]
     };
     let save = format!("{} --wait --dir=/var/tmp", seen.invocation.command("etcd-snapshot save"));
@@ -305,10 +300,11 @@ fn files(seen: &ServerFacts) -> Vec<Problem> {
                 missing,
                 format!("etcd's {what} {path} is gone (deleted, or its disk was unmounted) while etcd runs: {lost}"),
             ),
-            Presence::Moved(to) => (
+            Presence::Moved { from, to } => (
                 moved,
                 format!(
-                    "etcd's {what} {path} was moved to {} while etcd runs: etcd exits when it notices",
+                    "etcd's {what} {} was moved to {} while etcd runs: etcd cannot start again without it",
+                    from.display(),
                     to.display()
                 ),
             ),
@@ -321,25 +317,15 @@ fn files(seen: &ServerFacts) -> Vec<Problem> {
             ),
         };
         let next = match presence {
-            Presence::Moved(to) => {
-                // What was moved may have been a directory above it.
-                let above = Path::new(&path).parent().unwrap_or(Path::new("/"));
-                let (above, from, to) = (shell::word(above), shell::word(to), shell::word(Path::new(&path)));
-                format!("move it back: mkdir -p {above} && mv {from} {to}")
+            Presence::Moved { from, to } => {
+                let above = shell::word(from.parent().unwrap_or(Path::new("/")));
+                format!("move it back: mkdir -p {above} && mv {} {}", shell::word(to), shell::word(from))
             }
             _ => rescue.clone(),
         };
         problems.push(problem(Condition::Unhealthy, code, message, next));
     }
     problems
-}
-
-/// The present path of a moved directory, from that of a file this many levels below it.
-fn moved_directory(file: &Presence, levels: usize) -> Presence {
-    match file {
-        Presence::Moved(to) => Presence::Moved(to.ancestors().nth(levels).unwrap_or(to).to_path_buf()),
-        other => other.clone(),
-    }
 }
 
 fn disks(seen: &ServerFacts) -> Vec<Problem> {
@@ -442,8 +428,10 @@ fn serving(seen: &ServerFacts) -> Vec<Problem> {
                 Code::AlarmCorrupt,
                 "CORRUPT (members differ in their data, and requests are refused)",
                 format!(
-                    "find the member whose hash differs: {} endpoint hashkv --cluster",
-                    seen.invocation.command("etcdctl")
+                    "find the member whose hash differs: {} endpoint hashkv --cluster. One that differs from a majority replaces its data by itself. \
+                     Without a majority, remove the one whose data is wrong: {}",
+                    seen.invocation.command("etcdctl"),
+                    seen.invocation.command("member remove NAME")
                 ),
             ),
             other => (Code::AlarmOther, other, format!("{} alarm list", seen.invocation.command("etcdctl"))),
@@ -604,8 +592,7 @@ mod tests {
                 log: Presence::Present,
                 data_disk: disk(1 << 40, Some(1 << 20), false),
                 snapshot_disk: disk(1 << 40, Some(1 << 20), false),
-                unanswered: None,
-                snapshots_unanswered: None,
+                ..StorageFacts::default()
             },
             ..ServerFacts::default()
         };
@@ -621,7 +608,11 @@ mod tests {
         let table: &[(Change, Condition, &[&str])] = &[
             (|_| {}, Healthy, &[]),
             (|o| o.storage.database = Presence::Missing, Unhealthy, &["database-missing"]),
-            (|o| o.storage.database = Presence::Moved("/x".into()), Unhealthy, &["database-moved"]),
+            (
+                |o| o.storage.database = Presence::Moved { from: "/d".into(), to: "/x".into() },
+                Unhealthy,
+                &["database-moved"],
+            ),
             (|o| o.storage.log = Presence::Replaced, Unhealthy, &["log-replaced"]),
             (|o| o.storage.log = Presence::Unknown, Healthy, &[]),
             (

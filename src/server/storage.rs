@@ -72,11 +72,12 @@ impl StorageWatch {
         (Self { data: data.clone(), snapshots, child, own, facts }, seen)
     }
 
-    pub async fn run(self) {
+    pub async fn run(mut self) {
         let interval = faults::tunable("QUORATE_TEST_STORAGE_MS", INTERVAL);
         let mut snapshots = SnapshotDisk::default();
+        let mut files = EtcdFiles::default();
         loop {
-            let status = self.child.borrow().clone();
+            let status = self.child.borrow_and_update().clone();
             let (data, own) = (self.data.clone(), self.own.clone());
             let dir = self.snapshots.borrow().place(&self.data);
             snapshots.begin(dir);
@@ -84,7 +85,7 @@ impl StorageWatch {
                 // For tests of a panicked task: nothing here fails otherwise.
                 let _ = faults::point("server::storage_look");
                 own.check();
-                observe(&data, &status)
+                (observe(&data, &status, &mut files), files)
             });
             let begun = clock::monotonic();
             let found = loop {
@@ -95,7 +96,8 @@ impl StorageWatch {
                 }
             };
             match found {
-                Ok(found) => {
+                Ok((found, seen)) => {
+                    files = seen;
                     let snapshots_unanswered = snapshots.look().await;
                     let snapshot_disk = snapshots.last.clone();
                     self.facts.send_replace(StorageFacts { snapshot_disk, snapshots_unanswered, ..found });
@@ -103,7 +105,11 @@ impl StorageWatch {
                 // Ends the server in order, as any task that ends unexpectedly.
                 Err(_) => return,
             }
-            tokio::time::sleep(interval).await;
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                // The files of a new etcd are learned before they can be renamed.
+                Ok(()) = self.child.changed() => {}
+            }
         }
     }
 }
@@ -143,13 +149,13 @@ fn disk(path: PathBuf) -> WatchedDisk {
     WatchedDisk { usage: disk_usage(&path).ok(), path }
 }
 
-fn observe(data: &DataDir, status: &ChildStatus) -> StorageFacts {
+fn observe(data: &DataDir, status: &ChildStatus, files: &mut EtcdFiles) -> StorageFacts {
     let pid = status.pid.filter(|_| status.state.is_alive());
-    let (mut database, mut log) = pid.map(|pid| presence(data, pid)).unwrap_or_default();
+    let [mut database, mut log] = pid.map(|pid| files.presence(data, pid)).unwrap_or_default();
     let is_fine = |presence: &Presence| matches!(presence, Presence::Unknown | Presence::Present);
     if let (Some(pid), false) = (pid, is_fine(&database) && is_fine(&log)) {
         std::thread::sleep(CONFIRM_AFTER);
-        (database, log) = presence(data, pid);
+        [database, log] = files.presence(data, pid);
     }
     let mut data_disk = disk(data.storage());
     // After an aborted journal, the kernel refuses writes before statvfs(3) calls the file system read-only.
@@ -157,33 +163,61 @@ fn observe(data: &DataDir, status: &ChildStatus) -> StorageFacts {
     if let Some(usage) = &mut data_disk.usage {
         usage.is_read_only |= is_refused;
     }
-    StorageFacts { database, log, data_disk: Some(data_disk), ..StorageFacts::default() }
+    let places = files.known.clone().map(|known| known.map(|file| file.path).unwrap_or_default());
+    StorageFacts { database, log, places, data_disk: Some(data_disk), ..StorageFacts::default() }
 }
 
-/// The database and the newest log segment that the process has open. SQLite has one log, and writes to both also after they were removed.
-fn presence(data: &DataDir, pid: i32) -> (Presence, Presence) {
-    let Ok(open) = open_files(pid) else { return Default::default() };
-    let named = |name: &str| open.iter().filter(|file| file.path.ends_with(name)).max_by_key(|file| !file.is_deleted);
-    if let Some(database) = named(SQLITE_FILE) {
-        let compared = |file: &OpenFile, name| compare(file, &data.etcd_member().join(name));
-        let log = named(SQLITE_LOG).map(|file| compared(file, SQLITE_LOG));
-        return (compared(database, SQLITE_FILE), log.unwrap_or_default());
+/// The database and the newest log segment of one process, each with the path where it belongs.
+#[derive(Debug, Default)]
+struct EtcdFiles {
+    pid: i32,
+    known: [Option<OpenFile>; 2],
+}
+
+impl EtcdFiles {
+    fn presence(&mut self, data: &DataDir, pid: i32) -> [Presence; 2] {
+        let Ok(open) = open_files(pid) else { return Default::default() };
+        if self.pid != pid {
+            *self = Self { pid, ..Self::default() };
+        }
+        for (known, named) in self.known.iter_mut().zip(by_name(data, &open)) {
+            // One that was renamed is known by its inode alone; an older segment does not take its place.
+            if named.as_ref().map(|file| &file.path) >= known.as_ref().map(|file| &file.path) {
+                *known = named;
+            }
+        }
+        let presence =
+            |known: &OpenFile| Some(compare(open.iter().find(|file| file.identity == known.identity)?, &known.path));
+        self.known.each_ref().map(|known| known.as_ref().and_then(presence).unwrap_or_default())
     }
-    // On a detached file system a path begins at its root, and the directory may have been renamed.
-    let database = named("snap/db");
-    let segments = open.iter().filter(|file| {
-        file.path.extension().is_some_and(|ending| ending == "wal")
-            && file.path.parent().is_some_and(|dir| dir.ends_with("wal"))
+}
+
+/// Finds both by the ends of their paths: on a detached file system a path begins at its root, and a directory may have been renamed. SQLite
+/// has one log, and writes to both also after they were removed.
+fn by_name(data: &DataDir, open: &[OpenFile]) -> [Option<OpenFile>; 2] {
+    let member = data.etcd_member();
+    let named = |name: &str| {
+        let file = open.iter().filter(|file| file.path.ends_with(name)).max_by_key(|file| !file.is_deleted)?;
+        Some(OpenFile { path: member.join(name), ..*file })
+    };
+    let segments = open.iter().filter_map(|file| {
+        let name = file.path.file_name().filter(|_| file.path.extension().is_some_and(|ending| ending == "wal"))?;
+        file.path.parent()?.ends_with("wal").then(|| OpenFile { path: member.join("wal").join(name), ..*file })
     });
-    // Names begin with a sequence number in hexadecimal digits of fixed length. etcd removes older ones while it has
-    // them open.
-    let newest = segments.max_by_key(|file| file.path.file_name().map(std::ffi::OsStr::to_os_string));
-    let wal = data.etcd_member().join("wal");
-    let expected = |file: &OpenFile| file.path.file_name().map(|name| wal.join(name));
-    (
-        database.map_or(Presence::Unknown, |file| compare(file, &data.etcd_bolt())),
-        newest.and_then(|file| Some(compare(file, &expected(file)?))).unwrap_or_default(),
-    )
+    // Names begin with a sequence number in hexadecimal digits of fixed length. etcd removes older ones while it has them open.
+    let newest = segments.max_by(|one, other| one.path.cmp(&other.path));
+    [named(SQLITE_FILE).or_else(|| named("snap/db")), named(SQLITE_LOG).or(newest)]
+}
+
+/// What was moved, if a file that belongs at `from` is at `to`: the highest directory that went with it, or the file alone.
+fn moved(mut from: &Path, mut to: &Path) -> Presence {
+    while let (Some(above_from), Some(above_to)) = (from.parent(), to.parent())
+        && from.file_name() == to.file_name()
+        && !above_from.exists()
+    {
+        (from, to) = (above_from, above_to);
+    }
+    Presence::Moved { from: from.to_path_buf(), to: to.to_path_buf() }
 }
 
 fn compare(open: &OpenFile, expected: &Path) -> Presence {
@@ -193,7 +227,7 @@ fn compare(open: &OpenFile, expected: &Path) -> Presence {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             // A path to the open file is its present location.
             let is_there = !open.is_deleted && identity(&open.path).is_ok_and(|found| found == open.identity);
-            if is_there { Presence::Moved(open.path.clone()) } else { Presence::Missing }
+            if is_there { moved(expected, &open.path) } else { Presence::Missing }
         }
         Err(_) => Presence::Unknown,
     }
@@ -350,7 +384,10 @@ mod tests {
         let open = OpenFile { path: path.clone(), is_deleted: false, identity: identity(&path).unwrap() };
         assert_eq!(compare(&open, &path), Presence::Present);
         fs::rename(&path, &other).unwrap();
-        assert_eq!(compare(&OpenFile { path: other.clone(), ..open.clone() }, &path), Presence::Moved(other.clone()));
+        assert_eq!(
+            compare(&OpenFile { path: other.clone(), ..open.clone() }, &path),
+            Presence::Moved { from: path.clone(), to: other.clone() }
+        );
         fs::write(&path, "2").unwrap();
         assert_eq!(compare(&OpenFile { path: other.clone(), ..open.clone() }, &path), Presence::Replaced);
         fs::remove_file(&path).unwrap();

@@ -157,16 +157,4 @@ mod tests {
         let lost = Size { reachable: 1, has_quorum: false, ..size };
         assert!(summary(lost).contains("NO QUORUM"));
     }
-
-    #[test]
-    fn a_member_is_meant_by_its_present_node_name() {
-        let names = [("a1", "db1", false), ("b2", "db2", true), ("c3", "twice", true), ("d4", "twice", false)];
-        let names = names.map(|(id, node, is_new)| (id.to_owned(), PresentName { node: node.into(), is_new })).into();
-        // A name that etcd knows, too, stays as it was typed: messages name it.
-        for (given, expected) in
-            [("db1", "db1"), ("db2", "b2"), ("old-name", "old-name"), ("twice", "twice"), ("a1", "a1")]
-        {
-            assert_eq!(meant(&names, given), expected);
-        }
-    }
 }

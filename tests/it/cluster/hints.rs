@@ -1,28 +1,13 @@
 //! The commands that `quorate` prints, typed as they are printed.
 
-use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate::error::Code;
 use serde_json::Value;
 
-use crate::kit::{Cluster, Etcd, Node, Ran, Timed, eventually};
-
-/// Types a line in a shell where `systemctl` does nothing.
-fn type_line(node: &Node, line: &str) -> Ran {
-    let bin = node.dir.path().join("bin");
-    std::fs::create_dir_all(&bin).unwrap();
-    let systemctl = bin.join("systemctl");
-    std::fs::write(&systemctl, "#!/bin/sh\n").unwrap();
-    std::fs::set_permissions(&systemctl, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let _ = symlink(&node.executable, bin.join("quorate"));
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    let loopback = node.host.loopback.to_string();
-    let mut shell = Command::new("sh");
-    Ran::of(&shell.args(["-c", line]).env("PATH", path).env("QUORATE_TEST_LOOPBACK", loopback).output().unwrap())
-}
+use crate::kit::{Cluster, Etcd, Timed, eventually};
 
 fn first_problem(status: &Value) -> Option<(&str, &str)> {
     let first = status["problems"].as_array()?.first()?;
@@ -55,9 +40,7 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
     let (before, line) = next.split_once("reset this server: ").unwrap();
     assert!(before.contains("on node2: systemctl status quorate-server") && before.contains("network"), "{next}");
     assert!(line.starts_with("systemctl stop quorate-server && quorate server "), "{line}");
-    cluster[0].stop();
-    type_line(&cluster[0], line).succeeds();
-    cluster[0].start_ready();
+    cluster[0].follow(Code::NoQuorum, "--cluster-reset");
     assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster[1].start();
     eventually("the first server to join", || {

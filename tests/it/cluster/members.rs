@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use quorate::datadir::DataDir;
 use quorate::error::Code;
 use quorate::etcd::client::EtcdClient;
-use quorate::etcd::members::{MembershipRefusal, details, move_leader};
+use quorate::etcd::members::{MembershipRefusal, move_leader, report_of};
 
 use crate::kit::{BareEtcd, Cluster, Etcd, Node, Ports, Ran, Timed, eventually};
 use crate::matrix;
@@ -108,8 +108,9 @@ mod cases {
                     _ => tokio::time::sleep(Duration::from_millis(50)).await,
                 }
             };
-            let all = details(&data, members.clone(), Duration::from_secs(5)).await;
-            assert!(all.iter().all(|member| member.status.as_ref().unwrap().version == etcd.version()), "{all:?}");
+            for member in &members {
+                assert_eq!(report_of(&data, member, Duration::from_secs(5)).await.unwrap().version, etcd.version());
+            }
             // A cluster that has just got a member is not healthy for etcd.
             let (learner, list) = loop {
                 match client.add_learner(&peer_url(&first)).await {

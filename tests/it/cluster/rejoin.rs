@@ -268,6 +268,9 @@ fn writes_that_a_reset_left_behind_are_kept_and_named() {
     assert_eq!(old.len(), 1);
     let status = cluster[1].status_json();
     assert!(status["old_data"][0]["missing"]["writes"].as_u64() == Some(1), "{status:#}");
+    assert!(cluster[1].follow(Code::WritesNotInCluster, "copy-back").contains("+ late"));
+    assert_eq!(get(&cluster[0], "late"), "1");
+    cluster[1].wait_resolved(Code::WritesNotInCluster);
     cluster[0].stop();
     cluster[1].stop();
 }

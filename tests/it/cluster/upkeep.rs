@@ -217,7 +217,10 @@ fn two_voters_with_different_data_accept_no_writes_until_one_is_removed() {
     let put = |node: &Node| node.quorate(&["etcdctl", "--", "put", "b", "1"]).code;
     assert_ne!(put(&cluster[0]), Some(0));
     // Who knows whose data is right removes the other member.
-    cluster[0].quorate(&["member", "remove", "node2", "--yes"]).succeeds();
+    let next = cluster[0].hint(Code::AlarmCorrupt, "hashkv").replace("NAME", "node2");
+    let typed = cluster[0].type_hint(&next);
+    assert_eq!(typed[0].succeeds().lines().count(), 2, "a hash of each: {typed:?}");
+    typed[1].succeeds();
     eventually("writes to be accepted again", || (put(&cluster[0]) == Some(0)).then_some(()));
     assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), format!("{value}\n"));
     assert_eq!(cluster[1].wait_end().code(), Some(4), "it stays out");

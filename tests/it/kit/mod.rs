@@ -13,6 +13,7 @@ mod cluster;
 pub mod database;
 mod etcd;
 pub mod events;
+mod hint;
 pub mod network;
 mod node;
 mod ports;

@@ -257,9 +257,14 @@ impl Node {
     }
 
     fn bare_command(&self) -> Command {
+        self.command_of(&self.executable)
+    }
+
+    /// On the host of this node, without the variables that would change what quorate does.
+    pub(super) fn command_of(&self, program: &std::path::Path) -> Command {
         let mut command = match &self.host.namespace {
-            None => Command::new(&self.executable),
-            Some(namespace) => network::command_in(namespace, &self.executable),
+            None => Command::new(program),
+            Some(namespace) => network::command_in(namespace, program),
         };
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();

@@ -10,6 +10,7 @@ mod empty_values;
 mod faults;
 mod frozen_disk;
 mod health;
+mod hints;
 mod mistakes;
 mod monitoring;
 mod programs;

@@ -50,8 +50,8 @@ fn without_a_majority_clients_are_kept_out_until_a_reset_is_forced() {
     for args in [&["--cluster-reset"][..], &["--undo-reset"]] {
         node.run_server_with(args).fails(Code::OperationUndecided, &[ID, "--force"]);
     }
-    assert_eq!(node.run_server_with(&["--cluster-reset", "--force"]).code, Some(0));
-    node.start_ready();
+    node.start();
+    node.follow(Code::OperationUndecided, "--force");
     assert_eq!(keys(&node), "a b", "the previous data");
     node.stop();
 }

@@ -1,6 +1,6 @@
 //! Snapshots in object storage: uploaded, listed, verified, pruned and restored, against a real S3 implementation with faults.
 
-mod basic;
+pub mod basic;
 mod check;
 mod corners;
 mod credentials;

@@ -13,6 +13,6 @@ mod prune;
 mod rke1;
 pub mod save;
 mod schedule;
-mod space;
+pub mod space;
 mod turns;
 mod verify;

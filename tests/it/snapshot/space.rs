@@ -12,7 +12,7 @@ use crate::snapshot::save::{begin, fill, interruptible};
 crate::matrix!(a_database_that_history_has_filled_is_emptied, near_the_quota_it_is_defragmented_automatically);
 
 /// Writes `times` values of 100 kB under one key; false if etcd refused one.
-fn write_history(node: &Node, key: &str, times: usize) -> bool {
+pub fn write_history(node: &Node, key: &str, times: usize) -> bool {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let mut client = node.access().client().await;

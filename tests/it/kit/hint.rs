@@ -1,0 +1,85 @@
+//! Types the commands of a next step into a shell, as they are printed.
+
+use std::os::unix::fs::symlink;
+
+use nix::sys::signal::Signal;
+use quorate::error::Code;
+
+use super::{Node, Ran, eventually};
+
+/// What the commands of a hint begin with. The logs of systemd and of the kernel are not read.
+const PROGRAMS: [&str; 7] = ["quorate", "systemctl", "mkdir", "mv", "rm", "du", "mount"];
+
+/// Each follows a colon or `&&`, and ends with its sentence. Those for another server are left out.
+fn commands(hint: &str) -> Vec<&str> {
+    let sentences = hint.split(". ").filter(|sentence| !sentence.contains("on node")).flat_map(|text| text.split("; "));
+    let parts = sentences.flat_map(|sentence| sentence.rsplit(": ").next().unwrap().split(" && "));
+    parts.filter(|part| PROGRAMS.contains(&part.split(' ').next().unwrap())).collect()
+}
+
+impl Node {
+    /// The next step of this problem, once the status has one with `fact` in it.
+    #[track_caller]
+    pub fn hint(&self, code: Code, fact: &str) -> String {
+        eventually(&format!("{code} with `{fact}` in its next step"), || {
+            let problems = self.problems()?;
+            let found = problems.iter().filter(|problem| problem["code"] == code.name());
+            found.filter_map(|problem| problem["next"].as_str()).find(|next| next.contains(fact)).map(str::to_owned)
+        })
+    }
+
+    /// Waits until the status does not have this problem.
+    #[track_caller]
+    pub fn wait_resolved(&self, code: Code) {
+        eventually(&format!("{code} to be resolved"), || {
+            self.problems()?.iter().all(|problem| problem["code"] != code.name()).then_some(())
+        });
+    }
+
+    fn problems(&self) -> Option<Vec<serde_json::Value>> {
+        serde_json::from_str::<serde_json::Value>(&self.status().out).ok()?["problems"].as_array().cloned()
+    }
+
+    /// Types each command of a hint, of which there must be one; `systemctl` acts on this node. Gives how the others ended.
+    #[track_caller]
+    pub fn type_hint(&mut self, hint: &str) -> Vec<Ran> {
+        let commands = commands(hint);
+        assert!(!commands.is_empty(), "no command in: {hint}");
+        let mut ended = Vec::new();
+        for command in commands {
+            println!("{}# {command}", self.name);
+            match command.strip_prefix("systemctl ").and_then(|rest| rest.strip_suffix(" quorate-server")) {
+                None => ended.push(self.type_line(command)),
+                Some("stop") => self.end_service(),
+                Some("start") => self.start_ready(),
+                Some("restart") => {
+                    self.end_service();
+                    self.start_ready();
+                }
+                Some("reload") => self.signal(Signal::SIGHUP),
+                Some(_) => panic!("not known: {command}"),
+            }
+        }
+        ended
+    }
+
+    /// Waits for the problem, and types its commands, which must succeed. Gives what they have printed.
+    #[track_caller]
+    pub fn follow(&mut self, code: Code, fact: &str) -> String {
+        let hint = self.hint(code, fact);
+        self.type_hint(&hint).iter().flat_map(|ran| [ran.succeeds(), &ran.err]).collect()
+    }
+
+    /// It may be ending of its problem.
+    fn end_service(&mut self) {
+        self.signal(Signal::SIGTERM);
+        self.wait_end();
+    }
+
+    fn type_line(&self, line: &str) -> Ran {
+        let bin = tempfile::tempdir().unwrap();
+        symlink(&self.executable, bin.path().join("quorate")).unwrap();
+        let path = format!("{}:{}", bin.path().display(), std::env::var("PATH").unwrap());
+        Ran::of(&self.command_of("/bin/sh".as_ref()).args(["-c", line]).env("PATH", path).output().unwrap())
+    }
+}

@@ -1,0 +1,172 @@
+//! The problems of a single server: each is caused, and its next step is typed as it is printed. Those of clusters are typed in the tests
+//! that cause them.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use quorate::error::Code;
+
+use crate::kit::s3::{Fault, Store};
+use crate::kit::{Etcd, Mount, Node, Timed, delete_dir};
+use crate::s3::basic::started;
+use crate::snapshot::space::write_history;
+
+const DAY: i64 = 86_400;
+
+/// With a data directory that a shell would take for two words.
+fn node() -> Node {
+    let mut node = Node::new(&Etcd::usual()).env("QUORATE_TEST_STORAGE_MS", "200");
+    node.data_dir = node.dir.path().join("my data");
+    node
+}
+
+fn move_away(path: &Path, node: &Node) {
+    fs::rename(path, node.dir.path().join("moved away")).unwrap();
+}
+
+type Harm = fn(&Path, &Node);
+
+/// Harms a file below `server`, and follows the hint of this problem, once it has `fact`.
+fn comes_back(mut node: Node, (path, harm, code, fact): (&str, Harm, Code, &str)) {
+    node.start_settled();
+    node.etcdctl(&["put", "before", "1"]);
+    harm(&node.server_dir().join(path), &node);
+    node.follow(code, fact);
+    node.wait_resolved(code);
+    node.wait_ready();
+    node.etcdctl(&["put", "after", "1"]);
+    node.stop();
+    node.start_ready();
+    assert_eq!(node.etcdctl(&["get", "a", "c", "--print-value-only"]), "1\n1\n", "{code} of {path}");
+    node.stop();
+}
+
+/// The way back was that for the files of an etcd, and moved the directory above.
+#[test]
+fn files_of_sqlite_that_were_moved_come_back() {
+    let _timed = Timed::start();
+    for (path, code) in [("db/etcd/member", Code::DataMoved), ("db/etcd/member/state.db", Code::DatabaseMoved)] {
+        comes_back(node().config("datastore-endpoint: sqlite://\n"), (path, move_away, code, "mv "));
+    }
+}
+
+/// A server whose database or log had another name was healthy, and did not start again.
+#[test]
+fn files_that_are_gone_under_a_running_etcd_come_back() {
+    let _timed = Timed::start();
+    let replace: Harm = |path, _| {
+        fs::copy(path, path.with_extension("copy")).unwrap();
+        fs::rename(path.with_extension("copy"), path).unwrap();
+    };
+    let table: [(&str, Harm, Code, &str); 10] = [
+        ("db/etcd", move_away, Code::DataMoved, "mv "),
+        ("db/etcd/member/wal/0000000000000000-0000000000000000.wal", move_away, Code::LogMoved, "mv "),
+        ("db/etcd/member", move_away, Code::DataMoved, "mv "),
+        ("db/etcd/member/snap/db", move_away, Code::DatabaseMoved, "mv "),
+        ("db/etcd/member/wal", move_away, Code::LogMoved, "mv "),
+        ("db/etcd/member", |path, _| delete_dir(path), Code::DataMissing, "restore-path"),
+        ("db/etcd/member/snap/db", |path, _| fs::remove_file(path).unwrap(), Code::DatabaseMissing, "restore-path"),
+        ("db/etcd/member/wal", |path, _| delete_dir(path), Code::LogMissing, "restore-path"),
+        ("db/etcd/member/snap/db", replace, Code::DatabaseReplaced, "restore-path"),
+        ("tls", |path, _| delete_dir(path), Code::CertificateLost, "restart"),
+    ];
+    for case in table {
+        comes_back(node(), case);
+    }
+}
+
+#[test]
+fn what_fills_the_disk_of_the_data_is_found() {
+    let _timed = Timed::start();
+    let mut node = node();
+    let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=500m,nr_inodes=2000") else { return };
+    node.data_dir = disk.path.join("data");
+    node.start_ready();
+    let junk = disk.path.join("junk");
+    fs::create_dir(&junk).unwrap();
+    nix::fcntl::posix_fallocate(File::create(junk.join("large")).unwrap(), 0, 200 << 20).unwrap();
+    assert!(node.follow(Code::DiskLow, "not quorate's").contains("/junk\n"));
+    fs::remove_file(junk.join("large")).unwrap();
+    (0..1500).for_each(|number| fs::write(junk.join(number.to_string()), "").unwrap());
+    assert!(node.follow(Code::DiskInodesLow, "du ").contains("/junk\n"));
+    delete_dir(&junk);
+    node.stop();
+    node.run_server_with(&["--cluster-reset"]).succeeds();
+    disk.remount("size=400m");
+    node.start_ready();
+    node.follow(Code::DiskLow, "rm -r");
+    node.wait_resolved(Code::DiskLow);
+    node.stop();
+}
+
+#[test]
+fn the_disk_of_the_snapshots_is_made_usable_again() {
+    let _timed = Timed::start();
+    let node = node();
+    let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=260m,mode=700") else { return };
+    let mut node = node.config(&format!("etcd-snapshot-dir: {}\n", disk.path.display()));
+    node.start_ready();
+    assert!(write_history(&node, "a", 30));
+    disk.remount("ro");
+    for _ in 0..3 {
+        assert_ne!(node.quorate(&["etcd-snapshot", "save"]).code, Some(0));
+    }
+    node.follow(Code::SnapshotDiskReadOnly, "remount");
+    node.wait_resolved(Code::SnapshotDiskReadOnly);
+    node.follow(Code::SnapshotsFailing, "save");
+    node.wait_resolved(Code::SnapshotsFailing);
+    node.quorate(&["etcd-snapshot", "save"]).succeeds();
+    assert!(node.follow(Code::SnapshotDiskLow, "prune").contains("on-demand-"));
+    let deleting = node.hint(Code::SnapshotDiskLow, "prune").replace(" --dry-run", "");
+    node.type_hint(&deleting)[0].succeeds();
+    node.wait_resolved(Code::SnapshotDiskLow);
+    node.stop();
+}
+
+#[test]
+fn a_database_near_its_quota_or_at_it_gets_room() {
+    let _timed = Timed::start();
+    let mut node = node().config("etcd-quota-backend-bytes: 20MiB\netcd-auto-defrag: false\n");
+    node.start_ready();
+    assert!(write_history(&node, "/busy/key", 170));
+    while node.status_json()["member"]["db_size"].as_u64() < Some(37 << 19) {
+        assert!(write_history(&node, "/busy/key", 2));
+    }
+    assert!(node.follow(Code::QuotaNear, "--free").contains("/busy/"));
+    node.wait_resolved(Code::QuotaNear);
+    assert!(!write_history(&node, "/busy/key", 500));
+    node.follow(Code::AlarmNoSpace, "--free");
+    node.etcdctl(&["put", "after", "1"]);
+    node.stop();
+}
+
+#[test]
+fn the_reason_of_failing_uploads_is_found() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let mut node = started(&store, "");
+    node.stop();
+    let mut node = node.env("QUORATE_TEST_UPLOAD_MS", "5");
+    node.start_ready();
+    store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, |seen| {
+        seen.method == "PUT"
+    });
+    node.quorate(&["etcd-snapshot", "save"]).fails(Code::UploadPending, &[]);
+    let checked = node.type_hint(&node.hint(Code::UploadsFailing, "s3-check")).remove(0);
+    assert!(checked.code != Some(0) && format!("{checked:?}").contains("AccessDenied"), "{checked:?}");
+    store.heal();
+    node.wait_resolved(Code::UploadsFailing);
+    node.stop();
+}
+
+/// The schedule does not look at the clock in time.
+#[test]
+fn a_snapshot_that_is_overdue_is_taken_by_hand() {
+    let _timed = Timed::start();
+    let mut node = node().with_clock(-2 * DAY).env("QUORATE_TEST_LOOK_MS", "3600000");
+    node.start_ready();
+    node.set_clock(0);
+    node.follow(Code::SnapshotOverdue, "save");
+    node.wait_resolved(Code::SnapshotOverdue);
+    node.stop();
+}
