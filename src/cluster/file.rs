@@ -37,12 +37,12 @@ diagnostic! { ClusterRecordUnreadable {
     ),
 }}
 
-/// etcd is healthy on the data of another cluster than the recorded one.
+/// The data is that of another cluster than the recorded one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the data in db/etcd is of cluster {found}, but this server was in cluster {recorded}: the data was replaced")]
 pub struct WrongCluster {
     pub recorded: String,
-    /// The cluster id that etcd reports.
+    /// The cluster id in the data.
     pub found: String,
     path: PathBuf,
 }
@@ -234,7 +234,7 @@ pub fn check(data: &DataDir, cluster_id: &str) -> Result<(), WrongCluster> {
     compare(data, load(data).ok().flatten().as_ref(), cluster_id)
 }
 
-fn compare(data: &DataDir, recorded: Option<&ClusterRecord>, found: &str) -> Result<(), WrongCluster> {
+pub(crate) fn compare(data: &DataDir, recorded: Option<&ClusterRecord>, found: &str) -> Result<(), WrongCluster> {
     // Where servers share a database, a restore on another one gives it another cluster.
     let is_shared = data.datastore().is_some_and(Datastore::is_shared);
     match recorded.filter(|recorded| recorded.was_healthy() && recorded.cluster_id != found && !is_shared) {

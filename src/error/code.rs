@@ -175,7 +175,7 @@ codes! {
         "Check `dmesg` for disk errors, and the permissions with `ls -ld`.";
     MemberMismatch "member-mismatch" Refused
         "The etcd data is that of another member than the one this server was.",
-        "Restore this server's own `server/db/etcd`. Two servers with the data of one member would harm both.";
+        "Move `server/db/etcd/member` away, so that the server copies the data from the others, or bring back its own. Two servers with the data of one member would harm both.";
     WrongCluster "wrong-cluster" Refused
         "The etcd data is that of another cluster than the one this server belongs to.",
         "Restore this server's own `server/db/etcd`; or, if this data is intended, move `server/cluster.json` away.";

@@ -195,6 +195,18 @@ pub(crate) struct LogEnd {
     pub(crate) written: Option<u64>,
 }
 
+/// Whose log it is, which each segment says in its first sector. etcd reports what is wrong with a log that cannot be read.
+pub(crate) fn log_identity(data: &DataDir) -> Option<MemberIdentity> {
+    const SECTOR: u64 = 512;
+    let (log, segments) = segments(&data.open_member().ok()??).ok()??;
+    let head = |name| WalTail::read(io::Read::take(log.file(name).ok()??, SECTOR)).ok()?.identity;
+    segments.iter().rev().find_map(head).map(identity_of)
+}
+
+fn identity_of((member, cluster): (u64, u64)) -> MemberIdentity {
+    MemberIdentity { cluster_id: format!("{cluster:x}"), member_id: format!("{member:x}") }
+}
+
 /// Reads the end of the log; `None` if there is no log, or only a blank one.
 ///
 /// # Errors
@@ -203,7 +215,7 @@ pub(crate) fn log_end(data: &DataDir) -> Result<Option<LogEnd>, DirError> {
     data.open_member()?.map_or(Ok(None), |member| log_end_of(&member))
 }
 
-/// The same for any `member` directory.
+/// As [`log_end`], for any `member` directory.
 ///
 /// # Errors
 /// As of [`log_end`].
@@ -217,8 +229,7 @@ pub(crate) fn log_end_of(member: &DirHandle) -> Result<Option<LogEnd>, DirError>
         let written = file.metadata().and_then(|found| found.modified()).map(clock::unix_seconds).ok();
         let tail: io::Result<WalTail> = WalTail::read(BufReader::with_capacity(1 << 18, file));
         let tail = tail.on("read", &path)?;
-        if let (Some(last), Some((member, cluster))) = (tail.position(), tail.identity) {
-            let identity = MemberIdentity { cluster_id: format!("{cluster:x}"), member_id: format!("{member:x}") };
+        if let (Some(last), Some(identity)) = (tail.position(), tail.identity.map(identity_of)) {
             return Ok(Some(LogEnd { identity, last, committed: tail.state.map(|state| state.commit), written }));
         }
     }

@@ -19,8 +19,8 @@ use crate::etcd::binary;
 use crate::etcd::data_state::{data_state, has_data};
 use crate::host::disk::disk_usage;
 use crate::host::{self, FileSystem};
-use crate::launcher::start::machine;
 use crate::launcher::start::ports::{self, RemoteNeed};
+use crate::launcher::start::{clones, machine};
 use crate::pki::{self, token_state::TokenState};
 use crate::plan::command::{self, service};
 use crate::plan::condition::Condition;
@@ -128,6 +128,10 @@ async fn etcd_data(config: &Config, data: &DataDir, running: Option<&ServerStatu
         return CheckRow::bad("data", "this server was removed from its cluster".to_owned(), Some(next));
     }
     if state == DataState::Present {
+        if let Err(failure) = clones::own_identity(data, &remembered.unwrap_or_default()).await {
+            let report = failure.to_report();
+            return CheckRow::bad("data", report.message, report.next);
+        }
         return CheckRow::ok("data", format!("etcd data is in {}", data.etcd().display()));
     }
     let newest = known::newest(config, data).await.newest;

@@ -3,10 +3,12 @@
 //! Two members with one ID damage a cluster, so etcd never starts on such data. Only a server that is configured to join others takes part
 //! in the cluster, as a new member, and only if nothing was written that it alone has.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::error::{Code, Diagnostic};
+use crate::cluster::record::ClusterRecord;
+use crate::error::{Code, Diagnostic, diagnostic};
 use crate::plan::command::Invocation;
+use crate::plan::membership::recorded_node;
 use crate::shell;
 
 /// Where the member runs whose data is here.
@@ -98,9 +100,54 @@ pub fn decide(copy: CopiedServer, original: Original) -> Result<(), MemberCloned
     if may_join { Ok(()) } else { Err(cloned) }
 }
 
+/// Only etcd's files were copied here, as to repair a server. etcd takes its ID from its log (`openWALFromSnapshot` in
+/// server/etcdserver/bootstrap.go), and would publish the name and URLs of this server for the other member.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} is the data of {whose}, and this server is member {own}: two etcds with one ID would harm the cluster", files.join(MEMBER).display())]
+pub struct OfOtherMember {
+    whose: String,
+    own: String,
+    /// `D/server`.
+    files: PathBuf,
+}
+
+const MEMBER: &str = "db/etcd/member";
+
+diagnostic! { OfOtherMember {
+    Self { files, .. } => MemberMismatch(
+        "move it away, and this server copies the data from the others: mv -T {} {} && systemctl start quorate-server. Only if that member is \
+         gone for good, and this server takes its place: mv {2} {2}.old",
+        shell::word(&files.join(MEMBER)),
+        shell::word(&files.join("db/member.copied")),
+        shell::word(&files.join("cluster.json"))
+    ),
+}}
+
+/// Compares the member ID in the log with that of the record. `files` is `D/server`.
+///
+/// # Errors
+/// If they differ.
+pub fn check_member(record: &ClusterRecord, in_log: &str, files: &Path) -> Result<(), OfOtherMember> {
+    if record.member_id == in_log {
+        return Ok(());
+    }
+    let known = record.servers.iter().find(|server| server.member_id == in_log);
+    let node = known.map(|server| format!(" ({})", recorded_node(server))).unwrap_or_default();
+    Err(OfOtherMember { whose: format!("member {in_log}{node}"), own: record.member_id.clone(), files: files.into() })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::record::ServerRecord;
+
+    #[test]
+    fn the_log_of_another_member_is_refused_also_if_that_is_not_known() {
+        let other = ServerRecord { member_id: "b".into(), name: "node2-0123abcd".into(), ..ServerRecord::default() };
+        let record = ClusterRecord { member_id: "a".into(), servers: vec![other], ..ClusterRecord::default() };
+        let whose = ["a", "b", "c"].map(|id| check_member(&record, id, Path::new("/d")).err().map(|error| error.whose));
+        assert_eq!(whose, [None, Some("member b (node2)".into()), Some("member c".into())]);
+    }
 
     #[test]
     fn a_copy_joins_under_a_name_of_its_own_or_stays_out() {

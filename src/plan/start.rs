@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::cluster::record::{ClusterRecord, ServerRecord};
 use crate::error::diagnostic;
 use crate::plan::command::Invocation;
+use crate::shell;
 use crate::version::Version;
 
 /// The state of the child's data directory.
@@ -178,7 +179,7 @@ pub enum StartRefusal {
         invocation: Box<Invocation>,
     },
     #[error("db/etcd is the data of member {found}, but this server was member {remembered}")]
-    MemberMismatch { found: String, remembered: String },
+    MemberMismatch { found: String, remembered: String, data_dir: PathBuf },
 }
 
 diagnostic! { StartRefusal {
@@ -225,10 +226,11 @@ diagnostic! { StartRefusal {
         invocation.restore("PATH"),
         invocation.server("--new-cluster")
     ),
-    Self::MemberMismatch { .. } => MemberMismatch(
-        "if only the file server/db/etcd/name was changed, remove it. Otherwise restore this server's own server/db/etcd; two servers with the \
-        data of one member would harm both. \
-        If that member is gone for good and this server takes its place, mv server/cluster.json away"
+    Self::MemberMismatch { data_dir, .. } => MemberMismatch(
+        "if only the file with the name was changed: rm {}. Otherwise bring back this server's own db/etcd; two servers with the data of one \
+        member would harm both. Only if that member is gone for good, and this server takes its place: mv {1} {1}.old",
+        shell::word(&data_dir.join("server/db/etcd/name")),
+        shell::word(&data_dir.join("server/cluster.json"))
     ),
 }}
 
@@ -303,7 +305,11 @@ pub fn plan(observed: &Observed) -> Result<StartPlan, StartRefusal> {
         && !cluster.member_name.is_empty()
         && *found != cluster.member_name
     {
-        return Err(StartRefusal::MemberMismatch { found: found.clone(), remembered: cluster.member_name.clone() });
+        return Err(StartRefusal::MemberMismatch {
+            found: found.clone(),
+            remembered: cluster.member_name.clone(),
+            data_dir: observed.data_dir.clone(),
+        });
     }
     let mut notes = Vec::new();
     if observed.new_cluster {

@@ -8,7 +8,7 @@ use crate::datadir::DataDir;
 use crate::error::{AppError, diagnostic};
 use crate::etcd::binary;
 use crate::etcd::data_state::data_state;
-use crate::launcher::start::{ports, token_file};
+use crate::launcher::start::{clones, ports, token_file};
 use crate::snapshot::data_facts;
 use crate::text::format_bytes;
 
@@ -50,6 +50,7 @@ pub async fn check(config: &Config, data: &DataDir, running: Option<&ServerStatu
         return Ok(());
     }
     if let Some(record) = file::load(data)? {
+        clones::own_identity(data, &record).await?;
         data_facts::check(data, &record, etcd.version)?;
     }
     let requests = config.etcd.argument("max-request-bytes").and_then(|bytes| bytes.parse().ok());

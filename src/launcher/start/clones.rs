@@ -21,7 +21,7 @@ use crate::config::server_url::ServerUrl;
 use crate::datadir::DataDir;
 use crate::error::{AppError, ErrorReport, LastReport};
 use crate::etcd::client::EtcdClient;
-use crate::etcd::data_state::log_end;
+use crate::etcd::data_state::log_identity;
 use crate::etcd::settings::Addresses;
 use crate::faults;
 use crate::host;
@@ -226,16 +226,26 @@ async fn give_back(context: &Context, own: &MemberIdentity, original: &Original)
     let _ = tokio::time::timeout(ANSWER_TIMEOUT, given).await;
 }
 
-/// The member whose data is here: of the record, or, without one, of the log.
-async fn own_identity(data: &DataDir, record: &ClusterRecord) -> Result<Option<MemberIdentity>, AppError> {
-    let cluster_id = record.present_cluster().to_owned();
-    let known = MemberIdentity { cluster_id, member_id: record.member_id.clone() };
-    if known.is_known() {
-        return Ok(Some(known));
+/// The member whose data is here: that of the log, as which etcd would run; without a log, that of the record.
+///
+/// # Errors
+/// If this server was last healthy as another member, or in another cluster.
+pub(in crate::launcher) async fn own_identity(
+    data: &DataDir,
+    record: &ClusterRecord,
+) -> Result<Option<MemberIdentity>, AppError> {
+    let of_log = data.clone();
+    let Some(in_log) = blocking(move || log_identity(&of_log)).await? else {
+        let recorded =
+            MemberIdentity { cluster_id: record.present_cluster().to_owned(), member_id: record.member_id.clone() };
+        return Ok(Some(recorded).filter(MemberIdentity::is_known));
+    };
+    // During a join or a recovery, the data is there before its record.
+    if record.identity().is_known() && record.joining.is_none() && !data.restore_journal().exists() {
+        file::compare(data, Some(record), &in_log.cluster_id)?;
+        clone::check_member(record, &in_log.member_id, &data.server())?;
     }
-    let data = data.clone();
-    // etcd reports what is wrong with a log that cannot be read.
-    Ok(blocking(move || log_end(&data)).await?.ok().flatten().map(|end| end.identity))
+    Ok(Some(in_log))
 }
 
 /// The etcd of this member at one of these client URLs.

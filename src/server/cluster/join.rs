@@ -107,7 +107,10 @@ pub async fn join(
                 refusal.to_string()
             }
             Some(refusal @ (MembershipRefusal::UnhealthyCluster | MembershipRefusal::NotEnoughStarted)) => {
-                let why = absent.describe(service, &listed).await.unwrap_or_else(|| refusal.to_string());
+                // The earlier member of this server is removed by now.
+                let others: Vec<_> =
+                    listed.into_iter().filter(|member| !member.peer_urls.contains(&request.peer_url)).collect();
+                let why = absent.describe(service, &others).await.unwrap_or_else(|| refusal.to_string());
                 progress(format!("waiting: {why}"));
                 why
             }

@@ -1,13 +1,18 @@
 //! Copies of a data directory, next to the original.
 
+use std::path::Path;
 use std::process::Command;
 
 use quorate::error::Code;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
 
 pub(super) fn copy(from: &Node, to: &Node) {
-    let done = Command::new("cp").args(["-a", "--sparse=always"]).args([&from.data_dir, &to.data_dir]).status();
+    copy_dir(&from.data_dir, &to.data_dir);
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    let done = Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]).status();
     assert!(done.unwrap().success());
 }
 
@@ -123,5 +128,41 @@ fn an_original_that_starts_together_with_its_clone_goes_on() {
     cluster[3].wait_ready();
     cluster[3].wait_event("data-retired", &["node3"]);
     assert!(member_id(&cluster[2]) == original && !cluster[3].has_event("etcd-exited"));
+    cluster.stop();
+}
+
+/// As people repair an etcd. Only names were compared: etcd ran under the ID of the original, and gave that member the name and client URL of
+/// the copy.
+#[test]
+fn the_files_of_another_member_are_refused_before_an_etcd_starts() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    cluster.start_in_order();
+    cluster[0].etcdctl(&["put", "a", "1"]);
+    let (original, own) = (member_id(&cluster[0]), member_id(&cluster[2]));
+    eventually("the record of a voter", || {
+        let record = std::fs::read_to_string(cluster[2].server_dir().join("cluster.json")).ok()?;
+        serde_json::from_str::<serde_json::Value>(&record).ok()?["joining"].is_null().then_some(())
+    });
+    cluster[2].stop();
+    let members = cluster[0].listed_members();
+    let mut refusal = String::new();
+    for part in ["db/etcd/member", "db/etcd"] {
+        let [from, to] = [0, 2].map(|number| cluster[number].server_dir().join(part));
+        delete_dir(&to);
+        copy_dir(&from, &to);
+        for args in [&["--dry-run"][..], &[]] {
+            let ran = cluster[2].run_server_with(args);
+            ran.fails(Code::MemberMismatch, &["node1", &original, &own]);
+            refusal = ran.err;
+        }
+    }
+    assert_eq!(cluster[0].listed_members(), members);
+    let examined = cluster[2].quorate(&["doctor"]);
+    assert!(examined.code == Some(1) && examined.out.contains("member.copied"), "{examined:?}");
+    let next = refusal.split_once("next: ").unwrap().1.split_once(". Only if").unwrap().0;
+    cluster[2].type_hint(next)[0].succeeds();
+    assert_eq!(cluster[2].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
+    assert!(!cluster[2].log_since_start().contains("member remove node3"), "it does not wait for itself");
     cluster.stop();
 }
