@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::datadir::DataDir;
 use crate::error::{causes, diagnostic};
-use crate::plan::membership::ListedMember;
+use crate::plan::membership::{ListedMember, free_peer_url};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The key that the health check reads; it need not exist (etcdctl's own check reads the same).
@@ -228,19 +228,17 @@ impl EtcdClient {
                 found: found.join(" "),
             });
         };
-        if !us.peer_urls().contains(&expected.peer_url) {
-            return Err(NotHealthy::OtherAddress {
-                member: our_id,
-                found: us.peer_urls().join(","),
-                wanted: expected.peer_url.clone(),
-            });
+        let member_list: Vec<ListedMember> = members.iter().map(listed).collect();
+        let wanted = free_peer_url(&member_list, our_id, &expected.peer_url);
+        if !us.peer_urls().contains(&wanted) {
+            return Err(NotHealthy::OtherAddress { member: our_id, found: us.peer_urls().join(","), wanted });
         }
         let read = within(self.client.get(PROBE_KEY, None)).await.map_err(unreachable)?;
         Ok(MemberFacts {
             cluster_id: format!("{:x}", status.header().map_or(0, etcd_client::ResponseHeader::cluster_id)),
             member_id: format!("{our_id:x}"),
             members: members.len(),
-            member_list: members.iter().map(listed).collect(),
+            member_list,
             leader_id: format!("{:x}", status.leader()),
             is_leader: status.leader() == our_id,
             version: status.version().to_owned(),

@@ -268,6 +268,18 @@ pub fn node_name(member_name: &str) -> &str {
     }
 }
 
+/// How the member `own`, which is at `url`, is to be listed. etcd refuses a peer URL that another member has, so that servers which have
+/// exchanged their addresses would wait for each other. It compares texts (`ValidateConfigurationChange` in
+/// server/etcdserver/api/membership/cluster.go): until the other member has moved or is removed, the port is written with a zero in front.
+#[must_use]
+pub fn free_peer_url(members: &[ListedMember], own: u64, url: &str) -> String {
+    let mut of_others = members.iter().filter(|member| member.number() != own).flat_map(|member| &member.peer_urls);
+    match url.rsplit_once(':') {
+        Some((host, port)) if of_others.any(|other| other == url) => format!("{host}:0{port}"),
+        _ => url.to_owned(),
+    }
+}
+
 /// `node`, if that is not the name that the member joined with.
 #[must_use]
 pub fn renamed(member: &ListedMember, node: &str) -> Option<String> {
@@ -485,6 +497,19 @@ pub(crate) mod tests {
         (twice[2].node, twice[2].listed.name) = ("2".into(), "2-89abcdef".into());
         assert_eq!(select(&twice, "2"), Err(SelectError::Ambiguous(vec![2, 3])));
         assert_eq!(select(&twice, "2-89abcdef").map(Member::id), Ok(3));
+    }
+
+    #[test]
+    fn a_peer_url_that_another_member_still_has_is_written_differently() {
+        let listed =
+            [ListedMember { id: "1".into(), peer_urls: vec!["https://[::1]:2380".into()], ..ListedMember::default() }];
+        for (own, url, expected) in [
+            (1, "https://[::1]:2380", "https://[::1]:2380"),
+            (2, "https://[::1]:2380", "https://[::1]:02380"),
+            (2, "https://[::2]:2380", "https://[::2]:2380"),
+        ] {
+            assert_eq!(free_peer_url(&listed, own, url), expected);
+        }
     }
 
     #[test]

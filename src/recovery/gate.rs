@@ -74,8 +74,8 @@ async fn check(running: &mut Running, input: &GateInput<'_>, control: &JobContro
             match client.check(expected).await {
                 Ok(member) => Ok(member),
                 // Returning data may be from before a change of this server's address.
-                Err(NotHealthy::OtherAddress { member, .. }) => {
-                    let moved = client.update_peer_url(member, &expected.peer_url).await;
+                Err(NotHealthy::OtherAddress { member, wanted, .. }) => {
+                    let moved = client.update_peer_url(member, &wanted).await;
                     Err(moved.map_or_else(|why| why.to_string(), |()| "its peer URL was corrected a moment ago".into()))
                 }
                 Err(why) => Err(why.to_string()),

@@ -22,6 +22,9 @@ use crate::server::programs::ProgramSeen;
 use crate::server::state::ServerState;
 use crate::snapshot::manifest::Manifest;
 
+/// After this time, the status says what a starting etcd lacks.
+const SLOW_START: Duration = Duration::from_secs(15);
+
 /// The condition of this server, with what is wrong with its cluster.
 #[must_use]
 pub fn assess_now(state: &ServerState) -> Assessment {
@@ -49,6 +52,10 @@ fn observe(state: &ServerState) -> ServerFacts {
     let last_words = child.last_exit.as_deref().filter(|_| has_just_ended && !matches!(child.state, State::Running(_)));
     let last_words = last_words.and_then(disk_in_last_words);
     let (mut not_serving, is_settling) = not_serving(child.state, child.last_exit.as_deref(), &health);
+    let is_slow = child.started.and_then(|at| clock::now().duration_since(at).ok()).is_some_and(|age| age > SLOW_START);
+    if let (State::Starting, Health::Unhealthy(why), true) = (child.state, &health, is_slow) {
+        not_serving = Some(format!("etcd is starting, and not ready yet: {why}"));
+    }
     if is_settling && state.restore.is_undecided() {
         not_serving = Some(
             "a restore of all servers is under way: they try the restored data, and decide whether it stays".into(),

@@ -168,3 +168,34 @@ fn a_server_with_another_address_is_found_by_the_others() {
     eventually("a quorum with the server at its new address", || cluster[0].access().put("x"));
     cluster.stop();
 }
+
+/// As after a power failure with DHCP. etcd refused the new address of each, because the other one had it: both waited for ever.
+#[test]
+fn servers_that_have_exchanged_their_addresses_go_on() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    cluster.start_in_order();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
+    let writer = writer(&cluster, 7);
+    let [_, second, third] = cluster.nodes_mut() else { unreachable!() };
+    second.stop();
+    third.stop();
+    std::mem::swap(&mut second.host, &mut third.host);
+    // It does not need the other one for that.
+    second.start_ready();
+    writer.wait_for_more(20);
+    third.start_ready();
+    eventually("each at its new address", || {
+        let status = cluster[0].status_json();
+        let is_there = |(node, row): (&Node, &serde_json::Value)| {
+            let peer_url = format!("https://{}:{}", node.host.address, node.ports.peer());
+            row["node"] == node.name && row["peer_urls"][0] == peer_url && row["control_url"] == node.control_url()
+        };
+        (status["failures_tolerated"] == 1 && cluster.nodes().iter().zip(status["servers"].as_array()?).all(is_there))
+            .then_some(())
+    });
+    cluster[0].stop();
+    writer.wait_for_more(20);
+    writer.stop().verify(&cluster[2].access());
+    cluster.stop();
+}
