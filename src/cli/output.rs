@@ -125,7 +125,7 @@ pub(super) fn width(text: &str) -> usize {
 }
 
 /// The words with which a command in a text begins.
-const PROGRAMS: [&str; 16] = [
+const PROGRAMS: &[&str] = &[
     "quorate",
     "systemctl",
     "journalctl",
@@ -142,6 +142,13 @@ const PROGRAMS: [&str; 16] = [
     "readlink",
     "ip",
     "timedatectl",
+    "mkdir",
+    "dmesg",
+    "fuser",
+    "useradd",
+    "apt-get",
+    "tar",
+    "xz",
 ];
 
 /// The words of `text`, of which each command is one. It follows a colon or begins the text, and ends with a punctuation mark.

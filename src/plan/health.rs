@@ -428,7 +428,7 @@ fn serving(seen: &ServerFacts) -> Vec<Problem> {
                 Code::AlarmCorrupt,
                 "CORRUPT (members differ in their data, and requests are refused)",
                 format!(
-                    "find the member whose hash differs: {} endpoint hashkv --cluster. One that differs from a majority replaces its data by itself. \
+                    "find the member whose hash differs: {} endpoint hashkv --cluster. One that differs from a majority replaces its data automatically. \
                      Without a majority, remove the one whose data is wrong: {}",
                     seen.invocation.command("etcdctl"),
                     seen.invocation.command("member remove NAME")

@@ -67,6 +67,11 @@ impl Node {
     #[track_caller]
     pub fn follow(&mut self, code: Code, fact: &str) -> String {
         let hint = self.hint(code, fact);
+        let shown = self.quorate(&["status"]).out;
+        let joined = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        for command in commands(&hint).into_iter().filter(|command| joined.contains(command)) {
+            assert!(shown.contains(command), "`{command}` is broken at the end of a line:\n{shown}");
+        }
         self.type_hint(&hint).iter().flat_map(|ran| [ran.succeeds(), &ran.err]).collect()
     }
 
