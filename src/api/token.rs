@@ -40,6 +40,9 @@ pub struct RotatedToken {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NotifiedServer {
+    /// Empty if its member has not started, and from an older quorate.
+    #[serde(default)]
+    pub node: String,
     /// Its member name.
     pub name: String,
     /// Why it does not have the new token yet.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::api::token::{RotateRequest, RotatedToken, ShownToken};
+use crate::api::token::{NotifiedServer, RotateRequest, RotatedToken, ShownToken};
 use crate::cli::locate::{Intent, locate};
 use crate::cli::output::{self, Format};
 use crate::cli::request::{self, block_on, call_server};
@@ -135,9 +135,7 @@ fn summary(done: &RotatedToken) -> String {
         "The token was rotated; the old one is refused from now on. Print the new one: quorate token show",
     )];
     let (reached, missed): (Vec<_>, Vec<_>) = done.servers.iter().partition(|server| server.failure.is_none());
-    let names = |servers: &[&crate::api::token::NotifiedServer]| {
-        servers.iter().map(|server| escape_control(&server.name)).collect::<Vec<_>>().join(", ")
-    };
+    let names = |servers: &[&NotifiedServer]| servers.iter().map(|server| shown(server)).collect::<Vec<_>>().join(", ");
     if !reached.is_empty() {
         paragraphs.push(format!("These servers have it, too: {}.", names(&reached)));
     }
@@ -146,7 +144,7 @@ fn summary(done: &RotatedToken) -> String {
     }
     for server in missed {
         let why = server.failure.as_ref().map(|why| escape_control(&why.message)).unwrap_or_default();
-        paragraphs.push(format!("  {}: {why}", escape_control(&server.name)));
+        paragraphs.push(format!("  {}: {why}", shown(server)));
     }
     if done.is_configured {
         paragraphs.push(
@@ -156,4 +154,8 @@ fn summary(done: &RotatedToken) -> String {
     }
     paragraphs.push("Snapshots that were taken before still need the old token to give back the CAs.".into());
     paragraphs.iter().map(|text| format!("{}\n", output::wrap_text(text, 0, output::WIDTH))).collect()
+}
+
+fn shown(server: &NotifiedServer) -> String {
+    escape_control(if server.node.is_empty() { &server.name } else { &server.node })
 }

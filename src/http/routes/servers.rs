@@ -64,7 +64,7 @@ fn alone(state: &ServerState) -> Option<ServerView> {
     })
 }
 
-/// `status`: what its launcher says of itself.
+/// `status`: the answer of its launcher.
 fn row(seen: &ServerSeen, status: Option<&OwnStatus>) -> ServerView {
     let Member { listed, node, is_self, role, report, reason, lag, .. } = seen.member.clone();
     let said = status.and_then(|status| status.member.as_ref()).filter(|_| seen.member.serves());

@@ -1,6 +1,7 @@
 //! Where the launchers of the other servers are, and their node names.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,8 @@ impl ServerEntry {
 
 /// Maximum size of an entry, in bytes.
 const MAX_ENTRY_BYTES: usize = 4096;
+/// A read needs a quorum, and commands must not wait for one.
+pub(super) const REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 /// More servers than any cluster has.
 const MAX_SERVERS: usize = 64;
 
@@ -120,6 +123,11 @@ impl ServerDirectory {
             }
         }
         Ok(())
+    }
+
+    /// The same, if etcd answers at once: a server may have another name, address or port since a moment ago.
+    pub async fn refresh(&self, etcd: &mut EtcdClient, members: &[ListedMember]) {
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, self.learn_published(etcd, members.iter())).await;
     }
 
     #[must_use]

@@ -16,6 +16,7 @@ use crate::plan::cluster_health::{self, ClockDifference, LauncherSeen, QuorumSee
 use crate::plan::command::Invocation;
 use crate::plan::condition::{Condition, Problem};
 use crate::plan::membership::{ClusterSize, ListedMember, Member, MemberRole, member_number};
+use crate::server::cluster::directory::REFRESH_TIMEOUT;
 use crate::server::cluster::service::ClusterService;
 use crate::server::etcd_metrics;
 use crate::server::members::ClusterView;
@@ -58,7 +59,7 @@ fn worst(status: &OwnStatus) -> Option<Problem> {
 pub struct View {
     pub taken: SystemTime,
     pub servers: Vec<ServerSeen>,
-    /// What the other launchers say of themselves, by member id.
+    /// The own status of each other launcher that answers, by member id.
     pub statuses: BTreeMap<String, OwnStatus>,
 }
 
@@ -142,10 +143,10 @@ pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut S
     directory.forget_former(&known.members);
     before.forget_former(&known.members);
     let others = || known.members.iter().filter(|member| member.id != known.own);
-    let unknown: Vec<_> = others().filter(|member| directory.control_url(&member.id).is_none()).collect();
-    if !unknown.is_empty() && service.facts().is_ok() {
-        let learn = async { directory.learn_published(&mut service.etcd().await?, unknown.into_iter()).await };
-        let _ = tokio::time::timeout(LAUNCHER_TIMEOUT, learn).await;
+    if service.facts().is_ok() {
+        let are_known = others().all(|member| directory.control_url(&member.id).is_some());
+        let learn = async { directory.learn_published(&mut service.etcd().await?, known.members.iter()).await };
+        let _ = tokio::time::timeout(if are_known { REFRESH_TIMEOUT } else { LAUNCHER_TIMEOUT }, learn).await;
     }
     let etcds = ClusterView::ask(&service.context, member_number(&known.own), known.members.clone(), STATUS_TIMEOUT);
     let ids: Vec<String> = others().map(|member| member.id.clone()).collect();
@@ -183,7 +184,7 @@ pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut S
     view
 }
 
-/// Adds what this server knows of itself. `has_leader` is from etcd's metrics, and newer than the report.
+/// Adds what is known of this server. `has_leader` is from etcd's metrics, and newer than the report.
 fn add_own(server: &mut ServerSeen, has_leader: Option<bool>) {
     let member = &mut server.member;
     if has_leader == Some(false) && member.serves() {
@@ -198,13 +199,13 @@ fn add_launcher(service: &ClusterService, server: &mut ServerSeen, report: &Laun
     server.launcher = LauncherSeen::Answers;
     server.own_problem = worst(&report.status);
     (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
-    let (member, said) = (&mut server.member, report.status.member.as_ref());
+    let member = &mut server.member;
     // Another server may have its address now.
-    if said.is_some_and(|said| said.id != member.listed.id) {
-        return;
+    let said = report.status.member.as_ref().filter(|said| said.id == member.listed.id);
+    if said.is_some() || member.node.is_empty() {
+        service.context.directory.learn_node(&member.listed.id, &report.status.node);
+        member.node = service.context.node_of(&member.listed);
     }
-    service.context.directory.learn_node(&member.listed.id, &report.status.node);
-    member.node = service.context.node_of(&member.listed);
     if let Some(said) = said.filter(|said| member.report.is_none() && said.leader_id != "0") {
         member.role = if said.is_leader { MemberRole::Leader } else { MemberRole::Voter };
     }

@@ -78,6 +78,7 @@ impl ClusterService {
     pub async fn present_members(&self, facts: &MemberFacts) -> Result<Vec<ListedMember>, ClientError> {
         let mut etcd = self.etcd().await?;
         let members = etcd.member_list().await?;
+        self.context.directory.refresh(&mut etcd, &members).await;
         let is_unknown = |member: &&ListedMember| {
             member.id != facts.member_id && self.context.directory.control_url(&member.id).is_none()
         };

@@ -73,6 +73,7 @@ async fn observe(context: &Context, timeout: Duration) -> Result<(ClusterView, E
     let mut client = context.etcd().await.map_err(MembersError::List)?;
     let own = client.report().await.map_err(MembersError::List)?.member_id;
     let listed = client.member_list().await.map_err(MembersError::List)?;
+    context.directory.refresh(&mut client, &listed).await;
     Ok((ClusterView::ask(context, own, listed, timeout).await, client))
 }
 
@@ -195,6 +196,6 @@ async fn make(change: Change, client: &mut EtcdClient) -> Result<(), MembershipE
         if !refusal.is_some_and(MembershipRefusal::is_temporary) || begun.elapsed() >= RETRY_TIMEOUT {
             return done;
         }
-        tokio::time::sleep(RETRY_INTERVAL.mul_f64(1.0 + random::jitter())).await;
+        tokio::time::sleep(random::about(RETRY_INTERVAL)).await;
     }
 }

@@ -93,6 +93,7 @@ async fn notify(service: &Arc<TokenService>, facts: &MemberFacts, password: &Sec
     let request = AdoptRequest { password: password.reveal().to_owned() };
     let answers = service.cluster.post_to_members::<()>(others.iter(), ("/v1/token/adopt", &request), TIMEOUT).await;
     let notified = |member: ListedMember| NotifiedServer {
+        node: service.cluster.context.node_of(&member),
         failure: match &answers {
             Ok(answers) => answers.get(&member.id).and_then(|answer| answer.as_ref().err()).map(AppError::to_report),
             Err(why) => Some(why.to_report()),
@@ -101,7 +102,7 @@ async fn notify(service: &Arc<TokenService>, facts: &MemberFacts, password: &Sec
     };
     let mut servers: Vec<NotifiedServer> = others.into_iter().map(notified).collect();
     servers.sort_by(|left, right| left.name.cmp(&right.name));
-    for NotifiedServer { name, failure } in &servers {
+    for NotifiedServer { name, failure, .. } in &servers {
         if let Some(why) = failure {
             crate::log_failure!(warn, why.clone(), server = name, "a server does not have the new token yet");
         }

@@ -23,7 +23,6 @@ mod record;
 mod refused;
 mod rejoin;
 mod restore;
-mod second_restore;
 mod snapshots;
 mod status;
 mod token;

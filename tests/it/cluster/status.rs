@@ -228,6 +228,26 @@ fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_proble
     cluster.stop();
 }
 
+/// For half a minute it was looked for at its old port, and a save on all servers failed.
+#[test]
+fn a_launcher_with_another_port_is_found_when_it_is_needed() {
+    let _timed = Timed::start();
+    let never = "3600000";
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3)
+        .with(|node| node.env("QUORATE_TEST_PUBLISH_MS", never).env("QUORATE_TEST_VIEW_MS", never));
+    start(&mut cluster);
+    cluster[2].stop();
+    // For its ports alone.
+    let spare = Node::new(&Etcd::usual());
+    cluster[2].args.push(format!("--supervisor-port={}", spare.ports.supervisor()));
+    cluster[2].start_ready();
+    eventually("a save on all", || (cluster[0].quorate(&["etcd", "snapshot-save"]).code == Some(0)).then_some(()));
+    eventually("its launcher in the status", || {
+        (row(&cluster[1].status_json(), "node3")["reachable"] == "control-api").then_some(())
+    });
+    cluster.stop();
+}
+
 #[test]
 fn a_launcher_that_hangs_is_distinguished_from_an_etcd_that_does() {
     let _timed = Timed::start();

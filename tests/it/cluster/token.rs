@@ -40,6 +40,7 @@ fn a_rotation_reaches_every_server_and_the_old_token_admits_none() {
     assert_eq!(done["is_configured"], true);
     let servers = done["servers"].as_array().unwrap();
     assert_eq!(servers.len(), 1, "{done}");
+    assert_eq!(servers[0]["node"], "node2");
     assert!(servers[0]["name"].as_str().unwrap().starts_with("node2-") && servers[0]["failure"].is_null(), "{done}");
     let new = shown(&cluster[0]);
     assert_ne!(new, old);

@@ -1,1 +1,0 @@
-//! A restore of all servers after an earlier one.
