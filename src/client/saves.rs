@@ -9,11 +9,18 @@ use crate::api::status::ServerStatus;
 use crate::client::others::{node_of, others, reach};
 use crate::client::target::ControlTarget;
 use crate::config::s3;
-use crate::error::AppError;
+use crate::error::{AppError, diagnostic};
 
 /// The longest time without news of one server.
 const STALL: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Another server has its address now, or it was reset.
+#[derive(Debug, thiserror::Error)]
+#[error("the server at its address is not this member; it has saved {0}")]
+struct OtherMember(String);
+
+diagnostic!(OtherMember => ServerUnreachable("see what has become of it: quorate status"));
 
 /// Saves on all of them at the same time. The server of `target` uploads, the others do not; `progress` is that of its snapshot.
 ///
@@ -25,6 +32,8 @@ pub async fn save_on_all(
     progress: impl Fn(&str, u64, u64) + Send + 'static,
 ) -> Result<SavedOnAll, AppError> {
     let status: ServerStatus = target.get("/v1/status", STATUS_TIMEOUT).await?;
+    // Servers that share a database have the same data, whichever answers.
+    let has_own_data = !status.datastore.is_shared();
     let others = others(target).await?;
     let request = SaveRequestBody { name, wait: true, s3, ..SaveRequestBody::default() };
     let local = &SaveRequestBody { s3: [(s3::ENABLED.to_owned(), "false".to_owned())].into(), ..request.clone() };
@@ -36,7 +45,12 @@ pub async fn save_on_all(
         let saved = async {
             let (url, credentials) = reach(target, server).await?;
             let there = ControlTarget::Remote { url, credentials };
-            Ok::<Saved, AppError>(there.stream("/v1/snapshots", local, STALL, |_, _, _| {}).await?)
+            let saved: Saved = there.stream("/v1/snapshots", local, STALL, |_, _, _| {}).await?;
+            let ids = [&saved.manifest.member_id, &server.member_id];
+            if has_own_data && ids.iter().all(|id| !id.is_empty()) && ids[0] != ids[1] {
+                return Err(OtherMember(saved.manifest.name).into());
+            }
+            Ok(saved)
         };
         outcome(node_of(server), saved.await)
     });

@@ -167,6 +167,9 @@ pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut S
         match launchers.remove(&id) {
             None if server.member.is_self => add_own(&mut server, has_leader),
             None => {}
+            Some(Ok(report)) if is_another(&report.status, &id, &known.members) => {
+                server.launcher = LauncherSeen::Silent("another server has its address".into());
+            }
             Some(Ok(report)) => {
                 add_launcher(service, &mut server, &report);
                 server.requests = before.add_requests(&id, &report.late);
@@ -182,6 +185,11 @@ pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut S
     }
     view.servers.sort_by_key(|server| (server.member.node.clone(), server.member.id()));
     view
+}
+
+/// True if the launcher that was asked for the member `id` has another one of the cluster.
+fn is_another(status: &OwnStatus, id: &str, members: &[ListedMember]) -> bool {
+    status.member.as_ref().is_some_and(|said| said.id != id && members.iter().any(|member| member.id == said.id))
 }
 
 /// Adds what is known of this server. `has_leader` is from etcd's metrics, and newer than the report.
@@ -200,7 +208,7 @@ fn add_launcher(service: &ClusterService, server: &mut ServerSeen, report: &Laun
     server.own_problem = worst(&report.status);
     (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
     let member = &mut server.member;
-    // Another server may have its address now.
+    // Only a launcher whose etcd serves shows that it is the one of this member.
     let said = report.status.member.as_ref().filter(|said| said.id == member.listed.id);
     if said.is_some() || member.node.is_empty() {
         service.context.directory.learn_node(&member.listed.id, &report.status.node);

@@ -60,7 +60,10 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
             ("", Some(url)) => url.host.clone(),
             (name, _) => name.to_owned(),
         };
-        let url = url.filter(|url| answering.contains(url));
+        // Another server may have its address now.
+        let is_it =
+            |url: &ServerUrl| other.name.is_empty() || survey.member_at(url).is_none_or(|name| name == other.name);
+        let url = url.filter(|url| answering.contains(url) && is_it(url));
         let node = url.as_ref().and_then(|url| survey.node_at(url)).unwrap_or(named);
         let answering = url.and_then(|url| {
             let name = Some(other.name).filter(|name| !name.is_empty()).or_else(|| survey.member_at(&url))?;

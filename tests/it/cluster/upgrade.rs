@@ -177,13 +177,20 @@ fn servers_that_have_exchanged_their_addresses_go_on() {
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     let writer = writer(&cluster, 7);
-    let [_, second, third] = cluster.nodes_mut() else { unreachable!() };
+    let [first, second, third] = cluster.nodes_mut() else { unreachable!() };
     second.stop();
     third.stop();
     std::mem::swap(&mut second.host, &mut third.host);
     // It does not need the other one for that.
     second.start_ready();
     writer.wait_for_more(20);
+    // And what answers at the earlier address of that one is not taken for it.
+    first.hint(Code::NoFailureTolerated, "member remove node3");
+    eventually("a snapshot of two servers", || {
+        let saved = first.quorate(&["etcd", "snapshot-save", "--name=two"]);
+        format!("{}{}", saved.out, saved.err).contains("2 of 3").then_some(())
+    });
+    first.quorate(&["etcd", "snapshot-restore", "--name=two", "--exclude=node3", "--dry-run"]).succeeds();
     third.start_ready();
     eventually("each at its new address", || {
         let status = cluster[0].status_json();
