@@ -169,6 +169,22 @@ fn a_joiner_that_one_voter_does_not_reach_is_refused() {
     cluster.stop();
 }
 
+/// The join was accepted, and the new etcd then refused that voter.
+#[test]
+fn a_voter_whose_source_address_is_not_in_its_certificate_is_named() {
+    let _timed = Timed::start();
+    let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 2) else { return };
+    let mut cluster = cluster.with_joiners();
+    let source = cluster.network().send_from_other_address(0, 1);
+    cluster[0].start_ready();
+    cluster[1].run_server().fails(Code::PeerUnreachable, &[&source, "tls-san"]);
+    cluster[0].stop();
+    cluster[0].args.push(format!("--tls-san={source}"));
+    cluster.start_in_order();
+    wait_for_voters(&cluster[1], 2);
+    cluster.stop();
+}
+
 /// How long a learner may stall in these tests, in milliseconds.
 const STALLED_MS: &str = "1500";
 

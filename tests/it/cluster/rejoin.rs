@@ -9,7 +9,7 @@ use quorate::error::Code;
 
 use super::disasters::{commands, run};
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually, is_running};
+use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, Timed, delete_dir, eventually, is_running};
 
 /// The value of a key, as the etcd of this server has it.
 fn get(node: &Node, key: &str) -> String {
@@ -586,4 +586,49 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
         assert!(keys.contains("before") && !keys.contains("after"), "{keys}");
     }
     cluster.stop();
+}
+
+/// A full disk on another server refused a reset in spite of `--force`. That server, which has no quorum, knew of no snapshot.
+#[test]
+fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    let Some(disk) = Mount::tmpfs(&cluster[1].dir.path().join("disk"), "size=300m") else { return };
+    cluster[1].data_dir = disk.path.join("data");
+    cluster.start_in_order();
+    cluster[1].quorate(&["etcd-snapshot", "save", "--name=known"]).succeeds();
+    cluster[1].stop();
+    cluster[0].stop();
+    cluster[1].start();
+    cluster[1].hint(Code::NoQuorum, "--cluster-reset");
+    assert!(cluster[1].status_json()["snapshots"].to_string().contains("known-node2-"));
+    let mut filler = fs::File::create(disk.path.join("filler")).unwrap();
+    std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+    let forced = cluster[0].run_server_with(&["--cluster-reset", "--force"]);
+    forced.exits(0, &[Code::NoSpace.name(), &cluster[1].control_url()]);
+    cluster[1].kill_launcher();
+}
+
+/// It promised that the others join, and did not listen for them.
+#[test]
+fn a_server_without_configuration_that_gets_the_snapshot_of_a_cluster_listens_for_others() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    cluster.start_in_order();
+    cluster[0].etcdctl(&["put", "a", "1"]);
+    let dir = cluster[0].dir.path().join("kept");
+    cluster[0].quorate(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]).succeeds();
+    let snapshot = fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path()).find(|path| path.is_file()).unwrap();
+    cluster.stop();
+    cluster.nodes().iter().for_each(|node| delete_dir(&node.data_dir));
+    // In a network of its own: any option about the port would open it.
+    let Some(new) = Cluster::independent_in_network(&Etcd::usual(), 1) else { return };
+    let mut node = Node::new(&Etcd::usual()).arg(&format!("--token={TOKEN}"));
+    node.host = new[0].host.clone();
+    node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={}", snapshot.display())])
+        .succeeds();
+    node.start_ready();
+    let url = format!("--etcd-server=https://{}:9345", node.host.address);
+    new[0].quorate(&["status", "--ready", &url, &format!("--etcd-token={TOKEN}")]).succeeds();
+    node.stop();
 }

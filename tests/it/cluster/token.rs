@@ -146,3 +146,15 @@ fn several_servers_put_one_record_back() {
     assert_eq!(one_record(&cluster[2], &[]).0, key);
     cluster.stop();
 }
+
+#[test]
+fn a_server_that_has_just_left_is_not_promised_the_new_token() {
+    let _timed = Timed::start();
+    let mut cluster = three(&Etcd::usual());
+    cluster[2].quorate(&["member", "leave", "--yes"]).succeeds();
+    cluster[2].wait_end();
+    eventually("the removal on the first server", || cluster[0].sees_voters(2).then_some(()));
+    let servers = rotate(&cluster[0])["servers"].clone();
+    assert!(servers[0]["node"] == "node2" && servers[1].is_null(), "{servers}");
+    cluster.stop();
+}

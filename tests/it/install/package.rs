@@ -38,6 +38,9 @@ fn a_package_is_installed_upgraded_removed_and_purged_and_the_data_stays() {
     ));
     machine.must("systemctl restart quorate-server && quorate etcd snapshot-save --name snapshot.db");
     machine.must("quorate etcd-snapshot status /opt/rke/etcd-snapshots/snapshot.db");
+    // Where its page puts a snapshot on a new node.
+    machine.must("mkdir /opt/rke/etcdbackup && cp /opt/rke/etcd-snapshots/snapshot.db /opt/rke/etcdbackup/brought.db");
+    machine.must("quorate etcd snapshot-restore --name brought.db --allow-empty --dry-run");
     machine.must("systemctl restart quorate-server && quorate etcd-snapshot save --name again");
     machine.must(&format!(
         "ls /opt/rke/etcd-snapshots/again-* /var/lib/quorate/server/db/snapshots/again-* && rm {of_rke1}"

@@ -93,6 +93,14 @@ impl Network {
         must(&["-n", &self.namespace(node), "route", "add", "default", "dev", "eth0"]);
     }
 
+    /// What `from` sends to `to` comes from a second address, as behind NAT. Gives that address.
+    pub fn send_from_other_address(&self, from: usize, to: usize) -> String {
+        let (namespace, other) = (self.namespace(from), format!("10.77.0.{}", 101 + from));
+        must(&["-n", &namespace, "address", "add", &format!("{other}/24"), "dev", "eth0"]);
+        must(&["-n", &namespace, "route", "add", &self.address(to).to_string(), "dev", "eth0", "src", &other]);
+        other
+    }
+
     /// Drops silently what `from` sends to `to`, also over open connections.
     pub fn cut(&self, from: usize, to: usize) {
         let (namespace, address) = (self.namespace(from), self.address(to).to_string());

@@ -329,7 +329,6 @@ fn a_configuration_may_come_through_a_pipe() {
     run(&format!("\"$1\" {PRINT} --config /dev/null")).succeeds();
 }
 
-/// Attack 11.
 #[test]
 fn a_secret_that_others_can_read_is_pointed_out() {
     use std::os::unix::fs::PermissionsExt as _;

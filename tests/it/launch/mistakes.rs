@@ -10,7 +10,6 @@ use quorate::error::Code;
 
 use crate::kit::{Etcd, Node, Ran, Timed};
 
-/// Attack 3.
 #[test]
 fn with_mistakes_in_the_configuration_nothing_is_written_or_deleted() {
     let _timed = Timed::start();
@@ -127,4 +126,20 @@ fn the_next_command_of_a_configuration_error_reports_the_same_problems() {
         assert_eq!(problems(&second.err), problems(&first.err), "{next}");
         assert_eq!(problems(&first.err).len(), expected, "{}", first.err);
     }
+}
+
+#[test]
+fn what_comes_from_rke1_and_rke2_is_shown_or_named() {
+    let printed = |yaml: &str| Node::new(&Etcd::usual()).config(yaml).quorate(&["server", "--print-config"]);
+    let nodes = "nodes:\n- {address: 127.0.0.1, role: [etcd]}\n- {address: 127.0.0.7, role: [etcd]}\n";
+    assert!(printed(&format!("token: a-long-enough-password\n{nodes}")).succeeds().contains("https://127.0.0.7:9345"));
+    for key in ["disable-apiserver-lb", "helm-controller-arg", "prime", "write-kubeconfig-name"] {
+        printed(&format!("{key}: x\n")).fails(Code::InvalidConfiguration, &[key, "Kubernetes"]);
+    }
+    // That of an agent: it was called missing, too.
+    let malformed =
+        printed(&format!("server: https://127.0.0.7:9345\ntoken: K10{}::abcdef.0123456789abcdef\n", "a".repeat(64)));
+    malformed.fails(Code::InvalidConfiguration, &["config.yaml:2"]);
+    assert!(!malformed.err.contains("config.yaml:1"), "{malformed:?}");
+    Node::new(&Etcd::usual()).quorate(&["up"]).exits(2, &["systemctl reload quorate-server"]);
 }

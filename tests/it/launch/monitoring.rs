@@ -246,6 +246,10 @@ fn ipv6_works_too() {
     let mut node = Node::new(&Etcd::usual()).arg("--node-ip=::1");
     node.start_ready();
     assert_eq!(node.status_json()["client_url"], format!("https://[::1]:{}", node.ports.client()));
+    // Where the pages say.
+    for (port, path) in [(node.ports.metrics(), "/readyz"), (node.ports.etcd_metrics(), "/metrics")] {
+        assert_eq!(crate::kit::try_http_get((std::net::Ipv6Addr::LOCALHOST, port).into(), path).unwrap().0, 200);
+    }
     assert_eq!(node.etcdctl(&["put", "a", "1"]), "OK\n");
     node.stop();
 }
