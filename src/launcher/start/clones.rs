@@ -64,7 +64,8 @@ pub(in crate::launcher) async fn settle(
     state: DataState,
     record: Option<&ClusterRecord>,
 ) -> Result<bool, AppError> {
-    if state != DataState::Present {
+    // In a copy that was made while clients wrote, the log can end before the database does.
+    if !matches!(state, DataState::Present | DataState::MissingWal) {
         return Ok(false);
     }
     let record = record.cloned().unwrap_or_default();

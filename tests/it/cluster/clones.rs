@@ -53,6 +53,12 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     // It could not join under the name of the original.
     cluster[1].args.push("--node-name=node1".into());
     cluster[1].run_server().fails(Code::MemberCloned, &["node1", &url, "node-name"]);
+    // Also if its database was copied later than its log: that was taken for damaged data of the original.
+    let database = |node: &Node| node.etcd_dir().join("member/snap/db");
+    cluster[0].etcdctl(&["put", "later", "1"]);
+    cluster[0].etcdctl(&["defrag"]);
+    std::fs::copy(database(&cluster[0]), database(&cluster[1])).unwrap();
+    cluster[1].run_server().fails(Code::MemberCloned, &["node1", &url, "node-name"]);
     cluster[1].args.pop();
     cluster[1].start_ready();
     cluster[1].wait_event("data-retired", &["node1", &url]);
