@@ -117,29 +117,23 @@ fn start(target: &ControlTarget, request: &RestoreRequest, invocation: &Invocati
             std::process::exit(Exit::Failed as i32);
         }
     };
-    interrupt::explain(UNKNOWN);
     // Without a thread, the signal ends the process at once.
     if std::thread::Builder::new().spawn(cancel).is_ok() {
         interrupt::cancel_first_by(&job, "cancelling the restore");
     }
-    let started = call_server::<RestorePlan>(target, "/v1/restore", request, "quorate status", |_, _, _| {});
-    interrupt::forget_job();
-    let undo = |plan: &RestorePlan| {
-        let operation = plan.operation.as_deref().unwrap_or_default();
-        invocation.command(&format!("etcd snapshot-restore --undo {operation}"))
-    };
-    match started {
-        Ok(plan) if job.is_cancelled() => Err(NotFollowed::TooLate { undo: undo(&plan) }.into()),
-        Ok(plan) => {
-            interrupt::explain(&format!(
-                "the restore goes on without this command; to return to the previous data: {}",
-                undo(&plan)
-            ));
-            Ok(plan)
+    interrupt::explain(UNKNOWN);
+    // After a refusal the job stays: a signal must not end the process before the reason is printed.
+    let plan = match call_server::<RestorePlan>(target, "/v1/restore", request, "quorate status", |_, _, _| {}) {
+        Err(failure) if job.is_cancelled() && failure.code() == Code::Cancelled => {
+            return Err(NotFollowed::Cancelled.into());
         }
-        Err(failure) if job.is_cancelled() && failure.code() == Code::Cancelled => Err(NotFollowed::Cancelled.into()),
-        Err(failure) => Err(failure),
-    }
+        started => started?,
+    };
+    let undo =
+        invocation.command(&format!("etcd snapshot-restore --undo {}", plan.operation.as_deref().unwrap_or_default()));
+    interrupt::explain(&format!("the restore goes on without this command; to return to the previous data: {undo}"));
+    interrupt::forget_job();
+    if job.is_cancelled() { Err(NotFollowed::TooLate { undo }.into()) } else { Ok(plan) }
 }
 
 pub(super) fn run(
@@ -163,6 +157,7 @@ pub(super) fn run(
             return Ok(Exit::Done);
         }
     }
+    interrupt::explain("nothing was changed");
     let s3: BTreeMap<String, String> = context::cli_overrides(given);
     let snapshot = args.name.as_deref().map(named).transpose()?.unwrap_or_default();
     let request = |dry_run| RestoreRequest {

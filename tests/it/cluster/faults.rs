@@ -81,7 +81,9 @@ const FAULTS: [(&str, Fault); 15] = [
             println!("{shown}");
             // The signal may have ended it before it asked for anything.
             let is_unchanged = (!ended.status.success() && shown.is_empty())
-                || ["cancelled", "snapshot-not-found"].iter().any(|code| shown.contains(&format!("code: {code}")));
+                || ["nothing was changed", "code: cancelled", "code: snapshot-not-found"]
+                    .iter()
+                    .any(|said| shown.contains(said));
             if !is_unchanged {
                 cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
                 cluster[node].quorate(&["etcd", "snapshot-restore", "--undo", "--yes"]).succeeds();
