@@ -79,7 +79,7 @@ fn a_directory_that_others_could_change_is_closed_or_refused() {
 fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
     let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
-    let Some(_mount) = Mount::tmpfs(dir.path(), "size=300m") else { return };
+    let Some(mount) = Mount::tmpfs(dir.path(), "size=300m") else { return };
     // 20 ms for each 32 KiB; and time to look between verifying and packing.
     let slow = "snapshot::write=sleep(20);snapshot::verified=sleep(3000)";
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", slow).config("etcd-snapshot-copy: false\n");
@@ -92,6 +92,8 @@ fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
     };
     let ballast = dir.path().join("ballast");
     let fill_up = || {
+        // On a busy machine, writing all of it takes longer than the save.
+        mount.remount("size=20m");
         let mut file = fs::File::create(&ballast).unwrap();
         for chunk in [1 << 20, 4096] {
             let bytes = vec![1; chunk];
@@ -105,6 +107,7 @@ fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
     ran.fails(Code::NoSpace, &["No space left on device"]);
     assert_eq!(everything(dir.path()), std::slice::from_ref(&ballast));
     fs::remove_file(&ballast).unwrap();
+    mount.remount("size=300m");
     // All of it is there, and what is packed cannot be finished: values that do not shrink.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
