@@ -121,8 +121,9 @@ const FAULTS: [(&str, Fault); 15] = [
             // If no server is left that serves this data, the command says what makes it that of all servers.
             if ran.code == Some(0) && format!("{}{}", ran.out, ran.err).contains("--cluster-reset") {
                 let reset = cluster[node].run_server_with(&["--cluster-reset"]);
-                // One that has kept this data, and more of it, is enough for a quorum.
-                assert!(reset.code == Some(0) || reset.error_code() == Some(Code::NewerDataElsewhere), "{reset:#?}");
+                // One that has kept this data, and more of it, is enough for a quorum; or the others have theirs back by now.
+                let is_needless = matches!(reset.error_code(), Some(Code::NewerDataElsewhere | Code::ClusterHasQuorum));
+                assert!(reset.code == Some(0) || is_needless, "{reset:#?}");
             }
             cluster[node].start();
         });

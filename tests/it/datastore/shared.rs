@@ -130,15 +130,26 @@ fn servers_share_a_database(kind: Kind) {
     stranger.run_server().fails(Code::WrongToken, &[]);
     stranger = server(&database, "n4", "");
     stranger.run_server().fails(Code::TokenRequired, &["token"]);
+    // Each server knows a lease as soon as another one has granted it.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (mut here, mut there) = (one.access().client().await, third.access().client().await);
+        for _ in 0..50 {
+            let lease = here.lease_grant(600, None).await.unwrap().id();
+            there.put("elsewhere", "x", Some(etcd_client::PutOptions::new().with_lease(lease))).await.unwrap();
+        }
+    });
     // While no server runs, no time passes for leases: their holders could not renew them.
-    let lease = one.etcdctl(&["lease", "grant", "5"]);
-    let lease = format!("--lease={}", lease.split_whitespace().nth(1).unwrap());
-    one.etcdctl(&["put", "leased", "x", &lease]);
-    for node in [&mut *one, two, &mut third] {
-        node.stop();
-    }
+    // Its time must not be spent on the stop of the others, nor on the start of programs.
+    two.stop();
+    third.stop();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut client = one.access().client().await;
+        let lease = client.lease_grant(15, None).await.unwrap().id();
+        client.put("leased", "x", Some(etcd_client::PutOptions::new().with_lease(lease))).await.unwrap();
+    });
+    one.stop();
     // Longer than it was granted for: nothing else can show that.
-    std::thread::sleep(Duration::from_secs(6));
+    std::thread::sleep(Duration::from_secs(16));
     one.start_ready();
     let leased = || one.etcdctl(&["get", "leased", "--print-value-only"]);
     assert_eq!(leased(), "x\n");

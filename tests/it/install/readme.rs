@@ -92,7 +92,8 @@ fn what_is_said_about_another_machine_works() {
 fn what_is_said_about_object_storage_works() {
     let _timed = Timed::start();
     let store = Store::start();
-    let mut node = Node::new(&Etcd::usual()).config(&store.config());
+    // The short timeout is for tests of faults: on a busy machine the store needs longer to join parts.
+    let mut node = Node::new(&Etcd::usual()).config(&store.config().replace("etcd-s3-timeout: 2s\n", ""));
     node.start_ready();
     let path = node.dir.path().join("bin");
     fs::create_dir_all(&path).unwrap();

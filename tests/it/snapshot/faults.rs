@@ -8,6 +8,7 @@ use std::process::Command;
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
 
+use nix::sys::signal::Signal;
 use quorate::error::Code;
 
 use crate::kit::{Etcd, Mount, Node, Ran, Timed, eventually, executable, skip};
@@ -92,13 +93,15 @@ fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
     };
     let ballast = dir.path().join("ballast");
     let fill_up = || {
-        // On a busy machine, writing all of it takes longer than the save.
-        mount.remount("size=20m");
+        // On a busy machine, filling it takes longer than the save.
+        node.signal(Signal::SIGSTOP);
+        mount.remount("size=40m");
         let mut file = fs::File::create(&ballast).unwrap();
         for chunk in [1 << 20, 4096] {
             let bytes = vec![1; chunk];
             while file.write_all(&bytes).is_ok() {}
         }
+        node.signal(Signal::SIGCONT);
     };
     let writing = begin(&node, &[&to]);
     eventually("some of it to be written", || hidden(1 << 20));
@@ -261,8 +264,7 @@ fn a_cancelled_snapshot_has_ended_and_left_nothing() {
     let is_begun = || fs::read_dir(&dir).ok()?.flatten().find(|entry| entry.path().is_file()).map(drop);
     let first = begin(&node, &["--name=same"]);
     eventually("a snapshot to be begun", is_begun);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(first.id().cast_signed()), nix::sys::signal::Signal::SIGINT)
-        .unwrap();
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(first.id().cast_signed()), Signal::SIGINT).unwrap();
     drop(first.wait_with_output());
     // It still has its turn until it has ended.
     let second = node.quorate(&["etcd-snapshot", "save", "--name=same", "--wait"]);
