@@ -49,8 +49,7 @@ impl Api {
         let period = self.limits.progress_interval.mul_f64(1.0 + jitter() / 10.0);
         let mut progress = tokio::time::interval_at(Instant::now() + period, period);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let session =
-            Session { api: self.clone(), watches, asked, has_asked: false, ready: VecDeque::new(), last: -1, progress };
+        let session = Session { api: self.clone(), watches, asked, has_asked: false, ready: VecDeque::new(), progress };
         Box::pin(stream::unfold(Some(session), |session| async {
             let mut session = session?;
             match session.next().await {
@@ -106,8 +105,6 @@ struct Session {
     has_asked: bool,
     /// Parts of an answer that was too large for one message.
     ready: VecDeque<WatchResponse>,
-    /// The watch that read history last.
-    last: i64,
     progress: Interval,
 }
 
@@ -127,18 +124,17 @@ impl Session {
                 self.take(item).await?;
                 continue;
             }
-            if let Some(behind) = self.watches.behind(self.last) {
-                self.last = behind.id;
+            if let Some(behind) = self.watches.behind() {
                 match self.api.engine.past(&behind).await {
                     Ok(past) => {
                         let events = past.changes.iter().flat_map(|change| behind.wanted.of(change)).collect();
                         let revision = self.api.engine.hub().revision();
                         let answer = self.events(behind.id, &behind.wanted, events, revision).await?;
-                        if self.watches.caught_up(behind.id, past.next) && !answer.events.is_empty() {
+                        if self.watches.caught_up(&behind, past.next) && !answer.events.is_empty() {
                             self.send(answer, behind.wanted.fragments);
                         }
                     }
-                    Err(Refusal::Compacted) => self.watches.end_compacted(behind.id, self.api.engine.compacted()),
+                    Err(Refusal::Compacted) => self.watches.end_compacted(&behind, self.api.engine.compacted()),
                     Err(refusal) => return Err(refusal.into()),
                 }
                 continue;

@@ -96,6 +96,8 @@ struct Stream {
     watchers: HashMap<i64, Watcher>,
     /// Those that have to read history.
     behind: BTreeSet<i64>,
+    /// The one of them that read last.
+    turn: i64,
     next_id: i64,
     queue: VecDeque<Item>,
     waiting: usize,
@@ -246,6 +248,11 @@ impl Stream {
         }
     }
 
+    /// The watch for which history was read, unless the client has cancelled it meanwhile: its ID may be that of another one by now.
+    fn reader(&mut self, behind: &Behind) -> Option<&mut Watcher> {
+        self.watchers.get_mut(&behind.id).filter(|watcher| Arc::ptr_eq(&watcher.wanted, &behind.wanted))
+    }
+
     /// All watches have everything up to `revision`, and have begun.
     fn is_up_to_date(&self, revision: i64) -> bool {
         self.behind.is_empty()
@@ -367,13 +374,14 @@ impl WatchStream {
         self.wake.notified().await;
     }
 
-    /// A watch that has to read history, after the one with the ID `last`, so that each has its turn. Recent changes are put into the queue
-    /// instead.
-    pub fn behind(&self, last: i64) -> Option<Behind> {
+    /// The next watch that has to read history, each in its turn. Recent changes are put into the queue instead, and the stream is woken
+    /// again as long as a watch is behind.
+    pub fn behind(&self) -> Option<Behind> {
         let mut state = self.hub.state.lock();
-        let stream = state.streams.get(&self.number)?;
-        let id =
-            *stream.behind.range((Bound::Excluded(last), Bound::Unbounded)).next().or_else(|| stream.behind.first())?;
+        let stream = state.streams.get_mut(&self.number)?;
+        let later = stream.behind.range((Bound::Excluded(stream.turn), Bound::Unbounded)).next();
+        let id = *later.or_else(|| stream.behind.first())?;
+        stream.turn = id;
         let watcher = stream.watchers.get(&id)?;
         let (wanted, next) = (watcher.wanted.clone(), watcher.next);
         let recent: Option<Vec<SharedChange>> =
@@ -394,35 +402,36 @@ impl WatchStream {
                 stream.push(Item::Change { id, wanted: wanted.clone(), change });
             }
         }
-        if stream.watchers.get(&id).is_some_and(|watcher| watcher.next <= revision) {
-            // Its next turn, even if nothing of this one was for it.
-            stream.wake.notify_one();
-        } else {
+        if stream.watchers.get(&id).is_none_or(|watcher| watcher.next > revision) {
             stream.behind.remove(&id);
+        }
+        // Nothing else wakes the stream for a watch that is behind: new changes are not offered to it.
+        if !stream.behind.is_empty() {
+            stream.wake.notify_one();
         }
         None
     }
 
     /// The watch has sent everything before `next`. False if the client has cancelled it meanwhile: its events must not be sent.
-    pub fn caught_up(&self, id: i64, next: i64) -> bool {
+    pub fn caught_up(&self, behind: &Behind, next: i64) -> bool {
         self.with(|stream, revision| {
-            let Some(watcher) = stream.watchers.get_mut(&id) else { return false };
+            let Some(watcher) = stream.reader(behind) else { return false };
             watcher.next = next;
             watcher.is_idle = false;
             if next > revision {
-                stream.behind.remove(&id);
+                stream.behind.remove(&behind.id);
             }
             true
         })
     }
 
     /// The history that the watch needs was compacted.
-    pub fn end_compacted(&self, id: i64, compacted: i64) {
+    pub fn end_compacted(&self, behind: &Behind, compacted: i64) {
         self.with(|stream, _| {
-            let Some(watcher) = stream.watchers.get_mut(&id) else { return };
+            let Some(watcher) = stream.reader(behind) else { return };
             watcher.is_over = true;
-            stream.behind.remove(&id);
-            stream.push(Item::Compacted { id, compacted });
+            stream.behind.remove(&behind.id);
+            stream.push(Item::Compacted { id: behind.id, compacted });
         });
     }
 }
@@ -448,6 +457,98 @@ impl Drop for WatchStream {
         let Some(stream) = state.streams.remove(&self.number) else { return };
         for (id, watcher) in stream.watchers {
             state.forget(self.number, id, &watcher.wanted);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::sql::engine::change::Event;
+    use crate::sql::engine::index::Version;
+
+    fn put(hub: &Hub, key: u8) {
+        let revision = hub.revision() + 1;
+        let version =
+            Version { revision, created: revision, changes: 1, lease: 0, row: 0, size: 0, is_deletion: false };
+        let event = Event { key: vec![key].into(), version, value: Bytes::new(), previous: None };
+        hub.publish(vec![Arc::new(Change { revision, events: vec![event] })]);
+    }
+
+    fn watch(key: u8, start: i64) -> Wanted {
+        let range = KeyRange::of(&vec![key].into(), &Bytes::new());
+        Wanted { range, start, no_puts: false, no_deletions: false, previous: false, fragments: false, progress: false }
+    }
+
+    /// The revisions that each watch gets until its stream would sleep.
+    fn sent(stream: &WatchStream) -> HashMap<i64, Vec<i64>> {
+        let mut sent: HashMap<i64, Vec<i64>> = HashMap::new();
+        loop {
+            while let Some(item) = stream.next() {
+                if let Item::Change { id, change, .. } = item {
+                    sent.entry(id).or_default().push(change.revision);
+                }
+            }
+            assert!(stream.behind().is_none(), "all changes are recent");
+            if stream.woken().now_or_never().is_none() {
+                return sent;
+            }
+        }
+    }
+
+    /// A client that comes back creates all of its watches at once. Those after two without events got nothing, also not of later changes.
+    #[test]
+    fn watches_that_have_missed_nothing_do_not_hold_up_the_next_one() {
+        let hub = Arc::new(Hub::default());
+        put(&hub, b'c');
+        let stream = hub.open();
+        for key in *b"abc" {
+            stream.create(0, watch(key, 1));
+        }
+        assert_eq!(sent(&stream), HashMap::from([(2, vec![1])]));
+    }
+
+    #[test]
+    fn history_of_a_cancelled_watch_is_not_given_to_a_new_one_with_its_id() {
+        let hub = Arc::new(Hub::default());
+        hub.begin_at(10);
+        let stream = hub.open();
+        stream.create(7, watch(b'a', 2));
+        let old = stream.behind().unwrap();
+        stream.cancel(7);
+        stream.create(7, watch(b'b', 5));
+        assert!(!stream.caught_up(&old, 11));
+        stream.end_compacted(&old, 3);
+        assert_eq!(stream.behind().map(|new| (new.id, new.next)), Some((7, 5)));
+    }
+
+    proptest! {
+        #[test]
+        fn a_stream_sleeps_only_when_each_watch_has_all_of_its_events(
+            before in prop::collection::vec(1..5_u8, 0..300),
+            watches in prop::collection::vec((1..9_u8, 1..300_i64), 1..12),
+            after in prop::collection::vec(1..5_u8, 0..300),
+        ) {
+            let hub = Arc::new(Hub::default());
+            let stream = hub.open();
+            for key in &before {
+                put(&hub, *key);
+            }
+            for (key, start) in &watches {
+                stream.create(0, watch(*key, *start));
+            }
+            for key in &after {
+                put(&hub, *key);
+            }
+            let mut sent = sent(&stream);
+            for (id, (key, start)) in (0..).zip(watches) {
+                let all = (1..).zip(before.iter().chain(&after));
+                let expected: Vec<i64> = all.filter(|(revision, put)| *revision >= start && **put == key).map(|(revision, _)| revision).collect();
+                prop_assert_eq!(sent.remove(&id).unwrap_or_default(), expected);
+            }
         }
     }
 }

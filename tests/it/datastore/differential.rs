@@ -5,13 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
 use super::peers::{Peer, chunk};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Etcd, Timed, http_get, number};
+use crate::kit::{Etcd, Timed, eventually, http_get, number};
 
 const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "aa", "ab", "b/1", "b/2", "\0", "z", "\u{ff}"];
 
@@ -315,10 +314,17 @@ fn compare(minor: &'static str, operations: u64, start: impl FnOnce() -> Vec<Pee
     }
 }
 
+/// The key, and the ID of a watch of it, by which a stream of etcd shows that it has sent everything before.
+const MARK: (&str, &str) = ("mark", "99");
+
 /// A stream of watches, and what it has sent.
 struct Watches {
     stream: BufReader<TcpStream>,
+    /// The beginning of an answer.
     text: Vec<u8>,
+    seen: Seen,
+    /// The revision of the last change of [`MARK`].
+    mark: Value,
 }
 
 impl Watches {
@@ -330,40 +336,37 @@ impl Watches {
             head.clear();
             stream.read_line(&mut head).unwrap();
         }
-        let mut watches = Self { stream, text: Vec::new() };
-        let is_created = |answer: &Value| answer["created"] == true;
-        while watches.answers().filter(is_created).count() < requests.lines().count() {
-            let Some(part) = chunk(&mut watches.stream) else { break };
-            watches.text.extend(part);
-        }
+        let mut watches = Self { stream, text: Vec::new(), seen: Seen::default(), mark: Value::Null };
+        assert!(watches.read_until(|watches| watches.seen.created.len() == requests.lines().count()), "{requests}");
+        watches.seen.created.retain(|created| created[0] != MARK.1);
         watches
     }
 
-    /// Each is a line.
-    fn answers(&self) -> impl Iterator<Item = Value> {
-        let whole = self.text.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
-        let lines = self.text[..whole].split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        lines.map(|line| serde_json::from_slice::<Value>(line).unwrap()["result"].take())
-    }
-
-    /// Reads until nothing has come for a moment.
-    fn end(mut self) -> Seen {
-        self.stream.get_ref().set_read_timeout(Some(Duration::from_millis(700))).unwrap();
-        while let Some(part) = chunk(&mut self.stream) {
+    /// False if the stream ends or stays silent before that.
+    fn read_until(&mut self, is_enough: impl Fn(&Self) -> bool) -> bool {
+        while !is_enough(self) {
+            let Some(part) = chunk(&mut self.stream) else { return false };
             self.text.extend(part);
-        }
-        let mut seen = Seen::default();
-        for answer in self.answers() {
-            let id = answer["watch_id"].as_str().unwrap_or("0").to_owned();
-            if answer["created"] == true {
-                seen.created.push(json!([id, answer["canceled"], answer["cancel_reason"]]));
-            } else if answer["canceled"] == true {
-                seen.events.entry(id).or_default().push(answer["compact_revision"].clone());
-            } else {
-                seen.events.entry(id).or_default().extend(answer["events"].as_array().cloned().unwrap_or_default());
+            // Each answer is a line.
+            while let Some(end) = self.text.iter().position(|byte| *byte == b'\n') {
+                let answer: Value = serde_json::from_slice(self.text.drain(..=end).as_slice()).unwrap();
+                self.take(&answer["result"]);
             }
         }
-        seen
+        true
+    }
+
+    fn take(&mut self, answer: &Value) {
+        let id = answer["watch_id"].as_str().unwrap_or("0").to_owned();
+        if answer["created"] == true {
+            self.seen.created.push(json!([id, answer["canceled"], answer["cancel_reason"]]));
+        } else if id == MARK.1 {
+            self.mark = answer["events"][0]["kv"]["mod_revision"].clone();
+        } else if answer["canceled"] == true {
+            self.seen.events.entry(id).or_default().push(answer["compact_revision"].clone());
+        } else {
+            self.seen.events.entry(id).or_default().extend(answer["events"].as_array().cloned().unwrap_or_default());
+        }
     }
 }
 
@@ -374,11 +377,17 @@ struct Seen {
     events: BTreeMap<String, Vec<Value>>,
 }
 
+impl Seen {
+    fn count(&self) -> usize {
+        self.events.values().map(Vec::len).sum()
+    }
+}
+
 #[test]
 fn random_watches_see_what_they_see_of_etcd() {
     let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
-    let (seed, operations) = settings(300);
+    let (seed, operations) = settings(600);
     let (mut real, mut sqlite) = (Peer::etcd(&etcd), Peer::sqlite());
     let mut made = Generator { random: Random(seed), revision: 1, leases: Vec::new() };
     let mut streams = Vec::new();
@@ -387,7 +396,11 @@ fn random_watches_see_what_they_see_of_etcd() {
             0..=49 => ("kv/put", json!({ "key": encoded(made.random.one(&KEYS)), "value": encoded("x") })),
             50..=69 => ("kv/deleterange", made.delete(false)),
             70..=96 => ("kv/txn", made.txn(2)),
-            _ => ("kv/compaction", json!({ "revision": (made.revision - 5).max(1), "physical": true })),
+            _ => {
+                // What a watch has not sent by then depends on time: it ends, or its events lack the previous value.
+                compare_watches(seed, (&mut real, &mut sqlite), &mut streams);
+                ("kv/compaction", json!({ "revision": (made.revision - 5).max(1), "physical": true }))
+            }
         };
         let (expected, found) = (real.call(path, &request), sqlite.call(path, &request));
         assert_eq!(found.0, expected.0, "seed {seed}: {path} {request}");
@@ -396,26 +409,28 @@ fn random_watches_see_what_they_see_of_etcd() {
         if !made.random.chance(7) {
             continue;
         }
-        let count = 1 + made.random.number(3);
-        let requests: String =
-            (0..count).map(|_| json!({ "create_request": watch(&mut made) }).to_string() + "\n").collect();
-        streams.push((Watches::create(&real, &requests), Watches::create(&sqlite, &requests), requests));
-        // etcd reads history every 100 ms, and must have done so before the next compaction. A stream that is full stays behind until it is
-        // read, at the end.
-        let begun = Instant::now();
-        let is_behind = || !http_get(real.port, "/metrics").1.contains("\netcd_debugging_mvcc_slow_watcher_total 0\n");
-        while is_behind() && begun.elapsed() < Duration::from_secs(2) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let line = |watch: Value| json!({ "create_request": watch }).to_string() + "\n";
+        let count = 1 + made.random.number(6);
+        let requests: String = (0..count).map(|_| line(watch(&mut made))).collect();
+        let with_mark = requests.clone() + &line(json!({ "key": encoded(MARK.0), "watch_id": MARK.1 }));
+        streams.push((Watches::create(&real, &with_mark), Watches::create(&sqlite, &requests), requests));
     }
+    compare_watches(seed, (&mut real, &mut sqlite), &mut streams);
+}
+
+/// Waits until etcd has sent everything, and for the same from SQLite.
+fn compare_watches(seed: u64, (real, sqlite): (&mut Peer, &mut Peer), streams: &mut [(Watches, Watches, String)]) {
+    // etcd reads history every 100 ms. From then on, the events of a stream are in the order of their revisions.
+    eventually("etcd's watches to catch up", || {
+        http_get(real.port, "/metrics").1.contains("\netcd_debugging_mvcc_slow_watcher_total 0\n").then_some(())
+    });
+    let put = json!({ "key": encoded(MARK.0) });
+    let mark = real.call("kv/put", &put).1["header"]["revision"].take();
+    assert_eq!(sqlite.call("kv/put", &put).1["header"]["revision"], mark, "seed {seed}");
     for (expected, found, requests) in streams {
-        let (expected, mut found) = (expected.end(), found.end());
-        // On a busy machine etcd may read the history only after the next compaction, and ends the watch.
-        let is_over = |events: &Vec<Value>| events.last().is_some_and(Value::is_string);
-        for (id, events) in expected.events.iter().filter(|(_, events)| is_over(events)) {
-            found.events.insert(id.clone(), events.clone());
-        }
-        assert_eq!(found, expected, "seed {seed}: {requests}");
+        assert!(expected.read_until(|watches| watches.mark == mark), "seed {seed}: {requests}");
+        found.read_until(|watches| watches.seen.count() >= expected.seen.count());
+        assert_eq!(found.seen, expected.seen, "seed {seed}: {requests}");
     }
 }
 
