@@ -167,6 +167,9 @@ pub struct Child {
     pub pid: Option<i32>,
     pub version: String,
     pub binary: String,
+    /// `etcd-binary`, if the server has it from its command line or environment: no file shows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_binary: Option<String>,
     /// RFC 3339.
     pub started: Option<String>,
     /// Milliseconds from its start to being ready.

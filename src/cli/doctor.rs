@@ -6,7 +6,7 @@ use std::time::Duration;
 use console::Style;
 
 use crate::cli::etcd_snapshot::s3_findings;
-use crate::cli::locate::{Intent, accept};
+use crate::cli::locate::{Intent, accept, with_etcd_of};
 use crate::cli::output::{self, Format, WIDTH, wrap_text};
 use crate::cli::request::runtime;
 use crate::cli::status;
@@ -51,6 +51,7 @@ pub(super) fn run(given: &RawOptions, args: &Args) -> Result<Exit, AppError> {
         Err(denied @ ControlError::NotAllowed(_)) => return Err(denied.into()),
         running => running.ok(),
     };
+    let config = with_etcd_of(config, running.as_ref());
     found.extend(runtime()?.block_on(doctor::examine(&config, &data, running.as_ref())));
     if config.snapshot.s3.is_on && !args.no_s3 {
         found.extend(s3_findings(&config, given).unwrap_or_else(|failure| vec![s3_failed(&failure, &config)]));

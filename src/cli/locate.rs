@@ -1,5 +1,6 @@
 //! Loads the configuration for a command other than `server`, and decides whether its errors are fatal.
 
+use crate::api::status::ServerStatus;
 use crate::cli::output;
 use crate::config::{self, Config, ConfigProblem, Loaded, OptionOrigin, RawOptions, options};
 use crate::error::{AppError, Code, repeat_flags};
@@ -40,6 +41,15 @@ pub(super) fn accept(loaded: Loaded, intent: Intent) -> Result<Config, AppError>
         config.data_dir.display()
     ));
     Ok(config)
+}
+
+/// With the etcd that the running server of this node was given, which a restart would run, unless this command was given one.
+pub(super) fn with_etcd_of(mut config: Config, running: Option<&ServerStatus>) -> Config {
+    let given = running.and_then(|status| status.etcd.given_binary.as_ref());
+    if let Some(path) = given.filter(|_| config.invocation.etcd.is_empty()) {
+        config.etcd.binary = Some(path.into());
+    }
+    config
 }
 
 /// After a request that a running server carries out with its own settings, whatever the configuration says: without a server, a mistake in the

@@ -5,10 +5,11 @@ use std::time::Duration;
 use crate::api::maintenance::{ServerUpgrade, UpgradeRequest};
 use crate::api::status::ServerStatus;
 use crate::cli::doctor;
-use crate::cli::locate::{Intent, locate};
+use crate::cli::locate::{Intent, locate, with_etcd_of};
 use crate::cli::options::ClientOptions;
 use crate::cli::output::{self, Format};
 use crate::cli::request::{ask, block_on, query_server, target};
+use crate::client::ControlTarget;
 use crate::clock;
 use crate::config::{Config, RawOptions};
 use crate::error::{AppError, Exit};
@@ -45,12 +46,13 @@ fn version(text: &str) -> Result<Version, String> {
 
 pub(super) fn run(given: &RawOptions, args: &Args) -> Result<Exit, AppError> {
     let config = locate(&args.client.joined(given), Intent::Read)?;
+    let target = target(&config)?;
+    let status: ServerStatus = ask(&target, "/v1/status", STATUS_TIMEOUT)?;
+    let config = with_etcd_of(config, matches!(target, ControlTarget::Local(_)).then_some(&status));
     let next = match args.to {
         Some(next) => next,
         None => installed_version(&config)?,
     };
-    let target = target(&config)?;
-    let status: ServerStatus = ask(&target, "/v1/status", STATUS_TIMEOUT)?;
     let request = UpgradeRequest { to: next };
     let answers: Vec<ServerUpgrade> = query_server(&target, "/v1/upgrade-check", &request)?;
     let save = config.invocation.command("etcd-snapshot save --name before-upgrade");

@@ -16,6 +16,7 @@ use crate::api::status::{
 use crate::child::handle::State as ChildState;
 use crate::child::output;
 use crate::clock;
+use crate::config::Config;
 use crate::config::Datastore;
 use crate::error::Code;
 use crate::etcd::settings::Addresses;
@@ -109,6 +110,7 @@ fn observe(
             pid: child.pid,
             version: state.context.binary.version.to_string(),
             binary: binary(state).display().to_string(),
+            given_binary: given_binary(&state.context.config),
             started: child.started.map(clock::rfc3339),
             ready_after_ms: child.ready_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX)),
             restarts: child.restarts(),
@@ -146,6 +148,11 @@ fn binary(state: &ServerState) -> &Path {
             context.config.etcd.binary.as_deref().unwrap_or(own)
         }
     }
+}
+
+fn given_binary(config: &Config) -> Option<String> {
+    let given = config.etcd.binary.as_deref().filter(|_| !config.invocation.etcd.is_empty())?;
+    Some(std::path::absolute(given).ok()?.display().to_string())
 }
 
 fn snapshots(state: &ServerState, sample: &DiskSample) -> Snapshots {
