@@ -154,7 +154,8 @@ impl S3Error {
             S3ErrorKind::ChecksumMismatch => {
                 "do not keep snapshots there: the store, or a proxy on the way (etcd-s3-proxy), changes what is written".into()
             }
-            S3ErrorKind::Unsupported | S3ErrorKind::InvalidResponse | S3ErrorKind::Other => {
+            // The object that is missing is the one that the check has just written.
+            S3ErrorKind::NoObject | S3ErrorKind::Unsupported | S3ErrorKind::InvalidResponse | S3ErrorKind::Other => {
                 "see the log of the store: it does not answer as Amazon S3 does; a newer version of it may".into()
             }
             _ => return self.next_step(),
@@ -393,6 +394,8 @@ mod tests {
             let next = S3Error::new("reach", "s3://backups/", kind, "").next_step_of_check().unwrap();
             assert!(!next.contains("s3-check"), "{next}");
         }
+        let next = S3Error::new("read", "s3://backups/", S3ErrorKind::NoObject, "").next_step_of_check().unwrap();
+        assert!(!next.contains("ls --s3"), "its own object is no snapshot: {next}");
     }
 
     #[test]
