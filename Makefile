@@ -87,6 +87,7 @@ bench: build matrix ## Measure against a bare etcd, etcdctl, kine, zip, openssl 
 	    --bench launch --bench cluster --bench snapshot --bench restore --bench s3 --bench datastore --bench dashboard
 
 soak: setup-test matrix embedded ## Let random faults hit three servers for three minutes, run each test on each etcd, then again and again for SOAK seconds
+	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
 	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]

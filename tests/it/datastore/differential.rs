@@ -225,7 +225,7 @@ fn plain(path: &str, answer: &Value, is_sorted: bool) -> Value {
 }
 
 fn settings(operations: u64) -> (u64, u64) {
-    let seed = number("QUORATE_TEST_SEED", std::process::id().into());
+    let seed = number("QUORATE_TEST_SEED", 17);
     let operations = number("QUORATE_TEST_OPERATIONS", operations);
     println!("QUORATE_TEST_SEED={seed} QUORATE_TEST_OPERATIONS={operations}");
     (seed, operations)
@@ -365,7 +365,11 @@ impl Watches {
         } else if answer["canceled"] == true {
             self.seen.events.entry(id).or_default().push(answer["compact_revision"].clone());
         } else {
-            self.seen.events.entry(id).or_default().extend(answer["events"].as_array().cloned().unwrap_or_default());
+            // Watches of ranges get the mark, too, before or after its own watch.
+            let events = answer["events"].as_array().into_iter().flatten();
+            for event in events.filter(|event| event["kv"]["key"] != encoded(MARK.0)) {
+                self.seen.events.entry(id.clone()).or_default().push(event.clone());
+            }
         }
     }
 }
