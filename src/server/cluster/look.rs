@@ -12,6 +12,7 @@ use crate::clock;
 use crate::config::server_url::ServerUrl;
 use crate::error::causes;
 use crate::etcd::members::STATUS_TIMEOUT;
+use crate::faults;
 use crate::plan::cluster_health::{self, ClockDifference, LauncherSeen, QuorumSeen, RecentRequests, ServerSeen};
 use crate::plan::command::Invocation;
 use crate::plan::condition::{Condition, Problem};
@@ -161,7 +162,8 @@ pub(super) async fn look(service: &ClusterService, known: &Known, before: &mut S
         let mut server = ServerSeen {
             member,
             control_url: url.map(|url| url.to_string()),
-            learner_for: since.map(|since| since.elapsed()),
+            learner_for: since
+                .map(|since| since.elapsed() + faults::tunable("QUORATE_TEST_LEARNER_AGE_MS", Duration::ZERO)),
             ..ServerSeen::default()
         };
         match launchers.remove(&id) {

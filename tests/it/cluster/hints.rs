@@ -7,7 +7,8 @@ use nix::unistd::Pid;
 use quorate::error::Code;
 use serde_json::Value;
 
-use crate::kit::{Cluster, Etcd, Timed, eventually};
+use super::join::wait_for_voters;
+use crate::kit::{Cluster, Etcd, Timed, delete_dir, eventually};
 
 fn first_problem(status: &Value) -> Option<(&str, &str)> {
     let first = status["problems"].as_array()?.first()?;
@@ -52,4 +53,75 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
     });
     cluster[0].stop();
     cluster[1].kill_launcher();
+}
+
+/// Each side of a conflict prints both ways out: one with commands for its own servers, one with commands for the others.
+#[test]
+fn each_way_out_of_a_conflict_keeps_the_data_that_it_names() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "300"));
+    cluster.start_in_order();
+    let (reset, majority) = (&[0][..], &[1, 2][..]);
+    for (asked, stays) in [(reset, majority), (majority, majority), (majority, reset), (reset, reset)] {
+        let round = format!("asked {asked:?}, stays {stays:?}");
+        cluster[0].stop();
+        cluster[0].run_server_with(&["--cluster-reset", "--force"]).succeeds();
+        cluster[0].start_ready();
+        let hints = cluster.all(|node| node.hint(Code::ClusterConflict, "choose"));
+        for side in [reset, majority] {
+            cluster[side[0]].etcdctl(&["put", &round, &format!("{side:?}")]);
+        }
+        let ways = |number: usize| hints[number].split_once(". To keep that of this side").unwrap();
+        for &number in if stays == reset { majority } else { reset } {
+            if asked == stays {
+                cluster[number].type_from_other(ways(asked[0]).1.rsplit(": ").next().unwrap());
+            } else {
+                cluster[number].type_hint(ways(number).0)[0].succeeds();
+            }
+        }
+        for node in cluster.nodes() {
+            wait_for_voters(node, 3);
+            node.wait_resolved(Code::ClusterConflict);
+            assert_eq!(node.etcdctl(&["get", &round, "--print-value-only"]), format!("{stays:?}\n"), "{}", node.name);
+        }
+    }
+    cluster.stop();
+}
+
+/// It has lost its disk, and still has `cluster-init`.
+#[test]
+fn a_first_server_that_has_begun_another_cluster_returns() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    cluster.start_in_order();
+    cluster[1].etcdctl(&["put", "a", "1"]);
+    cluster[0].stop();
+    delete_dir(&cluster[0].data_dir);
+    cluster[0].start_ready();
+    let hint = cluster[1].hint(Code::MemberUnreachable, "cluster-init");
+    let token = cluster[1].quorate(&["token", "show"]).succeeds().trim().to_owned();
+    cluster[0].args = vec![format!("--server={}", cluster[1].control_url()), format!("--token={token}")];
+    let commands = hint.split_once("on node1: ").unwrap().1.split(" (").next().unwrap();
+    let commands = commands.replace("/var/lib/quorate", cluster[0].data_dir.to_str().unwrap());
+    cluster[0].type_from_other(&commands);
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
+    cluster[1].wait_resolved(Code::MemberUnreachable);
+    assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
+    cluster.stop();
+}
+
+#[test]
+fn a_learner_that_does_not_proceed_is_shown_and_removed() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2)
+        .with(|node| node.env("FAILPOINTS", "join::promote=return(eio)").env("QUORATE_TEST_LEARNER_AGE_MS", "600000"));
+    cluster[0].start_ready();
+    cluster[1].start();
+    let hint = cluster[0].hint(Code::MemberUnreachable, "--etcd-server");
+    let asked = cluster[0].type_hint(&hint).remove(0);
+    assert!(asked.out.contains(cluster[1].data_dir.to_str().unwrap()), "{asked:?}");
+    cluster[0].follow(Code::LearnerPresent, "member remove node2");
+    cluster[0].wait_resolved(Code::LearnerPresent);
+    assert_eq!(cluster[0].listed_members().len(), 1);
+    cluster[0].stop();
 }

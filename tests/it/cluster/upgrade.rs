@@ -37,7 +37,7 @@ fn a_cluster_is_upgraded_minor_by_minor_while_clients_write() {
     });
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    let pids = cluster.all(Node::launcher_pid);
+    let mut pids = cluster.all(Node::launcher_pid);
     if let Some(last) = all.get(2) {
         // Two minors at once are refused by the first server, and nothing is stopped.
         install(&link, last);
@@ -52,7 +52,16 @@ fn a_cluster_is_upgraded_minor_by_minor_while_clients_write() {
         eventually("a cluster that is ready for the next minor", || {
             (cluster[0].quorate(&["upgrade-check"]).code == Some(0)).then_some(())
         });
-        cluster[0].quorate(&["rolling-restart"]).succeeds();
+        if etcd.minor == "3.6" {
+            // An upgrade that was begun by hand is finished as the status says.
+            cluster[2].stop();
+            cluster[2].start_ready();
+            pids[2] = cluster[2].launcher_pid();
+            cluster[0].wait_resolved(Code::MemberUnreachable);
+            cluster[0].follow(Code::EtcdMinorsDiffer, "rolling-restart");
+        } else {
+            cluster[0].quorate(&["rolling-restart"]).succeeds();
+        }
         let versions = cluster.all(|node| node.status_json()["etcd"]["version"].as_str().unwrap().to_owned());
         assert!(versions.iter().all(|version| version.starts_with(etcd.minor)), "{versions:?}, not {}", etcd.minor);
         writer.wait_for_more(50);

@@ -17,6 +17,12 @@ fn commands(hint: &str) -> Vec<&str> {
     parts.filter(|part| PROGRAMS.contains(&part.split(' ').next().unwrap())).collect()
 }
 
+/// What commands have printed, all of which must have succeeded.
+#[track_caller]
+fn printed(ended: &[Ran]) -> String {
+    ended.iter().flat_map(|ran| [ran.succeeds(), &ran.err]).collect()
+}
+
 impl Node {
     /// The next step of this problem, once the status has one with `fact` in it.
     #[track_caller]
@@ -43,13 +49,33 @@ impl Node {
     /// Types each command of a hint, of which there must be one; `systemctl` acts on this node. Gives how the others ended.
     #[track_caller]
     pub fn type_hint(&mut self, hint: &str) -> Vec<Ran> {
+        self.type_with(hint, &[])
+    }
+
+    /// Types commands that another server has printed for this one, which must succeed. They have no flags of this server, as an installed
+    /// one needs none: its settings are in the environment then.
+    #[track_caller]
+    pub fn type_from_other(&mut self, commands: &str) -> String {
+        let server = self.server_command();
+        let words: Vec<_> = server.get_args().map(|word| word.to_str().unwrap()).collect();
+        let flags = words.split(|word| *word == "server").nth(1).unwrap().join("\n").replace("\n/", "=/");
+        let variable = |flag: &str| {
+            let (name, value) = flag.split_once('=').unwrap_or((flag, "true"));
+            (format!("QUORATE_{}", name[2..].replace('-', "_").to_uppercase()), value.to_owned())
+        };
+        let settings: Vec<_> = flags.lines().map(variable).collect();
+        printed(&self.type_with(commands, &settings))
+    }
+
+    #[track_caller]
+    fn type_with(&mut self, hint: &str, env: &[(String, String)]) -> Vec<Ran> {
         let commands = commands(hint);
         assert!(!commands.is_empty(), "no command in: {hint}");
         let mut ended = Vec::new();
         for command in commands {
             println!("{}# {command}", self.name);
             match command.strip_prefix("systemctl ").and_then(|rest| rest.strip_suffix(" quorate-server")) {
-                None => ended.push(self.type_line(command)),
+                None => ended.push(self.type_line(command, env)),
                 Some("stop") => self.end_service(),
                 Some("start") => self.start_ready(),
                 Some("restart") => {
@@ -72,7 +98,7 @@ impl Node {
         for command in commands(&hint).into_iter().filter(|command| joined.contains(command)) {
             assert!(shown.contains(command), "`{command}` is broken at the end of a line:\n{shown}");
         }
-        self.type_hint(&hint).iter().flat_map(|ran| [ran.succeeds(), &ran.err]).collect()
+        printed(&self.type_hint(&hint))
     }
 
     /// It may be ending of its problem.
@@ -81,10 +107,11 @@ impl Node {
         self.wait_end();
     }
 
-    fn type_line(&self, line: &str) -> Ran {
+    fn type_line(&self, line: &str, env: &[(String, String)]) -> Ran {
         let bin = tempfile::tempdir().unwrap();
         symlink(&self.executable, bin.path().join("quorate")).unwrap();
         let path = format!("{}:{}", bin.path().display(), std::env::var("PATH").unwrap());
-        Ran::of(&self.command_of("/bin/sh".as_ref()).args(["-c", line]).env("PATH", path).output().unwrap())
+        let mut shell = self.command_of("/bin/sh".as_ref());
+        Ran::of(&shell.args(["-c", line]).env("PATH", path).envs(env.iter().cloned()).output().unwrap())
     }
 }

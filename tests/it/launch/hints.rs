@@ -2,9 +2,13 @@
 //! that cause them.
 
 use std::fs::{self, File};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
+use nix::sys::signal::Signal;
 use quorate::error::Code;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Mount, Node, Timed, delete_dir};
@@ -168,5 +172,65 @@ fn a_snapshot_that_is_overdue_is_taken_by_hand() {
     node.set_clock(0);
     node.follow(Code::SnapshotOverdue, "save");
     node.wait_resolved(Code::SnapshotOverdue);
+    node.stop();
+}
+
+#[test]
+fn cas_that_expire_soon_are_replaced() {
+    let _timed = Timed::start();
+    let mut node = node().env("QUORATE_TEST_CERTIFICATE_MS", "200");
+    let tls = node.server_dir().join("tls/etcd");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&tls).unwrap();
+    for name in ["server-ca", "peer-ca"] {
+        let (key, mut ca) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca.not_after = (SystemTime::now() + Duration::from_secs(10 * DAY.unsigned_abs())).into();
+        fs::write(tls.join(format!("{name}.crt")), ca.self_signed(&key).unwrap().pem()).unwrap();
+        fs::write(tls.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+    }
+    node.start_ready();
+    node.etcdctl(&["put", "a", "1"]);
+    node.follow(Code::CertificateExpiring, "rotate-ca");
+    node.follow(Code::CertificateExpiring, "--drop-old");
+    node.wait_resolved(Code::CertificateExpiring);
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
+    node.stop();
+}
+
+/// Of a server with `--etcd-binary`, it said that there is no etcd.
+#[test]
+fn the_doctor_finds_an_etcd_that_hangs() {
+    let _timed = Timed::start();
+    let mut node = node();
+    node.start_ready();
+    node.signal_child(Signal::SIGSTOP);
+    let examined = node.type_hint(&node.hint(Code::EtcdNotServing, "doctor")).remove(0);
+    let bad: Vec<_> = examined.out.lines().filter_map(|line| Some(line.split_once(" BAD ")?.0.trim())).collect();
+    assert_eq!((examined.code, bad), (Some(1), vec!["server", "health"]), "{examined:?}");
+    node.signal_child(Signal::SIGCONT);
+    node.wait_resolved(Code::EtcdNotServing);
+    let checked = node.quorate(&["upgrade-check", "-o", "json"]);
+    assert!(checked.out.contains(node.status_json()["etcd"]["version"].as_str().unwrap()), "{checked:?}");
+    node.stop();
+}
+
+/// The directory was not quoted.
+#[test]
+fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let mut node = started(&store, "");
+    let dir = node.dir.path().join("my snapshots");
+    let save = ["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()];
+    node.quorate(&[&save[..], &["--name=first"]].concat()).succeeds();
+    store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, |seen| {
+        seen.method == "PUT"
+    });
+    let pending = node.quorate(&[&save[..], &["--name=second"]].concat());
+    pending.fails(Code::UploadPending, &[]);
+    let cancel = pending.err.lines().find_map(|line| Some(&line[line.find("quorate etcd-snapshot delete")?..]));
+    node.type_hint(cancel.unwrap())[0].succeeds();
+    let names: Vec<_> = fs::read_dir(&dir).unwrap().flatten().map(|entry| entry.file_name()).collect();
+    assert!(!format!("{names:?}").contains("second") && format!("{names:?}").contains("first"), "{names:?}");
     node.stop();
 }

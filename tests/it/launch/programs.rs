@@ -167,6 +167,9 @@ fn what_the_configuration_lists_is_kept_fresh_and_what_cannot_be_is_a_problem() 
     assert!(node.http_get("/metrics").unwrap().1.contains("quorate_refused_clients 1"));
     let checked = node.quorate(&["certificate", "check", &copy.join("client.crt").to_string_lossy()]);
     assert!(checked.code == Some(1) && checked.out.contains("expired"), "{checked:?}");
+    let hint = node.hint(Code::ClientsRefused, "certificate client");
+    node.type_hint(&hint.replace("NAME", "new").replace("USER", USER))[0].succeeds();
+    assert!(gateway(&node, &clients.join("new"), PUT.0, PUT.1).contains("revision"));
 
     // One that expires here is renewed, with its key; new CAs reach the program, too.
     let key = fs::read(dir.join("client.key")).unwrap();
