@@ -1,4 +1,5 @@
-//! The cluster that this server belongs to. The record of it, and the removal of a member from it.
+//! The cluster that this server belongs to: its `record` with the earlier lives (`life`), on disk (`file`) and in etcd (`entry`); and the
+//! record of each `removal` of a member.
 
 pub mod entry;
 pub mod file;

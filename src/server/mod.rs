@@ -1,10 +1,13 @@
-//! The services of a running server, which the launcher and the control API use.
+//! The services of a running server, which the launcher and the control API use. `state` has all of them, `context` what each needs.
 //!
-//! `snapshots` saves, uploads, prunes and drills; `maintenance` keeps the database small; `disruption` allows one member at a time not to
-//! serve, and `rolling` does so on all; `members` lists and changes the members of the cluster; `health` polls etcd, `storage` watches its
-//! files and disks, and saves data that vanished under a running etcd, `condition` combines both; `scheduler` wakes what has a schedule;
-//! `token` keeps the sealed CAs in etcd, and rotates the token; `settings` saves what the dashboard sets, and `history` has the figures that
-//! it draws.
+//! | concern | modules |
+//! |---|---|
+//! | its condition | `etcd_health` polls etcd, `storage` watches its files and saves data that vanished, `disk_sample` measures; `condition` combines them, `on_event` runs the operator's command |
+//! | snapshots | `snapshots` saves, uploads, prunes and drills; `scheduler` wakes what has a schedule |
+//! | the database | `maintenance` keeps it small, `space` measures it, `database_lock` allows one operation at a time |
+//! | the cluster | `cluster` (joins, the other servers), `members` (list and changes), `token` (its rotation, the sealed CAs), `pause` (maintenance mode) |
+//! | all servers | `restore_all` at once, `rolling` one after the other, `upgrade` checks; `disruption` allows one member at a time not to serve |
+//! | programs and the dashboard | `programs` renews their certificates; `settings` saves what the dashboard sets, `history` has the figures that it draws |
 
 pub mod cluster;
 pub mod condition;

@@ -1,5 +1,11 @@
-//! What a running server does for its cluster: it describes it to others, lets them join, promotes learners, and gives etcd the timing of
-//! a cluster when it is no longer alone.
+//! What a running server does for its cluster. `service` describes the cluster to others.
+//!
+//! | concern | files |
+//! |---|---|
+//! | a server joins | `founders` before there is a cluster; `check`, `join`, `promotion`, `timing` |
+//! | where the others are | `publish`, `directory` |
+//! | how they are | `view` keeps what one `look` at all of them has found |
+//! | whose data counts | `ask` asks the others, `survey` answers them; `lives` notices a reset elsewhere, `corruption` a member that differs |
 
 pub mod ask;
 pub mod check;

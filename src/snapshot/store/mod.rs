@@ -1,4 +1,7 @@
 //! Where snapshots are stored: a directory on this node (`local`), or a bucket (`s3`), with the same operations.
+//!
+//! Which snapshot a name means is answered by `locate` alone: `whose` says whose snapshots count, `select` finds the newest good one, and
+//! `remote` is one that was found in a bucket.
 
 pub mod local;
 pub mod locate;
