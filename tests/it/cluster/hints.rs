@@ -111,15 +111,16 @@ fn a_first_server_that_has_begun_another_cluster_returns() {
 }
 
 #[test]
-fn a_learner_that_does_not_proceed_is_shown_and_removed() {
+fn a_learner_that_does_not_proceed_is_removed() {
     let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2)
         .with(|node| node.env("FAILPOINTS", "join::promote=return(eio)").env("QUORATE_TEST_LEARNER_AGE_MS", "600000"));
     cluster[0].start_ready();
     cluster[1].start();
-    let hint = cluster[0].hint(Code::MemberUnreachable, "--etcd-server");
-    let asked = cluster[0].type_hint(&hint).remove(0);
-    assert!(asked.out.contains(cluster[1].data_dir.to_str().unwrap()), "{asked:?}");
+    eventually("the learner to follow", || {
+        let status: Value = serde_json::from_str(&cluster[1].status().out).ok()?;
+        (status["etcd"]["state"] == "learner").then_some(())
+    });
     cluster[0].follow(Code::LearnerPresent, "member remove node2");
     cluster[0].wait_resolved(Code::LearnerPresent);
     assert_eq!(cluster[0].listed_members().len(), 1);

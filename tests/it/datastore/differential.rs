@@ -317,6 +317,10 @@ fn compare(minor: &'static str, operations: u64, start: impl FnOnce() -> Vec<Pee
 /// The key, and the ID of a watch of it, by which a stream of etcd shows that it has sent everything before.
 const MARK: (&str, &str) = ("mark", "99");
 
+/// etcd's gateway reads this many bytes of a request at first (`minRead` in Go's encoding/json). The rest is lost if the first answer is sent
+/// before it is read (`EnableFullDuplex` in net/http).
+const FIRST_READ: usize = 512;
+
 /// A stream of watches, and what it has sent.
 struct Watches {
     stream: BufReader<TcpStream>,
@@ -415,8 +419,13 @@ fn random_watches_see_what_they_see_of_etcd() {
         }
         let line = |watch: Value| json!({ "create_request": watch }).to_string() + "\n";
         let count = 1 + made.random.number(6);
-        let requests: String = (0..count).map(|_| line(watch(&mut made))).collect();
-        let with_mark = requests.clone() + &line(json!({ "key": encoded(MARK.0), "watch_id": MARK.1 }));
+        let mut lines: Vec<String> = (0..count).map(|_| line(watch(&mut made))).collect();
+        let of_mark = line(json!({ "key": encoded(MARK.0), "watch_id": MARK.1 }));
+        while lines.concat().len() + of_mark.len() > FIRST_READ {
+            lines.pop();
+        }
+        let requests = lines.concat();
+        let with_mark = requests.clone() + &of_mark;
         streams.push((Watches::create(&real, &with_mark), Watches::create(&sqlite, &requests), requests));
     }
     compare_watches(seed, (&mut real, &mut sqlite), &mut streams);
@@ -447,8 +456,11 @@ fn watch(made: &mut Generator) -> Value {
         13 => drop(request.insert("start_revision".into(), json!(-1))),
         _ => {}
     }
-    request.insert("prev_kv".into(), json!(made.random.chance(50)));
-    request.insert("fragment".into(), json!(made.random.chance(20)));
+    for (flag, percent) in [("prev_kv", 50), ("fragment", 20)] {
+        if made.random.chance(percent) {
+            request.insert(flag.into(), json!(true));
+        }
+    }
     if made.random.chance(20) {
         request.insert("filters".into(), json!([made.random.one(&["NOPUT", "NODELETE"])]));
     }
