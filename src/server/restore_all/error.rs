@@ -1,6 +1,6 @@
 //! Why a restore of all servers is refused, or is rolled back.
 
-use crate::error::{ErrorReport, diagnostic};
+use crate::error::{Code, ErrorReport, diagnostic};
 use crate::text::format_bytes;
 
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,8 @@ diagnostic! { RestoreRefusal {
     Self::Busy { coordinator, .. } => Busy("wait for it; see quorate status on {coordinator}"),
     Self::NotPrepared { node, report } => (report)(
         { let next = report.next.clone().unwrap_or_else(|| "see quorate status".into());
-        format!("on {node}: {next}; or restore without it, with --exclude {node}") }
+        // Without it, two restores would run at once.
+        if report.code == Code::Busy { next } else { format!("on {node}: {next}; or restore without it, with --exclude {node}") } }
     ),
     Self::NoRoom { is_alone: true, .. } => NoSpace("see what uses the space (quorate status: old data and snapshots), and make room"),
     Self::NoRoom { node, .. } => NoSpace(

@@ -61,8 +61,7 @@ pub async fn prepare(
     progress: ProgressReporter,
 ) -> Result<PreparedServer, AppError> {
     let context = &service.context;
-    let busy = || RestoreRefusal::Busy { coordinator: order.coordinator.clone(), since: order.started.clone() };
-    let _turn = service.preparing.try_lock().map_err(|_| busy())?;
+    let _turn = service.begin_preparing(Some(order))?;
     if let Some(record) = service.record().await? {
         check_previous(&record, order, clock::now())?;
         service.discard(&record.operation).await?;

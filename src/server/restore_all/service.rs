@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::api::restore_all::{DecideRequest, RestoreOutcome, StepProgress, VoteAnswer, VoteRequest};
+use crate::api::restore_all::{DecideRequest, PrepareRequest, RestoreOutcome, StepProgress, VoteAnswer, VoteRequest};
 use crate::client::{RemoteError, post_to_all};
 use crate::clock;
 use crate::config::Config;
@@ -49,7 +49,9 @@ pub struct RestoreService {
     /// The operation for which the launcher was asked to stop etcd. It does so only once until this server starts again.
     stopping: Mutex<Option<String>>,
     /// One server prepares for one operation at a time.
-    pub(super) preparing: tokio::sync::Mutex<()>,
+    preparing: tokio::sync::Mutex<()>,
+    /// The coordinator for which that was last done, and since when it restores.
+    preparing_for: Mutex<(String, String)>,
     pub(super) offered: Mutex<Option<OfferedSnapshot>>,
     /// Data from before a restore, for the server that undoes it.
     pub(super) exported: Mutex<Option<OfferedSnapshot>>,
@@ -90,6 +92,7 @@ impl RestoreService {
             coordinating: Mutex::default(),
             stopping: Mutex::default(),
             preparing: tokio::sync::Mutex::default(),
+            preparing_for: Mutex::default(),
             offered: Mutex::default(),
             exported: Mutex::default(),
             progress: Mutex::default(),
@@ -107,14 +110,34 @@ impl RestoreService {
     /// Lets one request of an operator coordinate a restore at a time. `job` ends it.
     ///
     /// # Errors
-    /// If another one does.
+    /// If another one does, or this server prepares for another coordinator: it has that one's downloads.
     pub(super) fn begin_coordinating(&self, job: &JobControl) -> Result<Coordinating<'_>, RestoreRefusal> {
         let mut since = self.coordinating.lock();
         if let Some((since, _)) = since.clone() {
             return Err(RestoreRefusal::Busy { coordinator: self.context.config.node_name.clone(), since });
         }
+        drop(self.begin_preparing(None)?);
         *since = Some((clock::rfc3339(clock::now()), job.clone()));
         Ok(Coordinating(self))
+    }
+
+    /// Lets this server prepare one restore at a time: that of `order`. Without one it only checks that none is prepared.
+    ///
+    /// # Errors
+    /// If it prepares another one, whose coordinator is named.
+    pub(super) fn begin_preparing(
+        &self,
+        order: Option<&PrepareRequest>,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, RestoreRefusal> {
+        let mut other = self.preparing_for.lock();
+        let Ok(turn) = self.preparing.try_lock() else {
+            let (coordinator, since) = other.clone();
+            return Err(RestoreRefusal::Busy { coordinator, since });
+        };
+        if let Some(order) = order {
+            *other = (order.coordinator.clone(), order.started.clone());
+        }
+        Ok(turn)
     }
 
     /// Cancels the restore that this server coordinates, if no etcd was stopped for it yet.

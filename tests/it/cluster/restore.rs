@@ -268,7 +268,7 @@ fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
     let restore = ["etcd", "snapshot-restore", "--name", "before", "--yes"];
     // One of three cannot build its data.
     cluster[1].stop();
-    cluster[1].env.push(("FAILPOINTS".into(), "restore::give=1*return(enospc)->1*sleep(4000)->off".into()));
+    cluster[1].env.push(("FAILPOINTS".into(), "restore::give=1*return(enospc)->1*sleep(8000)->off".into()));
     cluster[1].start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     let refused = cluster[0].quorate(&restore);
@@ -280,10 +280,13 @@ fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
     // A second one while the first runs.
     let mut first = cluster[0].quorate_command(&restore);
     let mut first = first.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    eventually("the first to be prepared", || {
-        cluster[0].server_dir().join("db/restore-vote.json").exists().then_some(())
-    });
-    cluster[2].quorate(&restore).fails(Code::Busy, &["node1", "since"]);
+    for node in cluster.nodes() {
+        eventually("the first to be prepared", || node.server_dir().join("db/restore").exists().then_some(()));
+    }
+    // The second server is still building its data. It named itself as the one that restores.
+    for refused in cluster.all(|node| node.quorate(&restore)) {
+        refused.fails(Code::Busy, &["node1", "since"]);
+    }
     assert!(first.wait().unwrap().success());
     has_everywhere(&cluster, "1");
     assert_ne!(cluster[0].status_json()["member"]["cluster_id"], id);
