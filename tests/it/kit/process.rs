@@ -56,6 +56,13 @@ pub fn delete_dir(dir: impl AsRef<Path>) {
     });
 }
 
+/// True for a hidden file of an unfinished write. Not for those that a running server makes at any time: its figures, and its record.
+pub fn is_draft(path: &Path) -> bool {
+    let path = path.to_string_lossy();
+    let Some((_, name)) = path.split_once(".tmp-quorate-") else { return false };
+    !["history.json", "cluster.json"].iter().any(|file| name.starts_with(file))
+}
+
 pub fn files_under(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {

@@ -343,7 +343,8 @@ fn directories_are_fixed_or_refused() {
     assert_eq!(fs::metadata(&tls).unwrap().permissions().mode() & 0o777, 0o700);
     // Nothing that quorate wrote can be read by others.
     for path in kit::files_under(&node.server_dir()) {
-        let found = fs::symlink_metadata(&path).unwrap();
+        // A file that was being written has its name by now.
+        let Ok(found) = fs::symlink_metadata(&path) else { continue };
         if !found.is_symlink() && !path.starts_with(node.etcd_dir().join("member")) {
             assert_eq!(found.permissions().mode() & 0o077, 0, "{} is open to others", path.display());
         }

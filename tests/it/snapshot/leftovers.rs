@@ -8,11 +8,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
 
-use crate::kit::{Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{Etcd, Node, Ran, Timed, eventually, is_draft};
 use crate::snapshot::save::{begin, everything, list, save};
 
 fn drafts(dir: &Path) -> Vec<PathBuf> {
-    everything(dir).into_iter().filter(|path| path.to_string_lossy().contains("tmp-quorate")).collect()
+    everything(dir).into_iter().filter(|path| is_draft(path)).collect()
 }
 
 /// Two servers keep their snapshots in one directory. Where it is shared between containers, both may be process 1.
