@@ -505,10 +505,10 @@ mod tests {
         let hub = Arc::new(Hub::default());
         put(&hub, b'c');
         let stream = hub.open();
-        for key in *b"abc" {
+        for key in *b"abdcef" {
             stream.create(0, watch(key, 1));
         }
-        assert_eq!(sent(&stream), HashMap::from([(2, vec![1])]));
+        assert_eq!(sent(&stream), HashMap::from([(3, vec![1])]));
     }
 
     #[test]
