@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::child::handle::ChildStatus;
 use crate::cluster::file::RecordInput;
@@ -112,4 +112,27 @@ pub enum LauncherOrder {
     Reload,
     /// Stop in order, and run the present executable with the present configuration.
     Restart,
+}
+
+impl LauncherOrder {
+    /// Sends it after the orders that the launcher has yet to read, also if the caller is cancelled. A launcher that stops reads none.
+    pub fn deliver(self, orders: mpsc::Sender<Self>) {
+        tokio::spawn(async move { drop(orders.send(self).await) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The order to roll a restore back was dropped while the launcher had not read one about certificates.
+    #[tokio::test]
+    async fn an_order_is_not_lost_behind_another_one() {
+        let (orders, mut launcher) = mpsc::channel(1);
+        orders.try_send(LauncherOrder::CheckCertificates).unwrap();
+        LauncherOrder::StartAgain.deliver(orders);
+        tokio::task::yield_now().await;
+        assert_eq!(launcher.recv().await, Some(LauncherOrder::CheckCertificates));
+        assert_eq!(launcher.recv().await, Some(LauncherOrder::StartAgain));
+    }
 }

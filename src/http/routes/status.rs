@@ -16,8 +16,7 @@ use crate::api::status::{
 use crate::child::handle::State as ChildState;
 use crate::child::output;
 use crate::clock;
-use crate::config::Config;
-use crate::config::Datastore;
+use crate::config::{Config, Datastore};
 use crate::error::Code;
 use crate::etcd::settings::Addresses;
 use crate::http::routes::servers;

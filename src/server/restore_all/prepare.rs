@@ -61,7 +61,7 @@ pub async fn prepare(
     progress: ProgressReporter,
 ) -> Result<PreparedServer, AppError> {
     let context = &service.context;
-    let _turn = service.begin_preparing(Some(order))?;
+    let _turn = service.begin_preparing(order)?;
     if let Some(record) = service.record().await? {
         check_previous(&record, order, clock::now())?;
         service.discard(&record.operation).await?;

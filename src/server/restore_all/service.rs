@@ -48,10 +48,8 @@ pub struct RestoreService {
     coordinating: Mutex<Option<(String, JobControl)>>,
     /// The operation for which the launcher was asked to stop etcd. It does so only once until this server starts again.
     stopping: Mutex<Option<String>>,
-    /// One server prepares for one operation at a time.
-    preparing: tokio::sync::Mutex<()>,
-    /// The coordinator for which that was last done, and since when it restores.
-    preparing_for: Mutex<(String, String)>,
+    /// The coordinator for which this server builds data, and since when that one restores.
+    preparing: Mutex<Option<(String, String)>>,
     pub(super) offered: Mutex<Option<OfferedSnapshot>>,
     /// Data from before a restore, for the server that undoes it.
     pub(super) exported: Mutex<Option<OfferedSnapshot>>,
@@ -73,14 +71,18 @@ pub struct RestoreService {
     undecided: watch::Sender<bool>,
 }
 
-/// Until it is dropped, no other request coordinates a restore here.
+/// Until it is dropped, no other request does the same here.
 #[derive(Debug)]
-pub(super) struct Coordinating<'a>(&'a RestoreService);
+pub(super) struct Turn<'a, T>(&'a Mutex<Option<T>>);
 
-impl Drop for Coordinating<'_> {
+impl<T> Drop for Turn<'_, T> {
     fn drop(&mut self) {
-        *self.0.coordinating.lock() = None;
+        *self.0.lock() = None;
     }
+}
+
+fn check_not_preparing(preparing: Option<(String, String)>) -> Result<(), RestoreRefusal> {
+    preparing.map_or(Ok(()), |(coordinator, since)| Err(RestoreRefusal::Busy { coordinator, since }))
 }
 
 impl RestoreService {
@@ -91,8 +93,7 @@ impl RestoreService {
             orders,
             coordinating: Mutex::default(),
             stopping: Mutex::default(),
-            preparing: tokio::sync::Mutex::default(),
-            preparing_for: Mutex::default(),
+            preparing: Mutex::default(),
             offered: Mutex::default(),
             exported: Mutex::default(),
             progress: Mutex::default(),
@@ -111,33 +112,28 @@ impl RestoreService {
     ///
     /// # Errors
     /// If another one does, or this server prepares for another coordinator: it has that one's downloads.
-    pub(super) fn begin_coordinating(&self, job: &JobControl) -> Result<Coordinating<'_>, RestoreRefusal> {
+    pub(super) fn begin_coordinating(
+        &self,
+        job: &JobControl,
+    ) -> Result<Turn<'_, (String, JobControl)>, RestoreRefusal> {
         let mut since = self.coordinating.lock();
         if let Some((since, _)) = since.clone() {
             return Err(RestoreRefusal::Busy { coordinator: self.context.config.node_name.clone(), since });
         }
-        drop(self.begin_preparing(None)?);
+        check_not_preparing(self.preparing.lock().clone())?;
         *since = Some((clock::rfc3339(clock::now()), job.clone()));
-        Ok(Coordinating(self))
+        Ok(Turn(&self.coordinating))
     }
 
-    /// Lets this server prepare one restore at a time: that of `order`. Without one it only checks that none is prepared.
+    /// Lets this server prepare one restore at a time.
     ///
     /// # Errors
     /// If it prepares another one, whose coordinator is named.
-    pub(super) fn begin_preparing(
-        &self,
-        order: Option<&PrepareRequest>,
-    ) -> Result<tokio::sync::MutexGuard<'_, ()>, RestoreRefusal> {
-        let mut other = self.preparing_for.lock();
-        let Ok(turn) = self.preparing.try_lock() else {
-            let (coordinator, since) = other.clone();
-            return Err(RestoreRefusal::Busy { coordinator, since });
-        };
-        if let Some(order) = order {
-            *other = (order.coordinator.clone(), order.started.clone());
-        }
-        Ok(turn)
+    pub(super) fn begin_preparing(&self, order: &PrepareRequest) -> Result<Turn<'_, (String, String)>, RestoreRefusal> {
+        let mut preparing = self.preparing.lock();
+        check_not_preparing(preparing.clone())?;
+        *preparing = Some((order.coordinator.clone(), order.started.clone()));
+        Ok(Turn(&self.preparing))
     }
 
     /// Cancels the restore that this server coordinates, if no etcd was stopped for it yet.
@@ -339,9 +335,7 @@ impl RestoreService {
     }
 
     pub(super) fn order(&self, order: LauncherOrder) {
-        // The launcher may have another order to read first. It reads none when it stops.
-        let orders = self.orders.clone();
-        tokio::spawn(async move { drop(orders.send(order).await) });
+        order.deliver(self.orders.clone());
     }
 
     /// Removes what was prepared for an operation that does not take place.

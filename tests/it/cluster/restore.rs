@@ -286,7 +286,10 @@ fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
     // The second server is still building its data. It named itself as the one that restores.
     for refused in cluster.all(|node| node.quorate(&restore)) {
         refused.fails(Code::Busy, &["node1", "since"]);
+        assert!(!refused.err.contains("--exclude"), "two restores would run at once: {}", refused.err);
     }
+    let is_there = |name| cluster[1].server_dir().join("db").join(name).exists();
+    assert!(is_there("download") || is_there("restore-vote.json"), "its copy is gone before the data is built");
     assert!(first.wait().unwrap().success());
     has_everywhere(&cluster, "1");
     assert_ne!(cluster[0].status_json()["member"]["cluster_id"], id);
