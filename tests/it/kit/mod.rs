@@ -30,7 +30,10 @@ pub use etcd::{Etcd, with_etcd};
 pub use network::Network;
 pub use node::{Host, Node};
 pub use ports::Ports;
-pub use process::{delete_dir, etcds_on, eventually_gone, fake_etcd, files_under, is_draft, is_running, is_stopped};
+pub use process::{
+    delete_dir, etcds_on, eventually_gone, eventually_no_drafts, fake_etcd, files_under, is_draft, is_running,
+    is_stopped,
+};
 pub use writer::{Ledger, Writer};
 
 use std::fs::{self, File};

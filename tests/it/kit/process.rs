@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::{DEADLINE, POLL, eventually};
+use super::{DEADLINE, POLL, eventually, eventually_or};
 
 /// The letter of its state in `/proc`; `None` if it is gone.
 fn state(pid: i32) -> Option<char> {
@@ -56,11 +56,16 @@ pub fn delete_dir(dir: impl AsRef<Path>) {
     });
 }
 
-/// True for a hidden file of an unfinished write. Not for those that a running server makes at any time: its figures, and its record.
+/// True for a hidden file of an unfinished write.
 pub fn is_draft(path: &Path) -> bool {
-    let path = path.to_string_lossy();
-    let Some((_, name)) = path.split_once(".tmp-quorate-") else { return false };
-    !["history.json", "cluster.json"].iter().any(|file| name.starts_with(file))
+    path.to_string_lossy().contains(".tmp-quorate-")
+}
+
+/// Waits until no unfinished write is below `dir`: what a running server is writing at the moment is gone in the next.
+#[track_caller]
+pub fn eventually_no_drafts(dir: &Path) {
+    let drafts = || files_under(dir).into_iter().filter(|path| is_draft(path)).collect::<Vec<_>>();
+    eventually_or(|| format!("the removal of {:?}", drafts()), || drafts().is_empty().then_some(()));
 }
 
 pub fn files_under(dir: &Path) -> Vec<PathBuf> {

@@ -535,11 +535,8 @@ fn sweep(fault: &str, faulty_start: impl Fn(&Node)) {
             let status = node.status_json();
             assert_eq!(status["member"]["epoch"], 1, "{step} after {passed}");
             eventually("one etcd", || (etcds_on(&node.etcd_dir()).len() == 1).then_some(()));
-            // What the running server is writing at the moment is gone in the next.
-            eventually(&format!("nothing left by {step} after {passed}"), || {
-                let left = |path: &std::path::PathBuf| path.to_string_lossy().contains(".tmp-quorate");
-                (!kit::files_under(&node.data_dir).iter().any(left)).then_some(())
-            });
+            println!("{step} after {passed}");
+            kit::eventually_no_drafts(&node.data_dir);
             node.stop();
         }
     }
