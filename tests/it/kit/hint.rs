@@ -57,13 +57,14 @@ impl Node {
     #[track_caller]
     pub fn type_from_other(&mut self, commands: &str) -> String {
         let server = self.server_command();
-        let words: Vec<_> = server.get_args().map(|word| word.to_str().unwrap()).collect();
-        let flags = words.split(|word| *word == "server").nth(1).unwrap().join("\n").replace("\n/", "=/");
-        let variable = |flag: &str| {
-            let (name, value) = flag.split_once('=').unwrap_or((flag, "true"));
-            (format!("QUORATE_{}", name[2..].replace('-', "_").to_uppercase()), value.to_owned())
-        };
-        let settings: Vec<_> = flags.lines().map(variable).collect();
+        let words = server.get_args().map(|word| word.to_str().unwrap());
+        let mut words = words.skip_while(|word| *word != "server").skip(1).peekable();
+        let mut settings = Vec::new();
+        while let Some(flag) = words.next() {
+            let next_word = || (flag, words.next_if(|word| !word.starts_with("--")).unwrap_or("true"));
+            let (name, value) = flag.split_once('=').unwrap_or_else(next_word);
+            settings.push((format!("QUORATE_{}", name[2..].replace('-', "_").to_uppercase()), value.to_owned()));
+        }
         printed(&self.type_with(commands, &settings))
     }
 
