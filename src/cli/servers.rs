@@ -14,8 +14,7 @@ const NOW: u64 = 2;
 /// The servers of a status, with the age of what is old.
 pub(super) fn of_status(status: &ServerStatus, columns: usize) -> String {
     let seen = status.servers_seen.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
-    let now = clock::unix_seconds(clock::now());
-    let old = seen.filter(|at| now.saturating_sub(*at) > NOW).map(|at| format!("seen {}: ", ago(at, now)));
+    let old = seen.and_then(|seen| age(seen, clock::unix_seconds(clock::now())));
     let is_lost = status.problems.iter().any(|problem| problem.code == Code::NoQuorum);
     let what = if status.size.has_quorum || is_lost {
         summary(status.size)
@@ -23,6 +22,10 @@ pub(super) fn of_status(status: &ServerStatus, columns: usize) -> String {
         format!("{}; whether they have a quorum is not known here", counts(status.size))
     };
     rows(&status.servers, &(old.unwrap_or_default() + &what), columns)
+}
+
+fn age(seen: u64, now: u64) -> Option<String> {
+    (now.saturating_sub(seen) > NOW).then(|| format!("seen {}: ", ago(seen, now)))
 }
 
 /// A table that fits `columns`, and what the cluster survives.
@@ -104,6 +107,13 @@ pub(super) fn summary(size: Size) -> String {
 mod tests {
     use super::*;
     use crate::cli::output::WIDTH;
+
+    /// "1 may fail" was printed as the present, seconds after two of three servers had lost power.
+    #[test]
+    fn what_is_older_than_two_seconds_has_its_age() {
+        assert_eq!([99, 100, 102].map(|now| age(100, now)), [None, None, None]);
+        assert_eq!(age(100, 103).unwrap(), "seen 3s ago: ");
+    }
 
     #[test]
     fn the_table_fits_a_terminal_also_with_long_names_and_numbers() {

@@ -663,6 +663,17 @@ mod tests {
         }
     }
 
+    /// One of three servers said that all data would be lost.
+    #[test]
+    fn deleted_data_is_all_data_only_where_no_others_serve() {
+        for others_serve in [false, true] {
+            let mut facts = ServerFacts { others_serve, ..ServerFacts::default() };
+            (facts.storage.database, facts.storage.log) = (Presence::Missing, Presence::Missing);
+            let message = assess(&facts).problems.remove(0).message;
+            assert_eq!(message.contains("all data"), !others_serve, "{message}");
+        }
+    }
+
     #[test]
     fn one_disk_under_data_and_snapshots_is_reported_once() {
         let (condition, codes) = seen(|o| {

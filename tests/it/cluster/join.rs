@@ -169,6 +169,21 @@ fn a_cluster_that_was_stopped_starts_in_any_order() {
     cluster.stop();
 }
 
+/// The status said "no good snapshot known; no schedule", just when an operator thinks of a restore.
+#[test]
+fn a_server_that_starts_without_a_quorum_knows_its_snapshots_and_their_schedule() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    cluster.start_in_order();
+    cluster[1].etcdctl(&["put", "a", "1"]);
+    cluster[1].quorate(&["etcd-snapshot", "save"]).succeeds();
+    cluster.stop();
+    cluster[1].start();
+    let first = eventually("a status", || Some(cluster[1].quorate(&["status"]).out).filter(|out| !out.is_empty()));
+    assert!(first.contains("last good") && !first.contains("no schedule"), "{first}");
+    cluster[1].stop();
+}
+
 /// Each step of founding fails, or its process is killed, on the server that proposes itself and on another one. One cluster begins.
 #[test]
 fn founders_that_are_interrupted_begin_one_cluster() {

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use quorate::error::Code;
+
 use super::join::wait_for_voters;
 use super::refused::replace;
-use crate::kit::{Cluster, Etcd, Node, Timed};
+use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
 
 fn control(node: &Node) -> SocketAddr {
     SocketAddr::new(node.host.address, node.ports.supervisor())
@@ -64,6 +66,11 @@ fn a_joiner_waits_for_a_server_that_hangs_up_and_passes_over_one_that_is_none() 
     replace(&mut cluster[1], "server", &format!("https://{elsewhere},{first}"));
     cluster[1].start();
     cluster[1].wait_event("join-waiting", &[&first]);
+    // The status said that no server runs, and advised to start it.
+    let status = eventually("what it waits for in the status", || {
+        Some(cluster[1].quorate(&["status"])).filter(|status| status.err.contains(&first))
+    });
+    status.fails_with(Code::EtcdNotServing, 6, &[&cluster[1].launcher_pid().to_string()]);
     restarting.stop();
     cluster[0].start_ready();
     cluster[1].wait_ready();

@@ -203,6 +203,19 @@ fn the_commands_find_the_server_through_the_configuration() {
     node.stop();
 }
 
+/// An event that a warning named was an "unknown error code".
+#[test]
+fn codes_and_events_are_explained() {
+    let run = |args: &[&str]| Ran::of(&Command::new(crate::kit::executable()).args(args).output().unwrap());
+    for (name, field) in [("cluster-conflict", "code"), ("writes-kept", "event"), ("server-starting", "event")] {
+        let explained: serde_json::Value =
+            serde_json::from_str(run(&["explain", name, "-o", "json"]).succeeds()).unwrap();
+        assert_eq!(explained[field], name);
+    }
+    assert!(run(&["explain", "cluster-conflict"]).succeeds().contains("diff"));
+    run(&["explain", "server-startng"]).fails(Code::Usage, &["server-starting"]);
+}
+
 #[test]
 fn versions_completions_and_manual_pages_are_made() {
     let _timed = Timed::start();

@@ -59,6 +59,8 @@ fn data_deleted_under_a_running_etcd_is_unhealthy_and_can_still_be_saved() {
     node.signal_child(Signal::SIGKILL);
     assert_eq!(node.wait_end().code(), Some(4));
     assert!(!node.server_dir().join("db/etcd/member").exists());
+    let log = node.log_since_start();
+    assert!(!log.lines().any(|line| line.contains("resolved") && line.contains("data-missing")), "{log}");
     let path = format!("--cluster-reset-restore-path={}", rescued.display());
     assert_eq!(node.run_server_with(&["--cluster-reset", &path]).code, Some(0));
     node.start_ready();
