@@ -15,6 +15,7 @@ use crate::pages::blocks_of_section;
 struct Member {
     process: Child,
     ports: Ports,
+    log: PathBuf,
 }
 
 impl Member {
@@ -31,6 +32,10 @@ impl Member {
     fn is_primary(&self) -> bool {
         self.state().is_some_and(|state| state["role"] == "primary" && state["state"] == "running")
     }
+
+    fn is_replica(&self) -> bool {
+        self.state().is_some_and(|state| state["role"] == "replica" && state["replication_state"] == "streaming")
+    }
 }
 
 /// The primary and the replica change places, as with `patronictl switchover`.
@@ -44,10 +49,14 @@ fn switch_over(members: &[Member; 2], primary: usize) {
         curl.arg(format!("http://127.0.0.1:{rest}/switchover")).output().unwrap().status.success().then_some(())
     });
     eventually("the other primary", || members[1 - primary].is_primary().then_some(()));
+    eventually("the former one to follow", || members[primary].is_replica().then_some(()));
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{}:\n{}", self.log.display(), fs::read_to_string(&self.log).unwrap_or_default());
+        }
         // It stops its PostgreSQL.
         let _ = nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(self.process.id().cast_signed()),
@@ -62,7 +71,8 @@ fn binaries() -> Option<PathBuf> {
     versions.map(|version| version.path().join("bin")).find(|dir| dir.join("postgres").exists())
 }
 
-/// The section `etcd3` is that of docs/clients.md.
+/// The section `etcd3` is that of docs/clients.md. The times are those that docs/restore.md has for a slow restore, as one on a busy machine
+/// is: a primary demotes itself after `retry_timeout` without etcd (`_handle_dcs_error` in patroni/ha.py).
 fn start(name: &str, etcd: &str, dir: &Path, patroni: &Path, bin: &Path) -> Member {
     let ports = Ports::claim();
     let (postgres, rest, data) = (ports.client(), ports.peer(), dir.join(name));
@@ -72,7 +82,7 @@ name: {name}
 restapi: {{listen: '127.0.0.1:{rest}', connect_address: '127.0.0.1:{rest}'}}
 {etcd}
 bootstrap:
-  dcs: {{ttl: 30, loop_wait: 2, retry_timeout: 10, synchronous_mode: true}}
+  dcs: {{ttl: 130, loop_wait: 2, retry_timeout: 60, synchronous_mode: true}}
   initdb: [{{encoding: UTF8}}, {{locale: C}}]
 postgresql:
   listen: 127.0.0.1:{postgres}
@@ -89,11 +99,12 @@ postgresql:
     let path = dir.join(format!("{name}.yaml"));
     fs::write(&path, config).unwrap();
     let user = nix::unistd::User::from_name("postgres").unwrap().unwrap();
-    let log = fs::File::create(dir.join(format!("{name}.log"))).unwrap();
+    let log = dir.join(format!("{name}.log"));
+    let file = fs::File::create(&log).unwrap();
     let mut command = Command::new(patroni);
     command.arg(&path).uid(user.uid.as_raw()).gid(user.gid.as_raw()).current_dir(dir).env("HOME", dir);
-    command.env("PATH", "/usr/bin:/bin").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-    Member { process: command.spawn().unwrap(), ports }
+    command.env("PATH", "/usr/bin:/bin").stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
+    Member { process: command.spawn().unwrap(), ports, log }
 }
 
 fn sql(bin: &Path, port: u16, query: &str) -> Ran {
@@ -136,12 +147,8 @@ fn the_primary_stays_through_a_rolling_restart_and_a_restore_from_before_it_was_
     }
     let section = section.replace("/var/lib/quorate-clients/patroni", &out);
     let members = ["pg1", "pg2"].map(|name| start(name, &section, dir.path(), &patroni, &bin));
-    let log = |number: usize| fs::read_to_string(dir.path().join(format!("pg{}.log", number + 1))).unwrap_or_default();
     let primary = eventually("a primary", || members.iter().position(Member::is_primary));
-    eventually("the replica", || {
-        let state = members[1 - primary].state()?;
-        (state["state"] == "running" || state["state"] == "streaming").then_some(())
-    });
+    eventually("the replica", || members[1 - primary].is_replica().then_some(()));
     sql(&bin, members[primary].postgres(), "CREATE TABLE t (n int PRIMARY KEY)").succeeds();
     let timeline = |primary: usize| members[primary].state().unwrap()["timeline"].clone();
     let first = timeline(primary);
@@ -169,7 +176,7 @@ fn the_primary_stays_through_a_rolling_restart_and_a_restore_from_before_it_was_
     let restored = std::time::Instant::now();
     while restored.elapsed() < std::time::Duration::from_secs(15) {
         write(primary, 1);
-        assert!(members[primary].is_primary(), "{}", log(primary));
+        assert!(members[primary].is_primary());
         std::thread::sleep(std::time::Duration::from_millis(500));
     }
     let written = write(primary, 1);
