@@ -184,8 +184,9 @@ pub struct ServerFacts {
 pub struct Assessment {
     pub condition: Condition,
     pub problems: Vec<Problem>,
-    /// The files of etcd are known only while it runs: without a process, a problem with them is not resolved.
-    pub is_running: bool,
+    /// The files of etcd are known only while it has them open, which ends before its exit is noticed. Without that, a problem with them is
+    /// not resolved.
+    pub knows_files: bool,
 }
 
 impl Assessment {
@@ -223,7 +224,8 @@ pub fn assess(seen: &ServerFacts) -> Assessment {
     // A stable sort: of equally bad problems, causes come before consequences.
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.condition));
     let condition = problems.first().map_or(Condition::Healthy, |problem| problem.condition);
-    Assessment { condition, problems, is_running: seen.is_running }
+    let knows_files = ![&seen.storage.database, &seen.storage.log].contains(&&Presence::Unknown);
+    Assessment { condition, problems, knows_files }
 }
 
 /// A restore of all servers that cannot be decided without others.
@@ -671,6 +673,18 @@ mod tests {
             (facts.storage.database, facts.storage.log) = (Presence::Missing, Presence::Missing);
             let message = assess(&facts).problems.remove(0).message;
             assert_eq!(message.contains("all data"), !others_serve, "{message}");
+        }
+    }
+
+    /// `data-missing` was logged as resolved in the moment between the end of etcd and the news of it.
+    #[test]
+    fn files_that_a_dying_etcd_has_closed_are_not_known_to_be_back() {
+        use Presence::{Present, Unknown};
+        for (files, expected) in [((Unknown, Unknown), false), ((Present, Unknown), false), ((Present, Present), true)]
+        {
+            let mut facts = ServerFacts { is_running: true, ..ServerFacts::default() };
+            (facts.storage.database, facts.storage.log) = files;
+            assert_eq!(assess(&facts).knows_files, expected, "{:?}", facts.storage);
         }
     }
 

@@ -191,7 +191,7 @@ impl LoggedProblems {
             .into_iter()
             .partition(|logged| found.problems.iter().all(|problem| !problem.is_same(&logged.problem)));
         let (hidden, resolved): (Vec<_>, Vec<_>) =
-            resolved.into_iter().partition(|logged| !found.is_running && is_of_open_files(logged.problem.code));
+            resolved.into_iter().partition(|logged| !found.knows_files && is_of_open_files(logged.problem.code));
         for LoggedProblem { problem, is_reported, .. } in resolved {
             if is_reported {
                 events.problem(EventKind::ProblemEnded, &problem);
