@@ -119,6 +119,19 @@ impl Network {
         ]);
     }
 
+    /// Keeps `from` from connecting to a port of `to`, as a firewall does, while `act` runs; connections in the other direction work.
+    /// Recorded as skipped if the kernel has no such rules.
+    pub fn with_closed_port(&self, from: usize, to: usize, port: u16, act: impl FnOnce()) {
+        let (namespace, address, port) = (self.namespace(from), self.address(to).to_string(), port.to_string());
+        let rule =
+            |verb| ["-n", &namespace, "rule", verb, "to", &address, "ipproto", "tcp", "dport", &port, "prohibit"];
+        if run("ip", &rule("add")).is_none() {
+            return skip("this kernel cannot close a port for one node (ip rule)");
+        }
+        act();
+        must(&rule("delete"));
+    }
+
     /// Cuts both directions between two nodes.
     pub fn partition(&self, a: usize, b: usize) {
         self.cut(a, b);
