@@ -20,10 +20,6 @@ pub(super) fn without_server(node: &mut Node) {
     node.args.retain(|arg| !arg.starts_with("--server="));
 }
 
-fn member_id(node: &Node) -> String {
-    node.status_json()["member"]["id"].as_str().unwrap().to_owned()
-}
-
 /// People make the second server by cloning the first one. It ran under the same cluster and member ID, and its start ended the etcd that its
 /// copied `child.json` names.
 #[test]
@@ -32,7 +28,7 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[0].start_ready();
     cluster[0].etcdctl(&["put", "a", "1"]);
-    let (original, pid) = (member_id(&cluster[0]), cluster[0].child_pid());
+    let (original, pid) = (cluster[0].member_id(), cluster[0].child_pid());
     let url = format!("https://{}:{}", cluster[0].host.address, cluster[0].ports.client());
     eventually("the record of the cluster", || {
         let record = std::fs::read_to_string(cluster[0].server_dir().join("cluster.json")).ok()?;
@@ -63,9 +59,9 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     cluster[1].start_ready();
     cluster[1].wait_event("data-retired", &["node1", &url]);
     eventually("two voters", || (cluster[0].sees_voters(2) && cluster[1].sees_voters(2)).then_some(()));
-    assert_ne!(member_id(&cluster[1]), original);
+    assert_ne!(cluster[1].member_id(), original);
     assert_eq!(cluster[1].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
-    assert_eq!((member_id(&cluster[0]), cluster[0].child_pid()), (original, pid));
+    assert_eq!((cluster[0].member_id(), cluster[0].child_pid()), (original, pid));
     cluster.stop();
 }
 
@@ -124,7 +120,7 @@ fn an_original_that_starts_together_with_its_clone_goes_on() {
         cluster[number].start_ready();
     }
     eventually("three voters", || cluster[0].sees_voters(3).then_some(()));
-    let original = member_id(&cluster[2]);
+    let original = cluster[2].member_id();
     cluster[2].stop();
     copy(&cluster[2], &cluster[3]);
     // A busy machine may take long for either.
@@ -133,7 +129,7 @@ fn an_original_that_starts_together_with_its_clone_goes_on() {
     cluster[2].start_ready();
     cluster[3].wait_ready();
     cluster[3].wait_event("data-retired", &["node3"]);
-    assert!(member_id(&cluster[2]) == original && !cluster[3].has_event("etcd-exited"));
+    assert!(cluster[2].member_id() == original && !cluster[3].has_event("etcd-exited"));
     cluster.stop();
 }
 
@@ -145,7 +141,7 @@ fn the_files_of_another_member_are_refused_before_an_etcd_starts() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);
-    let (original, own) = (member_id(&cluster[0]), member_id(&cluster[2]));
+    let (original, own) = (cluster[0].member_id(), cluster[2].member_id());
     eventually("the record of a voter", || {
         let record = std::fs::read_to_string(cluster[2].server_dir().join("cluster.json")).ok()?;
         serde_json::from_str::<serde_json::Value>(&record).ok()?["joining"].is_null().then_some(())

@@ -187,7 +187,7 @@ mod cases {
     pub fn a_member_that_others_remove_learns_why_from_them(etcd: &Etcd) {
         for runs in [false, true] {
             let (mut node, others) = cluster(etcd, &["second", "third"]);
-            let id = node.status_json()["member"]["id"].as_str().unwrap().to_owned();
+            let id = node.member_id();
             let remove = |record: Option<&str>| {
                 let number = u64::from_str_radix(&id, 16).unwrap();
                 others[0].access.ask(async |client| {

@@ -144,7 +144,7 @@ fn has_everywhere(cluster: &Cluster, value: &str) {
 fn a_restore_of_all_servers_is_undone_and_done_again() {
     let _timed = Timed::start();
     let mut cluster = with_a_snapshot("20000");
-    let revision = |node: &Node| node.status_json()["member"]["revision"].as_i64().unwrap();
+    let revision = Node::status_revision;
     let undo = ["etcd", "snapshot-restore", "--undo"];
     cluster[0].quorate(&[&undo[..], &["--yes"]].concat()).fails(Code::OperationUnknown, &[]);
     cluster[0].quorate(&["etcd", "snapshot-restore", "--name", "before", "--yes"]).succeeds();

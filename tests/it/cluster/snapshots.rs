@@ -65,7 +65,7 @@ fn each_server_has_its_turn_one_uploads_and_the_bucket_keeps_points_in_time() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3)
         .with(|node| node.config(&config).env("TZ", "UTC").env("QUORATE_TEST_UPLOAD_MS", "300").with_clock(0));
     cluster.start_in_order();
-    let ids: Vec<String> = cluster.all(|node| node.status_json()["member"]["id"].as_str().unwrap().to_owned());
+    let ids: Vec<String> = cluster.all(Node::member_id);
     let voters: Vec<Voters> = ids.iter().map(|id| Voters::new(id, ids.iter().map(String::as_str))).collect();
     for (node, voters) in cluster.nodes().iter().zip(&voters) {
         let turn = first_slot + STEP * i64::try_from(voters.rank()).unwrap();

@@ -24,10 +24,6 @@ fn member(node: &Node) -> std::path::PathBuf {
     node.etcd_dir().join("member")
 }
 
-fn revision(node: &Node) -> i64 {
-    node.status_json()["member"]["revision"].as_i64().unwrap()
-}
-
 fn save(node: &Node) -> String {
     let saved = node.quorate(&["etcd-snapshot", "save", "--wait", "-o", "json"]);
     serde_json::from_str::<serde_json::Value>(saved.succeeds()).unwrap()["name"].as_str().unwrap().to_owned()
@@ -106,7 +102,7 @@ fn etcdctl_does_what_it_does_with_an_etcd() {
     assert_eq!(ctl(&["get", "leased"]), "");
     assert_eq!(ctl(&["lock", "mutex", "echo", "held"]), "held\n");
     assert!(ctl(&["del", "k/1", "--prev-kv"]).contains("one"));
-    let now = revision(&node).to_string();
+    let now = node.status_revision().to_string();
     ctl(&["compact", &now, "--physical"]);
     let before = node.quorate(&["etcdctl", "--", "get", "k/2", "--rev=2"]);
     assert!(before.err.contains("required revision has been compacted"), "{before:?}");
@@ -182,7 +178,7 @@ fn data_moves_between_sqlite_and_etcd_in_place() {
     let lease = lease.split_whitespace().nth(1).unwrap().to_owned();
     node.etcdctl(&["put", "leased", "x", &format!("--lease={lease}")]);
     migrate(&node, "etcd").fails(Code::DataDirInUse, &[]);
-    let before = revision(&node);
+    let before = node.status_revision();
     node.stop();
     for (to, file) in [("etcd", "snap/db"), ("sqlite", "state.db")] {
         migrate(&node, to).succeeds();
@@ -192,7 +188,7 @@ fn data_moves_between_sqlite_and_etcd_in_place() {
         assert_eq!(node.status_json()["datastore"], to);
         assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         assert!(node.etcdctl(&["lease", "timetolive", &lease, "--keys"]).contains("leased"));
-        assert!(revision(&node) >= before);
+        assert!(node.status_revision() >= before);
         node.stop();
     }
     // Back to the data from before the last one, which is an etcd's.
@@ -557,7 +553,7 @@ fn a_cold_copy_and_the_token_start_on_another_machine() {
     let mut first = node().arg(&token);
     first.start_ready();
     first.access().put_value("kept", "1").unwrap();
-    let before = revision(&first);
+    let before = first.status_revision();
     first.stop();
     let mut second = node().arg(&token).arg("--node-name=other");
     fs::create_dir_all(second.server_dir()).unwrap();
@@ -565,7 +561,7 @@ fn a_cold_copy_and_the_token_start_on_another_machine() {
     assert!(copied.unwrap().success());
     second.start_ready();
     assert_eq!(second.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
-    assert!(revision(&second) >= before);
+    assert!(second.status_revision() >= before);
     second.stop();
 }
 

@@ -186,7 +186,7 @@ fn a_restore_on_one_server_is_one_on_all_and_can_be_undone(kind: Kind) {
     assert_eq!(two.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
     let saved = super::save(&one);
     two.access().put_value("lost", "1").unwrap();
-    let revision = super::revision(&two);
+    let revision = two.status_revision();
 
     one.stop();
     super::restore(&one, &saved);

@@ -1,16 +1,15 @@
 //! An etcd that no quorate supervises, as another member of a node's cluster.
 
-use std::fs::File;
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::weight::Weight;
-use super::{Access, DEADLINE, Etcd, Node, Ports, eventually, try_http_get};
+use super::{Access, Etcd, Node, Ports, eventually, eventually_or, try_http_get};
 
 /// An etcd that joins `cluster` (etcd's `initial-cluster`) with the certificates in `tls`, at these URLs for clients and peers.
 pub fn member_command(
@@ -40,9 +39,48 @@ pub fn member_command(
     command
 }
 
+/// The process of a member, which is killed when it is dropped.
+pub struct Joined(Child);
+
+impl Joined {
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.0.id().cast_signed()), signal).unwrap();
+    }
+
+    /// SIGTERM, and waits for its end.
+    pub fn stop(mut self) {
+        self.signal(Signal::SIGTERM);
+        eventually("the member to end", || self.0.try_wait().unwrap());
+    }
+}
+
+impl Drop for Joined {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Runs a [`member_command`] until `look` finds that it has joined.
+pub fn start_joining<T>(mut command: Command, mut look: impl FnMut() -> Option<T>) -> (Joined, T) {
+    let log = tempfile::Builder::new().append(true).tempfile().unwrap();
+    let output = || log.as_file().try_clone().unwrap();
+    command.stdin(Stdio::null()).stdout(output()).stderr(output());
+    let mut process = Joined(command.spawn().unwrap());
+    let what = || format!("the member to join: {}", fs::read_to_string(log.path()).unwrap());
+    let found = eventually_or(what, || {
+        // It ends while the others do not say that their versions fit: on a busy machine, or when the server restarts its etcd.
+        if process.0.try_wait().unwrap().is_some() {
+            process = Joined(command.spawn().unwrap());
+        }
+        look()
+    });
+    (process, found)
+}
+
 /// An etcd that was started by hand as another member of a node's cluster, with that node's certificates.
 pub struct BareEtcd {
-    process: Child,
+    process: Joined,
     pub access: Access,
     _ports: Ports,
     _dir: tempfile::TempDir,
@@ -74,42 +112,17 @@ impl BareEtcd {
             let ran = node.quorate(&["etcdctl", "--", "member", "add", name, &format!("--peer-urls={peer}")]);
             (ran.code == Some(0)).then_some(())
         });
-        let log_path = dir.path().join("log");
         let urls = [format!("https://127.0.0.1:{client}"), peer];
-        let start = || {
-            let log = File::options().create(true).append(true).open(&log_path).unwrap();
-            member_command(etcd, name, &dir.path().join("data"), &tls, &urls, &cluster.join(","))
-                // As any member of several: the server changes to this, too, once another one votes.
-                .args(["--heartbeat-interval=100", "--election-timeout=1000"])
-                .stdin(Stdio::null())
-                .stdout(log.try_clone().unwrap())
-                .stderr(log)
-                .spawn()
-                .unwrap()
-        };
-        let (mut process, begun) = (start(), Instant::now());
+        let mut command = member_command(etcd, name, &dir.path().join("data"), &tls, &urls, &cluster.join(","));
+        // As any member of several: the server changes to this, too, once another one votes.
+        command.args(["--heartbeat-interval=100", "--election-timeout=1000"]);
         let access = node.access().at_port(client);
-        eventually("the member to serve", || {
-            // It ends while the others do not say that their versions fit: on a busy machine, or when the server restarts its etcd.
-            if process.try_wait().unwrap().is_some() {
-                let log = || std::fs::read_to_string(&log_path).unwrap();
-                assert!(begun.elapsed() < DEADLINE / 2, "etcd ended: {}", log());
-                process = start();
-            }
-            access.hash_kv()
-        });
+        let (process, _) = start_joining(command, || access.hash_kv());
         Self { process, access, _ports: ports, _dir: dir, _weight: weight }
     }
 
     /// kill -9.
     pub fn kill(&self) {
-        kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGKILL).unwrap();
-    }
-}
-
-impl Drop for BareEtcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.signal(Signal::SIGKILL);
     }
 }

@@ -447,6 +447,18 @@ impl Node {
         serde_json::from_str(&self.status().out).unwrap()
     }
 
+    /// The status has no member while etcd starts again, as it does with the timing of a cluster after a join.
+    #[track_caller]
+    pub fn member_id(&self) -> String {
+        eventually("the member in the status", || self.status_json()["member"]["id"].as_str().map(str::to_owned))
+    }
+
+    /// The revision in the status, once it has one.
+    #[track_caller]
+    pub fn status_revision(&self) -> i64 {
+        eventually("the revision in the status", || self.status_json()["member"]["revision"].as_i64())
+    }
+
     /// etcdctl through quorate, as a user would.
     #[track_caller]
     pub fn etcdctl(&self, args: &[&str]) -> String {

@@ -61,10 +61,28 @@ pub fn is_draft(path: &Path) -> bool {
     path.to_string_lossy().contains(".tmp-quorate-")
 }
 
+/// The unfinished writes below `dir`.
+fn drafts_under(dir: &Path) -> Vec<PathBuf> {
+    files_under(dir).into_iter().filter(|path| is_draft(path)).collect()
+}
+
+/// No unfinished write is below `dir`. Only those that a running server makes at any time, of its figures and its record, get time to end.
+#[track_caller]
+pub fn assert_no_drafts(dir: &Path) {
+    let is_routine = |path: &PathBuf| {
+        ["history.json", "cluster.json"]
+            .iter()
+            .any(|file| path.to_string_lossy().contains(&format!(".tmp-quorate-{file}")))
+    };
+    let left: Vec<PathBuf> = drafts_under(dir).into_iter().filter(|path| !is_routine(path)).collect();
+    assert_eq!(left, Vec::<PathBuf>::new());
+    eventually_no_drafts(dir);
+}
+
 /// Waits until no unfinished write is below `dir`: what a running server is writing at the moment is gone in the next.
 #[track_caller]
 pub fn eventually_no_drafts(dir: &Path) {
-    let drafts = || files_under(dir).into_iter().filter(|path| is_draft(path)).collect::<Vec<_>>();
+    let drafts = || drafts_under(dir);
     eventually_or(|| format!("the removal of {:?}", drafts()), || drafts().is_empty().then_some(()));
 }
 

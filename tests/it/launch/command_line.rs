@@ -203,10 +203,14 @@ fn the_commands_find_the_server_through_the_configuration() {
     node.stop();
 }
 
+/// quorate, without a server.
+fn run(args: &[&str]) -> Ran {
+    Ran::of(&Command::new(crate::kit::executable()).args(args).output().unwrap())
+}
+
 /// An event that a warning named was an "unknown error code".
 #[test]
 fn codes_and_events_are_explained() {
-    let run = |args: &[&str]| Ran::of(&Command::new(crate::kit::executable()).args(args).output().unwrap());
     for (name, field) in [("cluster-conflict", "code"), ("writes-kept", "event"), ("server-starting", "event")] {
         let explained: serde_json::Value =
             serde_json::from_str(run(&["explain", name, "-o", "json"]).succeeds()).unwrap();
@@ -219,7 +223,6 @@ fn codes_and_events_are_explained() {
 #[test]
 fn versions_completions_and_manual_pages_are_made() {
     let _timed = Timed::start();
-    let run = |args: &[&str]| Ran::of(&Command::new(crate::kit::executable()).args(args).output().unwrap());
     let version: serde_json::Value = serde_json::from_str(run(&["version", "-o", "json"]).succeeds()).unwrap();
     assert_eq!((&version["version"], &version["etcd"]), (&env!("CARGO_PKG_VERSION").into(), &serde_json::Value::Null));
     assert!(run(&["version"]).succeeds().contains(env!("CARGO_PKG_VERSION")));

@@ -33,7 +33,7 @@ mod cases {
         node.etcdctl(&["put", "lock", "then", &format!("--lease={lease}")]);
         node.etcdctl(&["put", "plain", "1"]);
         let name = save(&node);
-        let seen = node.status_json()["member"]["revision"].as_i64().unwrap();
+        let seen = node.status_revision();
         node.stop();
         let plan = restore(&node, &name, &["--dry-run"]);
         assert!(plan.succeeds().contains("2 leases") && plan.out.contains("1 key "), "{plan:?}");

@@ -77,7 +77,7 @@ fn left_nothing(node: &Node) {
         .filter(|path| path.ends_with("restore") || path.ends_with("quorate-restore"))
         .collect();
     assert_eq!(left, Vec::<PathBuf>::new());
-    kit::eventually_no_drafts(&node.data_dir);
+    kit::assert_no_drafts(&node.data_dir);
     assert!(!node.server_dir().join("child.json").exists() || node.child_pid().is_some_and(kit::is_running));
 }
 

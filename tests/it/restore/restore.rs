@@ -98,7 +98,7 @@ mod cases {
         for number in 0..20 {
             node.etcdctl(&["put", "a", &number.to_string()]);
         }
-        let seen = node.status_json()["member"]["revision"].as_i64().unwrap();
+        let seen = node.status_revision();
         node.stop();
         restored(&restore(&node, &name, &[]));
         node.start_ready();

@@ -132,12 +132,11 @@ fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
     assert_eq!(node.etcdctl(&["get", "last", "--print-value-only"]), "1\n");
 
     // Clients have seen revisions that only the lost data had.
-    let seen = |node: &Node| node.status_json()["member"]["revision"].as_i64().unwrap();
-    let before = seen(&node);
+    let before = node.status_revision();
     node.stop();
     crate::kit::delete_dir(node.etcd_dir());
     node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=before"]).succeeds();
     node.start_ready();
-    assert!(seen(&node) > before, "{} after {before}", seen(&node));
+    assert!(node.status_revision() > before, "{} after {before}", node.status_revision());
     node.stop();
 }

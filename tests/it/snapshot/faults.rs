@@ -11,7 +11,7 @@ use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
 use nix::sys::signal::Signal;
 use quorate::error::Code;
 
-use crate::kit::{Etcd, Mount, Node, Ran, Timed, eventually, executable, skip};
+use crate::kit::{Etcd, Mount, Node, Ran, Timed, eventually, executable, is_draft, skip};
 use crate::snapshot::save::{begin, everything, fill, list, path_of, save};
 
 crate::matrix!(a_corrupt_member_is_saved_and_the_manifest_says_so);
@@ -88,7 +88,7 @@ fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
     fill(&node, 100);
     let to = format!("--dir={}", dir.path().display());
     let hidden = |at_least: u64| {
-        let found = everything(dir.path()).into_iter().find(|path| path.to_string_lossy().contains("tmp-quorate"));
+        let found = everything(dir.path()).into_iter().find(|path| is_draft(path));
         found.filter(|path| fs::metadata(path).is_ok_and(|found| found.len() >= at_least)).map(drop)
     };
     let ballast = dir.path().join("ballast");

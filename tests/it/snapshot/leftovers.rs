@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
 
-use crate::kit::{Etcd, Node, Ran, Timed, eventually, eventually_no_drafts, is_draft};
+use crate::kit::{Etcd, Node, Ran, Timed, assert_no_drafts, eventually, is_draft};
 use crate::snapshot::save::{begin, everything, list, save};
 
 fn drafts(dir: &Path) -> Vec<PathBuf> {
@@ -84,8 +84,8 @@ fn a_start_removes_what_was_left_everywhere() {
         fs::create_dir_all(dir.join(".tmp-quorate-d-00112233-1-1/below")).unwrap();
     }
     node.start_ready();
-    eventually_no_drafts(&node.data_dir);
-    eventually_no_drafts(elsewhere.path());
+    assert_no_drafts(&node.data_dir);
+    assert_no_drafts(elsewhere.path());
     node.stop();
 }
 
@@ -102,7 +102,7 @@ fn a_name_that_cannot_be_made_durable_is_removed_or_named() {
         let saved = |node: &Node| node.quorate(&[&["etcd-snapshot", "save"], args.as_slice()].concat());
         saved(&node).fails(Code::WriteFailed, &[]);
         assert_eq!(list(&node).len(), 0, "{packing}");
-        eventually_no_drafts(&node.server_dir());
+        assert_no_drafts(&node.server_dir());
         node.stop();
     }
     node.env = vec![("FAILPOINTS".into(), "durable::fsync_name=return(eio);durable::unname=return(eio)".into())];

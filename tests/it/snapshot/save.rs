@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use quorate::error::Code;
 use serde_json::Value;
 
-use crate::kit::{self, Etcd, Mount, Node, Timed, eventually, fake_etcd};
+use crate::kit::{self, Etcd, Mount, Node, Timed, eventually, fake_etcd, is_draft};
 
 crate::matrix!(what_is_saved_is_accepted_by_etcd);
 
@@ -232,7 +232,7 @@ fn a_save_that_fails_at_any_step_leaves_nothing() {
                 ran.fails(Code::NoSpace, &[]);
             }
             let left = everything(&dir);
-            let hidden = left.iter().find(|path| path.to_string_lossy().contains("tmp-quorate"));
+            let hidden = left.iter().find(|path| is_draft(path));
             assert_eq!(hidden, None, "{step} {fault}");
             // Killed between its name and its manifest, it is a snapshot all the same: it was verified.
             let is_whole = (step, fault) == ("described", "kill");
@@ -281,8 +281,7 @@ fn only_one_runs_at_a_time_and_a_disconnected_client_leaves_nothing() {
     node.start_ready();
     fill(&node, 100);
     let dir = node.server_dir().join("db/snapshots");
-    let begun =
-        |dir: &Path| everything(dir).iter().any(|path| path.to_string_lossy().contains("tmp-quorate")).then_some(());
+    let begun = |dir: &Path| everything(dir).iter().any(|path| is_draft(path)).then_some(());
     let first = begin(&node, &[]);
     eventually("a snapshot to be begun", || begun(&dir));
     node.quorate(&["etcd-snapshot", "save"]).fails(Code::Busy, &["--wait"]);

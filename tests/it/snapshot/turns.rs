@@ -3,17 +3,14 @@
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::net::UnixStream;
-use std::process::Stdio;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use quorate::error::Code;
 use quorate::plan::turns::Voters;
 use serde_json::{Value, json};
 
 use crate::kit::s3::Store;
-use crate::kit::{BareEtcd, Etcd, Node, Timed, eventually, http_get_over, member_command};
+use crate::kit::{BareEtcd, Etcd, Node, Timed, eventually, http_get_over, member_command, start_joining};
 use crate::snapshot::save::{list, path_of, save};
 
 /// Seconds between two turns of a slot of an hour.
@@ -35,7 +32,7 @@ fn next(node: &Node) -> Option<i64> {
 
 /// The node among the voters that its etcd lists.
 fn voters(node: &Node) -> Voters {
-    let own = node.status_json()["member"]["id"].as_str().unwrap().to_owned();
+    let own = node.member_id();
     let list = node.etcdctl(&["member", "list"]);
     let members = list.lines().map(|line| line.split(", ").collect::<Vec<_>>());
     let ids: Vec<String> = members.filter(|fields| fields[5] == "false").map(|fields| fields[0].to_owned()).collect();
@@ -258,17 +255,10 @@ fn begin_as_learner(node: &Node, etcd: &Etcd, learner: &Node) {
     }
     fs::copy(node.server_dir().join("token"), learner.server_dir().join("token")).unwrap();
     let cluster = format!("{}={},{NAME}={peer}", member("name"), own["peer_url"].as_str().unwrap());
-    let mut process = member_command(etcd, NAME, &data, &tls, &[client, peer], &cluster)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
     let access = node.access().at_port(learner.ports.client());
     let follows = || access.ask(async |client| client.status().await.ok().filter(|status| status.leader() != 0));
-    let status = eventually("the learner to follow", follows);
-    kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGTERM).unwrap();
-    process.wait().unwrap();
+    let (process, status) = start_joining(member_command(etcd, NAME, &data, &tls, &[client, peer], &cluster), follows);
+    process.stop();
     assert!(status.is_learner());
     fs::write(data.join("name"), NAME).unwrap();
 }

@@ -106,7 +106,7 @@ mod cases {
         compare("a change after the snapshot");
         // Deleted altogether.
         node.etcdctl(&["del", "", "--prefix"]);
-        let last = node.status_json()["member"]["revision"].as_i64().unwrap() + 1;
+        let last = node.status_revision() + 1;
         let _ = node.quorate(&["etcdctl", "--", "compact", &last.to_string(), "--physical"]);
         save();
         assert_eq!(compare("no key is left")["keys"], 0);
@@ -115,7 +115,7 @@ mod cases {
         let mut other = Node::new(etcd);
         other.start_ready();
         for number in 0..1000 {
-            if other.status_json()["member"]["revision"].as_i64().unwrap() >= last {
+            if other.status_revision() >= last {
                 break;
             }
             other.etcdctl(&["put", "x", &number.to_string()]);
