@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
+use quorate::plan::command::Invocation;
 use serde_json::Value;
 
 use super::join::wait_for_voters;
@@ -125,4 +126,30 @@ fn a_learner_that_does_not_proceed_is_removed() {
     cluster[0].wait_resolved(Code::LearnerPresent);
     assert_eq!(cluster[0].listed_members().len(), 1);
     cluster[0].stop();
+}
+
+/// Only the way to the client port of the other etcd is closed: its launcher says that it serves, and so does the command that is printed
+/// for a server that gives no next step of its own.
+#[test]
+fn a_server_whose_etcd_is_not_reached_is_asked_through_its_launcher() {
+    let _timed = Timed::start();
+    let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 2) else { return };
+    let mut cluster = cluster.with_joiners();
+    cluster.start_in_order();
+    wait_for_voters(&cluster[0], 2);
+    if !cluster.network().close_port(0, 1, cluster[1].ports.client()) {
+        return;
+    }
+    let id = cluster[1].member_id();
+    eventually("a server that serves, without an answer of its etcd", || {
+        let status = cluster[0].status_json();
+        let other = status["servers"].as_array()?.iter().find(|server| server["id"] == *id)?;
+        let serves = ["leader", "voter"].iter().any(|role| other["role"] == *role);
+        (serves && other["etcd_version"].is_null() && first_problem(&status)?.0 == "no-failure-tolerated").then_some(())
+    });
+    let common = format!(" --data-dir={}", cluster[0].data_dir.display());
+    let line = Invocation { common, ..Invocation::default() }.status_of(&cluster[1].control_url());
+    let shown = cluster[0].type_hint(&format!("see its status: {line}")).remove(0);
+    assert!(shown.out.contains("node2*") && shown.out.contains(&format!("({id})")), "{shown:#?}");
+    cluster.stop();
 }

@@ -166,11 +166,12 @@ fn a_joiner_that_one_voter_does_not_reach_is_refused() {
     }
     // The advice was for the other direction.
     let port = cluster[1].ports.peer();
-    cluster.network().with_closed_port(2, 1, port, || {
+    if cluster.network().close_port(2, 1, port) {
         let url = format!("https://{}:{port}", cluster.network().address(1));
         let said = ["node3 does not reach member node2", &format!("open {url} for node3")];
         cluster[2].run_server().fails(Code::PeerUnreachable, &said);
-    });
+        cluster.network().heal();
+    }
     cluster[2].start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     cluster.stop();

@@ -14,6 +14,8 @@ const NAMESPACES: &str = "/run/netns";
 const PREFIX: &str = "quorate-test";
 /// A MAC address that no interface has: packets to it are lost.
 const UNUSED_MAC: &str = "02:00:00:00:00:fe";
+/// The priority of the routing rule that closes a port.
+const CLOSED_PORT: &str = "100";
 
 /// Namespaces on one network. They are removed when this is dropped.
 #[derive(Debug)]
@@ -119,17 +121,16 @@ impl Network {
         ]);
     }
 
-    /// Keeps `from` from connecting to a port of `to`, as a firewall does, while `act` runs; connections in the other direction work.
-    /// Recorded as skipped if the kernel has no such rules.
-    pub fn with_closed_port(&self, from: usize, to: usize, port: u16, act: impl FnOnce()) {
-        let (namespace, address, port) = (self.namespace(from), self.address(to).to_string(), port.to_string());
-        let rule =
-            |verb| ["-n", &namespace, "rule", verb, "to", &address, "ipproto", "tcp", "dport", &port, "prohibit"];
-        if run("ip", &rule("add")).is_none() {
-            return skip("this kernel cannot close a port for one node (ip rule)");
+    /// Keeps `from` from connecting to a port of `to`, as a firewall does; connections in the other direction work. False, recorded as
+    /// skipped, if the kernel has no such rules.
+    pub fn close_port(&self, from: usize, to: usize, port: u16) -> bool {
+        let namespace = self.namespace(from);
+        let rule = format!("rule add priority {CLOSED_PORT} to {} ipproto tcp dport {port} prohibit", self.address(to));
+        let is_done = run("ip", &["-n", &namespace].into_iter().chain(rule.split(' ')).collect::<Vec<_>>()).is_some();
+        if !is_done {
+            skip("this kernel cannot close a port for one node (ip rule)");
         }
-        act();
-        must(&rule("delete"));
+        is_done
     }
 
     /// Cuts both directions between two nodes.
@@ -145,12 +146,13 @@ impl Network {
         }
     }
 
-    /// Removes every cut and every delay.
+    /// Removes every cut and every delay, and opens the port that a node has closed.
     pub fn heal(&self) {
         for node in 0..self.nodes {
             must(&["-n", &self.namespace(node), "neigh", "flush", "dev", "eth0", "nud", "permanent"]);
             // There may be none.
             let _ = tc(&self.namespace(node), &["qdisc", "del", "dev", "eth0", "root"]);
+            let _ = run("ip", &["-n", &self.namespace(node), "rule", "delete", "priority", CLOSED_PORT]);
         }
     }
 
