@@ -115,7 +115,7 @@ fn a_wiped_server_replaces_its_earlier_member() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);
-    let id = cluster[2].status_json()["member"]["id"].clone();
+    let id = cluster[2].member_id();
     // While it is down and its URL answers nothing, it is not replaced.
     cluster[2].stop();
     delete_dir(&cluster[2].data_dir);
@@ -126,7 +126,7 @@ fn a_wiped_server_replaces_its_earlier_member() {
     cluster[1].wait_ready();
     cluster[2].start_ready();
     wait_for_voters(&cluster[0], 3);
-    assert_ne!(cluster[2].status_json()["member"]["id"], id);
+    assert_ne!(cluster[2].member_id(), id);
     assert_eq!(cluster[2].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster.stop();
 }

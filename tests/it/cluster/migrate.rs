@@ -2,11 +2,11 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, Ran, Timed, Writer, eventually, member_command};
+use crate::kit::{Access, Cluster, Etcd, MemberProcess, Ran, Timed, Writer, eventually, member_command};
 
 const PAGE: &str = include_str!("../../../docs/migrate.md");
 
@@ -49,8 +49,9 @@ fn pki(ca: &str, dir: &Path, addresses: &[String]) {
 
 /// The etcds that run before quorate does.
 struct Old {
+    /// They end before their directory is removed.
+    members: Vec<Option<MemberProcess>>,
     dir: tempfile::TempDir,
-    members: Vec<Option<Child>>,
 }
 
 impl Old {
@@ -74,10 +75,10 @@ impl Old {
                 .stdin(Stdio::null())
                 .stdout(log.try_clone().unwrap())
                 .stderr(log);
-            Some(command.spawn().unwrap())
+            Some(MemberProcess::spawn(&mut command))
         };
         let members = addresses.iter().enumerate().map(start).collect();
-        Self { dir, members }
+        Self { members, dir }
     }
 
     fn access(&self, cluster: &Cluster) -> Vec<Access> {
@@ -91,22 +92,8 @@ impl Old {
     }
 
     fn stop(&mut self, index: usize) {
-        if let Some(mut member) = self.members[index].take() {
-            nix::sys::signal::kill(
-                nix::unistd::Pid::from_raw(member.id().cast_signed()),
-                nix::sys::signal::Signal::SIGTERM,
-            )
-            .unwrap();
-            eventually("the old etcd to end", || member.try_wait().unwrap());
-        }
-    }
-}
-
-impl Drop for Old {
-    fn drop(&mut self) {
-        for mut member in self.members.drain(..).flatten() {
-            let _ = member.kill();
-            let _ = member.wait();
+        if let Some(member) = self.members[index].take() {
+            member.stop();
         }
     }
 }

@@ -24,12 +24,12 @@ fn a_server_without_its_database_is_a_voter_again_when_it_is_started() {
     cluster.start_in_order();
     for number in [2, 0] {
         cluster[1].etcdctl(&["put", "last", &number.to_string()]);
-        let id = cluster[number].status_json()["member"]["id"].clone();
+        let id = cluster[number].member_id();
         cluster[number].stop();
         delete_dir(cluster[number].server_dir().join("db"));
         cluster[number].start_ready();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        assert_ne!(cluster[number].status_json()["member"]["id"], id);
+        assert_ne!(cluster[number].member_id(), id);
         assert_eq!(get(&cluster[number], "last"), number.to_string());
     }
     cluster.stop();
@@ -191,7 +191,7 @@ fn old_copy_is_replaced(view_ms: &str) {
     copied(&copy, &etcd);
     cluster[2].start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_ne!(cluster[2].status_json()["member"]["id"], id);
+    assert_ne!(cluster[2].member_id(), id);
     cluster[2].wait_event("data-retired", &[]);
     assert_eq!(get(&cluster[2], "key19"), "1");
     cluster.stop();
@@ -445,14 +445,14 @@ fn servers_that_start_together_do_not_wait_and_compare_their_data_afterwards() {
     cluster.start_in_order();
     let value = "a value that is changed on the disk of one member";
     cluster[0].etcdctl(&["put", "a", value]);
-    let id = cluster[2].status_json()["member"]["id"].clone();
+    let id = cluster[2].member_id();
     cluster.stop();
     change_on_disk(&cluster[2], value);
     cluster.all_mut(Node::start_ready);
     cluster[2].wait_event("starting-again", &[]);
     cluster[2].wait_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_ne!(cluster[2].status_json()["member"]["id"], id);
+    assert_ne!(cluster[2].member_id(), id);
     assert_eq!(get(&cluster[2], "a"), value);
     cluster.stop();
 }
@@ -466,14 +466,14 @@ fn a_member_with_other_data_is_replaced_and_writes_go_on() {
     cluster.start_in_order();
     let value = "a value that is changed on the disk of one member";
     cluster[0].etcdctl(&["put", "a", value]);
-    let id = cluster[2].status_json()["member"]["id"].clone();
+    let id = cluster[2].member_id();
     cluster[2].stop();
     change_on_disk(&cluster[2], value);
     cluster[2].start();
     cluster[2].wait_event("starting-again", &[]);
     cluster[2].wait_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_ne!(cluster[2].status_json()["member"]["id"], id);
+    assert_ne!(cluster[2].member_id(), id);
     eventually("writes to be accepted again", || {
         (cluster[0].quorate(&["etcdctl", "--", "put", "b", "1"]).code == Some(0)).then_some(())
     });

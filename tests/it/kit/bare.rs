@@ -4,12 +4,13 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::weight::Weight;
-use super::{Access, Etcd, Node, Ports, eventually, eventually_or, try_http_get};
+use super::{Access, DEADLINE, Etcd, Node, Ports, eventually, eventually_or, try_http_get};
 
 /// An etcd that joins `cluster` (etcd's `initial-cluster`) with the certificates in `tls`, at these URLs for clients and peers.
 pub fn member_command(
@@ -40,9 +41,13 @@ pub fn member_command(
 }
 
 /// The process of a member, which is killed when it is dropped.
-pub struct Joined(Child);
+pub struct MemberProcess(Child);
 
-impl Joined {
+impl MemberProcess {
+    pub fn spawn(command: &mut Command) -> Self {
+        Self(command.spawn().unwrap())
+    }
+
     fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.0.id().cast_signed()), signal).unwrap();
     }
@@ -54,7 +59,7 @@ impl Joined {
     }
 }
 
-impl Drop for Joined {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -62,16 +67,18 @@ impl Drop for Joined {
 }
 
 /// Runs a [`member_command`] until `look` finds that it has joined.
-pub fn start_joining<T>(mut command: Command, mut look: impl FnMut() -> Option<T>) -> (Joined, T) {
+pub fn start_joining<T>(mut command: Command, mut look: impl FnMut() -> Option<T>) -> (MemberProcess, T) {
     let log = tempfile::Builder::new().append(true).tempfile().unwrap();
     let output = || log.as_file().try_clone().unwrap();
     command.stdin(Stdio::null()).stdout(output()).stderr(output());
-    let mut process = Joined(command.spawn().unwrap());
-    let what = || format!("the member to join: {}", fs::read_to_string(log.path()).unwrap());
+    let (mut process, begun) = (MemberProcess::spawn(&mut command), Instant::now());
+    let logged = || fs::read_to_string(log.path()).unwrap();
+    let what = || format!("the member to join: {}", logged());
     let found = eventually_or(what, || {
         // It ends while the others do not say that their versions fit: on a busy machine, or when the server restarts its etcd.
         if process.0.try_wait().unwrap().is_some() {
-            process = Joined(command.spawn().unwrap());
+            assert!(begun.elapsed() < DEADLINE / 2, "etcd ended: {}", logged());
+            process = MemberProcess::spawn(&mut command);
         }
         look()
     });
@@ -80,7 +87,7 @@ pub fn start_joining<T>(mut command: Command, mut look: impl FnMut() -> Option<T
 
 /// An etcd that was started by hand as another member of a node's cluster, with that node's certificates.
 pub struct BareEtcd {
-    process: Joined,
+    process: MemberProcess,
     pub access: Access,
     _ports: Ports,
     _dir: tempfile::TempDir,

@@ -24,15 +24,15 @@ mod weight;
 mod writer;
 
 pub use access::Access;
-pub use bare::{BareEtcd, member_command, start_joining};
+pub use bare::{BareEtcd, MemberProcess, member_command, start_joining};
 pub use cluster::{Cluster, TOKEN};
 pub use etcd::{Etcd, with_etcd};
 pub use network::Network;
 pub use node::{Host, Node};
 pub use ports::Ports;
 pub use process::{
-    assert_no_drafts, delete_dir, etcds_on, eventually_gone, eventually_no_drafts, fake_etcd, files_under, is_draft,
-    is_running, is_stopped,
+    assert_no_drafts, delete_dir, drafts_under, etcds_on, eventually_gone, eventually_no_drafts, fake_etcd,
+    files_under, is_draft, is_running, is_stopped,
 };
 pub use writer::{Ledger, Writer};
 

@@ -58,11 +58,11 @@ pub fn delete_dir(dir: impl AsRef<Path>) {
 
 /// True for a hidden file of an unfinished write.
 pub fn is_draft(path: &Path) -> bool {
-    path.to_string_lossy().contains(".tmp-quorate-")
+    path.to_string_lossy().contains("tmp-quorate")
 }
 
 /// The unfinished writes below `dir`.
-fn drafts_under(dir: &Path) -> Vec<PathBuf> {
+pub fn drafts_under(dir: &Path) -> Vec<PathBuf> {
     files_under(dir).into_iter().filter(|path| is_draft(path)).collect()
 }
 

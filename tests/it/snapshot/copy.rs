@@ -69,7 +69,7 @@ mod cases {
 }
 
 fn list_revision(node: &Node) -> String {
-    eventually("the revision", || node.status_json()["member"]["revision"].as_i64().map(|_| ()));
+    node.status_revision();
     let status = node.etcdctl(&["endpoint", "status", "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     status[0]["Status"]["header"]["revision"].to_string()

@@ -2,18 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
 
-use crate::kit::{Etcd, Node, Ran, Timed, assert_no_drafts, eventually, is_draft};
-use crate::snapshot::save::{begin, everything, list, save};
-
-fn drafts(dir: &Path) -> Vec<PathBuf> {
-    everything(dir).into_iter().filter(|path| is_draft(path)).collect()
-}
+use crate::kit::{Etcd, Node, Ran, Timed, assert_no_drafts, drafts_under, eventually};
+use crate::snapshot::save::{begin, list, save};
 
 /// Two servers keep their snapshots in one directory. Where it is shared between containers, both may be process 1.
 #[test]
@@ -28,7 +24,7 @@ fn files_of_another_writing_server_are_never_removed() {
     let pid = one.launcher_pid();
     let is_stopped = || fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ");
     eventually("the first one to write", || is_stopped().then_some(()));
-    let [draft] = drafts(dir.path()).try_into().unwrap();
+    let [draft] = drafts_under(dir.path()).try_into().unwrap();
     let inode = fs::metadata(&draft).unwrap().ino();
     // Left by another process whose process id is in use again, for ever.
     for name in [".tmp-quorate-x-00112233-1-1", ".metadata/.tmp-quorate-x.json-00112233-1-1"] {
@@ -37,20 +33,24 @@ fn files_of_another_writing_server_are_never_removed() {
     }
     other.start_ready();
     save(&other, &[]);
-    assert_eq!(drafts(dir.path()), std::slice::from_ref(&draft), "what is written stays, and what was left is gone");
+    assert_eq!(
+        drafts_under(dir.path()),
+        std::slice::from_ref(&draft),
+        "what is written stays, and what was left is gone"
+    );
     assert_eq!(fs::metadata(&draft).unwrap().ino(), inode);
     kill(Pid::from_raw(pid), Signal::SIGCONT).unwrap();
     assert_eq!(saving.wait_with_output().unwrap().status.code(), Some(0));
-    assert_eq!(drafts(dir.path()), Vec::<PathBuf>::new());
+    assert_eq!(drafts_under(dir.path()), Vec::<PathBuf>::new());
     // Killed while it writes, the next one removes it.
     one.stop();
     one.env = vec![("FAILPOINTS".into(), "snapshot::write=return(kill)".into())];
     one.start_ready();
     assert_ne!(one.quorate(&["etcd-snapshot", "save"]).code, Some(0));
     one.wait_end();
-    assert_eq!(drafts(dir.path()).len(), 1);
+    assert_eq!(drafts_under(dir.path()).len(), 1);
     save(&other, &[]);
-    assert_eq!(drafts(dir.path()), Vec::<PathBuf>::new());
+    assert_eq!(drafts_under(dir.path()), Vec::<PathBuf>::new());
     other.stop();
 }
 
