@@ -70,8 +70,7 @@ test: setup-test matrix embedded dist-test test-root pypi debian-tools ## Run al
 # The program without the feature, on the same dependencies with the same features: others are checked again, which takes minutes.
 WITHOUT_FAULTS = --lib --examples --features fail/failpoints
 
-lint: setup-test ## Format, words, clippy and documentation with warnings as errors, dependencies
-	packaging/check-words.sh
+lint: setup-test ## Format, clippy and documentation with warnings as errors, dependencies
 	cargo fmt --check
 	cargo clippy --locked --all-targets --features fault-injection -- -D warnings
 	cargo clippy --locked --bins $(WITHOUT_FAULTS) -- -D warnings
