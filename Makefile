@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist image test lint bench soak proof fuzz setup setup-test matrix test-build embedded dist-test test-root pypi prometheus clean
+.PHONY: help run build dist image test lint bench soak proof fuzz setup setup-test matrix test-build embedded dist-test test-root pypi debian-tools conda clean
 
 # rustup's own place, for a machine where it was installed a moment ago.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -20,9 +20,10 @@ NOTES := $(abspath target/test-notes)
 BUILD_TIME := target/test-build-time
 # Tests wait more than they work, for servers and for each other. How many servers run at a time, tests/it/kit/weight.rs decides.
 export RUST_TEST_THREADS ?= 16
-# What may not be skipped for lack of it: etcd, embedded, pypi, prometheus, test-root, browser, all. On CI each minor must be there.
+# Tests fail instead of being skipped if one of these is missing; tests/README.md lists the names. CI requires every etcd version, Debian's
+# databases, PgBouncer and the browser, and also the databases from conda-forge if micromamba is installed.
 ifdef CI
-export QUORATE_TEST_REQUIRE ?= etcd
+export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser$(shell command -v micromamba >/dev/null && echo ,conda)
 endif
 # Seconds.
 SOAK ?= 1800
@@ -54,7 +55,7 @@ dist: build ## Make the archive, the Debian package and their checksums: target/
 image: build ## Make a container image of the same executable, with podman, buildah or docker
 	packaging/container/image.sh target/release/quorate
 
-test: setup-test matrix embedded dist-test test-root pypi debian-tools ## Run all tests, on every etcd that is available here
+test: setup-test matrix embedded dist-test test-root pypi debian-tools conda ## Run all tests, on every etcd that is available here
 	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/*
 	rm -f $(NOTES)
 	begun=$$(date +%s); status=0; \
@@ -85,10 +86,11 @@ bench: build matrix ## Measure against a bare etcd, etcdctl, kine, zip, openssl 
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/measured) cargo bench --locked --profile measure \
 	    --bench launch --bench cluster --bench snapshot --bench restore --bench s3 --bench datastore --bench dashboard
 
-soak: setup-test matrix embedded ## Let random faults hit three servers for three minutes, run each test on each etcd, then again and again for SOAK seconds
+soak: setup-test matrix embedded debian-tools conda ## Let random faults hit three servers for three minutes, run each test on each etcd, then again and again for SOAK seconds
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
+	cargo test --locked --features fault-injection --test it -- --ignored kit::database::
 	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture coredns
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 cargo test --locked --features fault-injection \
@@ -153,6 +155,11 @@ pypi:
 debian-tools:
 	packaging/unpack.sh target/tools/prometheus 'prometheus promtool' prometheus promtool || [ $$? = 3 ]
 	packaging/unpack.sh target/tools/pgbouncer pgbouncer pgbouncer libevent-2.1-7 libevent-2.1-7t64 libc-ares2 libcares2 || [ $$? = 3 ]
+
+# PostgreSQL 18 and MySQL 9 from conda-forge. Without micromamba, the tests that need them are skipped and reported.
+conda:
+	packaging/conda.sh target/tools/postgres18 postgresql=18 || [ $$? = 3 ]
+	packaging/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
 
 clean: ## Remove what was built (not ./data)
 	cargo clean

@@ -48,6 +48,7 @@ if [ "$what" = test ]; then
     need chromedriver chromium-driver
     need mariadbd mariadb-server-core
     need mariadb mariadb-client-core
+    need mariadb-dump mariadb-client
     if ! ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 && has apt-get; then
         # The tests run servers of their own: the package is to make none.
         as_root mkdir -p /etc/postgresql-common

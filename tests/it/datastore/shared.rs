@@ -341,11 +341,11 @@ fn a_server_keeps_to_its_number_of_connections(kind: Kind) {
     node.start_ready();
     let access = node.access();
     let (present, end) = match kind {
-        Kind::Postgres => (
+        Kind::Postgres | Kind::Postgres18 => (
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'quorate'",
             "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'quorate'",
         ),
-        Kind::Mariadb => (
+        Kind::Mariadb | Kind::Mysql => (
             "SELECT count(*) FROM information_schema.processlist WHERE db = 'cluster' AND id <> connection_id()",
             "KILL USER 'root'",
         ),

@@ -1,7 +1,7 @@
-//! A PostgreSQL or MariaDB of its own, on a socket.
+//! Runs a private PostgreSQL, MariaDB or MySQL server for one test, on a Unix socket and optionally on a loopback port.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{Read as _, Seek as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixStream;
@@ -17,37 +17,47 @@ use tempfile::TempDir;
 
 use super::{Mount, eventually, new_authority, skip_without, target};
 
-/// Neither runs as root.
-const USER: u32 = 65534;
+/// The databases refuse to run as root.
+pub const USER: u32 = 65534;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// The distribution's PostgreSQL.
     Postgres,
+    /// The distribution's MariaDB.
     Mariadb,
+    /// PostgreSQL 18 from conda-forge (`make conda`).
+    Postgres18,
+    /// MySQL 9 from conda-forge (`make conda`).
+    Mysql,
 }
 
 impl Kind {
+    pub const fn is_postgres(self) -> bool {
+        matches!(self, Self::Postgres | Self::Postgres18)
+    }
+
     /// A database that is always there.
-    const fn system(self) -> &'static str {
+    pub const fn system(self) -> &'static str {
         match self {
-            Self::Postgres => "postgres",
-            Self::Mariadb => "mysql",
+            Self::Postgres | Self::Postgres18 => "postgres",
+            Self::Mariadb | Self::Mysql => "mysql",
         }
     }
 
     /// Makes `app`, who may use `cluster` and is no administrator.
     pub const fn user_with_few_rights(self) -> &'static str {
         match self {
-            Self::Postgres => "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app",
-            Self::Mariadb => "CREATE USER app; GRANT ALL ON cluster.* TO app",
+            Self::Postgres | Self::Postgres18 => "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app",
+            Self::Mariadb | Self::Mysql => "CREATE USER app; GRANT ALL ON cluster.* TO app",
         }
     }
 
     /// As quorate names it.
     pub const fn word(self) -> &'static str {
         match self {
-            Self::Postgres => "postgres",
-            Self::Mariadb => "mysql",
+            Self::Postgres | Self::Postgres18 => "postgres",
+            Self::Mariadb | Self::Mysql => "mysql",
         }
     }
 }
@@ -71,18 +81,43 @@ pub struct Setup {
     pub port: Option<u16>,
     /// There is room for some 50 MiB. It has `cluster` from the start.
     pub is_small: bool,
+    /// More arguments for the server, such as `--max-allowed-packet=1M` or `--synchronous_commit=off`.
+    pub arguments: &'static [&'static str],
 }
 
 /// The user whose name is in the certificate of clients.
 pub const CLIENT: &str = "quorate";
 
-/// Where its programs are.
+/// Returns the directory with the server's programs, or reports the test as skipped.
 fn programs(kind: Kind) -> Option<PathBuf> {
-    if kind == Kind::Mariadb {
-        return Some(PathBuf::from("/usr/sbin")).filter(|dir| dir.join("mariadbd").exists());
+    let found = match kind {
+        Kind::Postgres18 => return conda_programs("postgres18", "postgres"),
+        Kind::Mysql => return conda_programs("mysql9", "mysqld"),
+        Kind::Mariadb => Some(PathBuf::from("/usr/sbin")).filter(|dir| dir.join("mariadbd").exists()),
+        Kind::Postgres => {
+            let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+            versions.map(|version| version.path().join("bin")).find(|dir| dir.join("postgres").exists())
+        }
+    };
+    if found.is_none() {
+        skip_without("database", "there is no PostgreSQL or MariaDB (packaging/setup.sh test installs them)");
     }
-    let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
-    versions.map(|version| version.path().join("bin")).find(|dir| dir.join("postgres").exists())
+    found
+}
+
+fn conda_programs(name: &str, server: &str) -> Option<PathBuf> {
+    let dir = target().join("tools").join(name);
+    if !dir.join(".complete").exists() {
+        skip_without("conda", &format!("{name} is not in target/tools (make conda installs it with micromamba)"));
+        return None;
+    }
+    let programs = dir.join("bin").canonicalize().unwrap();
+    let version = Command::new(programs.join(server)).arg("--version").uid(USER).gid(USER).current_dir("/").output();
+    if !version.is_ok_and(|output| output.status.success()) {
+        skip_without("conda", &format!("user {USER} cannot run the programs in {}", programs.display()));
+        return None;
+    }
+    Some(programs)
 }
 
 impl Database {
@@ -92,10 +127,7 @@ impl Database {
     }
 
     pub fn start_with(kind: Kind, setup: Setup) -> Option<Self> {
-        let Some(programs) = programs(kind) else {
-            skip_without("database", "there is no PostgreSQL or MariaDB (packaging/setup.sh test installs them)");
-            return None;
-        };
+        let programs = programs(kind)?;
         let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let data = dir.path().join("data");
@@ -104,7 +136,21 @@ impl Database {
         let certificates = dir.path().to_path_buf();
         let mut database = Self { kind, programs, process: None, setup, certificates, disk: None, dir };
         let made = match kind {
-            Kind::Postgres => database.run("initdb", &["-U", "root", "-A", "trust", "--no-sync", "-D"], &data),
+            Kind::Postgres | Kind::Postgres18 => {
+                database.run("initdb", &["-U", "root", "-A", "trust", "--no-sync", "-D"], &data)
+            }
+            Kind::Mysql => {
+                let initialize = [
+                    "--no-defaults",
+                    "--initialize-insecure",
+                    "--innodb-use-native-aio=0",
+                    "--innodb-redo-log-capacity=32M",
+                    "--innodb-doublewrite=0",
+                    "--innodb-flush-method=nosync",
+                    "--datadir",
+                ];
+                database.run("mysqld", &initialize, &data)
+            }
             Kind::Mariadb => {
                 let install = [
                     "--no-defaults",
@@ -129,8 +175,8 @@ impl Database {
             database.execute(
                 database.kind.system(),
                 &match kind {
-                    Kind::Postgres => format!("CREATE ROLE {CLIENT} LOGIN CREATEDB REPLICATION"),
-                    Kind::Mariadb => {
+                    Kind::Postgres | Kind::Postgres18 => format!("CREATE ROLE {CLIENT} LOGIN CREATEDB REPLICATION"),
+                    Kind::Mariadb | Kind::Mysql => {
                         format!("CREATE USER {CLIENT} REQUIRE X509; GRANT ALL ON `cluster`.* TO {CLIENT}")
                     }
                 },
@@ -139,7 +185,7 @@ impl Database {
         Some(database)
     }
 
-    /// An asynchronous standby of a PostgreSQL, on another port.
+    /// Starts an asynchronous streaming standby of a PostgreSQL server. It listens on `port` only if the primary has a port, too.
     pub fn standby(&self, port: u16) -> Self {
         let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -150,7 +196,9 @@ impl Database {
         let args = ["-h", &from, "-p", &port_of_primary, "-U", "root", "--checkpoint=fast", "--no-sync", "-R", "-D"];
         let copied = self.run("pg_basebackup", &args, &data);
         assert!(copied.status.success(), "{copied:?}");
-        let setup = Setup { port: Some(port), ..self.setup };
+        // The backup includes the lock file of the primary's socket, which names a live process.
+        let _ = fs::remove_file(data.join(format!(".s.PGSQL.{port_of_primary}.lock")));
+        let setup = Setup { port: self.setup.port.map(|_| port), ..self.setup };
         let (programs, certificates) = (self.programs.clone(), self.certificates.clone());
         let mut standby = Self { kind: self.kind, programs, process: None, setup, certificates, disk: None, dir };
         standby.begin();
@@ -177,7 +225,7 @@ impl Database {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
             chown(&path, Some(USER), Some(USER)).unwrap();
         }
-        if self.kind == Kind::Postgres {
+        if self.kind.is_postgres() {
             let rules = "local all all trust\nlocal replication all trust\nhostssl all all 127.0.0.1/32 cert\n";
             fs::write(dir.join("data/pg_hba.conf"), rules).unwrap();
         }
@@ -188,12 +236,16 @@ impl Database {
         let dir = self.certificates.display();
         let hosts: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let endpoint = match self.kind {
-            Kind::Postgres => format!("postgres://{CLIENT}@{}/cluster", hosts.join(",")),
-            Kind::Mariadb => format!("mysql://{CLIENT}@tcp({})/cluster", hosts.join(",")),
+            Kind::Postgres | Kind::Postgres18 => format!("postgres://{CLIENT}@{}/cluster", hosts.join(",")),
+            Kind::Mariadb | Kind::Mysql => format!("mysql://{CLIENT}@tcp({})/cluster", hosts.join(",")),
         };
         format!(
             "datastore-endpoint: \"{endpoint}\"\ndatastore-cafile: {dir}/ca.crt\ndatastore-certfile: {dir}/client.crt\ndatastore-keyfile: {dir}/client.key\n"
         )
+    }
+
+    pub const fn kind(&self) -> Kind {
+        self.kind
     }
 
     /// The directory with `ca.crt`.
@@ -204,29 +256,43 @@ impl Database {
     /// Ends the connections of a user, and admits no more of them, as a database without free connections does.
     pub fn refuse_connections_of(&self, user: &str, refuse: bool) {
         match self.kind {
-            Kind::Postgres => {
+            Kind::Postgres | Kind::Postgres18 => {
                 let limit = if refuse { 0 } else { -1 };
                 self.execute("postgres", &format!("ALTER ROLE {user} CONNECTION LIMIT {limit}"));
-                let end = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}'");
-                self.execute("postgres", &end);
+                self.end_connections_of(user);
             }
-            Kind::Mariadb => {
+            Kind::Mariadb | Kind::Mysql => {
                 // 0 is no limit: the one connection is taken by a client that sleeps.
                 let limit = i32::from(refuse);
                 self.execute("mysql", &format!("ALTER USER {user} WITH MAX_USER_CONNECTIONS {limit}"));
-                self.execute("mysql", &format!("KILL USER {user}"));
+                self.end_connections_of(user);
             }
+        }
+    }
+
+    /// Ends all connections of a user, except for the connection that does it.
+    pub fn end_connections_of(&self, user: &str) {
+        if self.kind.is_postgres() {
+            let others = format!("FROM pg_stat_activity WHERE usename = '{user}' AND pid <> pg_backend_pid()");
+            self.execute("postgres", &format!("SELECT pg_terminate_backend(pid) {others}"));
+            return;
+        }
+        let others =
+            format!("SELECT id FROM information_schema.processlist WHERE user = '{user}' AND id <> connection_id()");
+        for id in self.execute("mysql", &others).lines() {
+            // The connection may have ended in the meantime.
+            let _ = self.try_execute("mysql", &format!("KILL {id}"));
         }
     }
 
     /// As an administrator does before a move. `app` cannot write then, also on connections that it has.
     pub fn refuse_writes(&self, refuse: bool) {
         match self.kind {
-            Kind::Postgres => {
+            Kind::Postgres | Kind::Postgres18 => {
                 self.execute("postgres", &format!("ALTER SYSTEM SET default_transaction_read_only = {refuse}"));
                 self.execute("postgres", "SELECT pg_reload_conf()");
             }
-            Kind::Mariadb => {
+            Kind::Mariadb | Kind::Mysql => {
                 self.execute("mysql", &format!("SET GLOBAL read_only = {refuse}"));
             }
         }
@@ -238,7 +304,7 @@ impl Database {
 
     /// Puts `cluster` on a small disk. MariaDB ends itself when that is full, so it gets a limit instead.
     fn make_small(&mut self) -> Option<()> {
-        if self.kind == Kind::Mariadb {
+        if !self.kind.is_postgres() {
             self.execute("mysql", "CREATE DATABASE cluster");
             return Some(());
         }
@@ -287,10 +353,10 @@ impl Database {
         command.args(args).arg(last).uid(USER).gid(USER).current_dir("/").output().unwrap()
     }
 
-    fn socket(&self) -> PathBuf {
+    pub fn socket(&self) -> PathBuf {
         match self.kind {
-            Kind::Postgres => self.dir.path().join(format!("data/.s.PGSQL.{}", self.port())),
-            Kind::Mariadb => self.dir.path().join("data/socket"),
+            Kind::Postgres | Kind::Postgres18 => self.dir.path().join(format!("data/.s.PGSQL.{}", self.port())),
+            Kind::Mariadb | Kind::Mysql => self.dir.path().join("data/socket"),
         }
     }
 
@@ -298,7 +364,7 @@ impl Database {
     pub fn begin(&mut self) {
         let data = self.dir.path().join("data");
         let mut command = match self.kind {
-            Kind::Postgres => {
+            Kind::Postgres | Kind::Postgres18 => {
                 let mut command = Command::new(self.programs.join("postgres"));
                 command.args(["-c", if self.setup.is_durable { "fsync=on" } else { "fsync=off" }]);
                 if self.setup.port.is_some() {
@@ -312,9 +378,15 @@ impl Database {
                 command.arg(format!("--unix_socket_directories={}", data.display())).arg("-D").arg(&data);
                 command
             }
-            Kind::Mariadb => {
-                let mut command = Command::new(self.programs.join("mariadbd"));
+            Kind::Mariadb | Kind::Mysql => {
+                let server = if self.kind == Kind::Mysql { "mysqld" } else { "mariadbd" };
+                let mut command = Command::new(self.programs.join(server));
                 command.args(["--no-defaults", "--innodb-use-native-aio=0"]);
+                if self.kind == Kind::Mysql {
+                    // The X protocol would listen on a fixed port, and the performance schema takes 200 MiB.
+                    command.args(["--mysqlx=0", "--performance-schema=0", "--innodb-redo-log-capacity=32M"]);
+                    command.arg(format!("--sync-binlog={}", u8::from(self.setup.is_durable)));
+                }
                 if let Some(port) = self.setup.port {
                     command.args(["--bind-address=127.0.0.1", &format!("--port={port}")]);
                     for (option, name) in [("ca", "ca.crt"), ("cert", "server.crt"), ("key", "server.key")] {
@@ -335,6 +407,7 @@ impl Database {
             }
         };
         command
+            .args(self.setup.arguments)
             .env("TMPDIR", &data)
             .uid(USER)
             .gid(USER)
@@ -350,7 +423,7 @@ impl Database {
     /// Stops it at once, as a crash of it does.
     pub fn crash(&mut self) {
         self.signal(Signal::SIGQUIT);
-        if self.kind == Kind::Mariadb {
+        if !self.kind.is_postgres() {
             self.signal(Signal::SIGKILL);
         }
         if let Some(mut process) = self.process.take() {
@@ -381,16 +454,18 @@ impl Database {
     pub fn endpoint(&self, name: &str) -> String {
         let dir = self.dir.path().join("data").display().to_string();
         match self.kind {
-            Kind::Postgres => format!("postgres://root@{}/{name}", dir.replace('/', "%2F")),
-            Kind::Mariadb => format!("mysql://root@unix({dir}/socket)/{name}"),
+            Kind::Postgres | Kind::Postgres18 => format!("postgres://root@{}/{name}", dir.replace('/', "%2F")),
+            Kind::Mariadb | Kind::Mysql => format!("mysql://root@unix({dir}/socket)/{name}"),
         }
     }
 
     /// The same through a proxy.
     pub fn endpoint_through(&self, proxy: &Proxy, name: &str) -> String {
         match self.kind {
-            Kind::Postgres => format!("postgres://root@127.0.0.1:{}/{name}?sslmode=disable", proxy.port),
-            Kind::Mariadb => format!("mysql://root@tcp(127.0.0.1:{})/{name}?tls=false", proxy.port),
+            Kind::Postgres | Kind::Postgres18 => {
+                format!("postgres://root@127.0.0.1:{}/{name}?sslmode=disable", proxy.port)
+            }
+            Kind::Mariadb | Kind::Mysql => format!("mysql://root@tcp(127.0.0.1:{})/{name}?tls=false", proxy.port),
         }
     }
 
@@ -398,8 +473,8 @@ impl Database {
     pub fn endpoint_of_kine(&self) -> String {
         let dir = self.dir.path().join("data").display().to_string();
         match self.kind {
-            Kind::Postgres => format!("postgres://root@localhost/kine?host={dir}&sslmode=disable"),
-            Kind::Mariadb => self.endpoint("kine"),
+            Kind::Postgres | Kind::Postgres18 => format!("postgres://root@localhost/kine?host={dir}&sslmode=disable"),
+            Kind::Mariadb | Kind::Mysql => self.endpoint("kine"),
         }
     }
 
@@ -407,7 +482,7 @@ impl Database {
     pub fn address(&self, name: &str) -> String {
         let endpoint = self.endpoint(name);
         let address = endpoint.split_once("://").unwrap().1;
-        serde_json::json!({ "postgres": self.kind == Kind::Postgres, "address": address }).to_string()
+        serde_json::json!({ "postgres": self.kind.is_postgres(), "address": address }).to_string()
     }
 
     /// Runs a statement in a database, as its administrator.
@@ -419,17 +494,58 @@ impl Database {
 
     /// The same, if it may fail.
     pub fn try_execute(&self, name: &str, statement: &str) -> std::process::Output {
-        let dir = self.dir.path().join("data").display().to_string();
-        let output = match self.kind {
-            Kind::Postgres => Command::new(self.programs.join("psql"))
-                .env("PGPORT", self.port().to_string())
-                .args(["-h", &dir, "-U", "root", "-d", name, "-v", "ON_ERROR_STOP=1", "-Atc", statement])
-                .output(),
-            Kind::Mariadb => Command::new("mariadb")
-                .args(["--no-defaults", "-u", "root", "-N", "-S", &format!("{dir}/socket"), name, "-e", statement])
-                .output(),
+        let mut command = self.shell(name);
+        command.args([if self.kind.is_postgres() { "-c" } else { "-e" }, statement]).output().unwrap()
+    }
+
+    /// Returns a database as SQL text, written by `pg_dump` or `mysqldump`. The text does not contain the name of the database.
+    pub fn dump(&self, name: &str) -> Vec<u8> {
+        let (program, options): (_, &[&str]) = match self.kind {
+            Kind::Postgres | Kind::Postgres18 => ("pg_dump", &["--no-owner"]),
+            Kind::Mariadb => ("mariadb-dump", &["--single-transaction", "--hex-blob"]),
+            Kind::Mysql => ("mysqldump", &["--single-transaction", "--hex-blob", "--set-gtid-purged=OFF"]),
         };
-        output.unwrap()
+        let output = self.client(program).args(options).arg(name).output().unwrap();
+        assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    }
+
+    /// Replaces a database with the result of [`Self::dump`], or creates it. PostgreSQL ends the connections to the old database.
+    pub fn load_dump(&self, name: &str, dump: &[u8]) {
+        let (quoted, force) =
+            if self.kind.is_postgres() { (format!("\"{name}\""), " WITH (FORCE)") } else { (format!("`{name}`"), "") };
+        self.execute(self.kind.system(), &format!("DROP DATABASE IF EXISTS {quoted}{force}"));
+        self.execute(self.kind.system(), &format!("CREATE DATABASE {quoted}"));
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(dump).unwrap();
+        file.rewind().unwrap();
+        let output = self.shell(name).stdin(file).output().unwrap();
+        assert!(output.status.success(), "loading a dump: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// Returns the command for the SQL shell, which prints bare values and stops at the first error.
+    fn shell(&self, name: &str) -> Command {
+        let (program, options): (_, &[&str]) = match self.kind {
+            Kind::Postgres | Kind::Postgres18 => ("psql", &["-X", "-v", "ON_ERROR_STOP=1", "-At", "-d"]),
+            Kind::Mariadb => ("mariadb", &["-N"]),
+            Kind::Mysql => ("mysql", &["-N"]),
+        };
+        let mut command = self.client(program);
+        command.args(options).arg(name);
+        command
+    }
+
+    /// Returns the command for a client program that connects as the administrator.
+    fn client(&self, program: &str) -> Command {
+        // Debian has MariaDB's clients in another directory than its server.
+        let mut command =
+            if self.kind == Kind::Mariadb { Command::new(program) } else { Command::new(self.programs.join(program)) };
+        if self.kind.is_postgres() {
+            command.arg("-h").arg(self.dir.path().join("data")).args(["-p", &self.port().to_string(), "-U", "root"]);
+        } else {
+            command.args(["--no-defaults", "-u", "root", "-S"]).arg(self.socket());
+        }
+        command
     }
 }
 
@@ -440,7 +556,7 @@ impl Drop for Database {
             // With all of its children.
             let _ = kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGQUIT);
             std::thread::sleep(std::time::Duration::from_millis(50));
-            if self.kind == Kind::Mariadb {
+            if !self.kind.is_postgres() {
                 let _ = process.kill();
             }
             let _ = process.wait();
@@ -553,4 +669,30 @@ fn pass_on(
     }
     let _ = client.shutdown(std::net::Shutdown::Both);
     let _ = server.shutdown(std::net::Shutdown::Both);
+}
+
+#[test]
+fn postgres_18_is_dumped_loaded_and_failed_over() {
+    let Some(mut primary) = Database::start(Kind::Postgres18) else { return };
+    assert_dump_round_trips(&primary);
+    let standby = primary.standby(0);
+    primary.crash();
+    standby.promote();
+    standby.execute("copy", "INSERT INTO numbers VALUES (8)");
+    assert_eq!(standby.execute("copy", "SELECT sum(n) FROM numbers"), "15");
+}
+
+#[test]
+#[ignore = "tests only the kit, and starts two more databases: make soak"]
+fn mysql_and_mariadb_are_dumped_and_loaded() {
+    for database in [Kind::Mysql, Kind::Mariadb].into_iter().filter_map(Database::start) {
+        assert_dump_round_trips(&database);
+    }
+}
+
+fn assert_dump_round_trips(database: &Database) {
+    database.execute(database.kind.system(), "CREATE DATABASE original");
+    database.execute("original", "CREATE TABLE numbers (n int); INSERT INTO numbers VALUES (7)");
+    database.load_dump("copy", &database.dump("original"));
+    assert_eq!(database.execute("copy", "SELECT n FROM numbers"), "7");
 }
