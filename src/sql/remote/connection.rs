@@ -101,7 +101,10 @@ pub(super) async fn connect(endpoint: &Endpoint, number: usize, place: String) -
 
 fn no_database(place: String, endpoint: &Endpoint, source: &sqlx::Error) -> DatabaseError {
     let why = source.as_database_error().map_or_else(|| source.to_string(), |error| error.message().to_owned());
-    DatabaseError::NoDatabase { place, name: endpoint.database.clone(), user: endpoint.user.clone(), why }
+    let (name, user) = (&endpoint.database, &endpoint.user);
+    let why = format!("there is no database `{name}` that `{user}` may use, and it cannot be created: {why}");
+    let next = format!("as its administrator: CREATE DATABASE {name}, and give {user} all rights there");
+    DatabaseError::Misconfigured { place, why, next }
 }
 
 /// The place, the password and the files: both libraries have the same methods for them, but for the CA.

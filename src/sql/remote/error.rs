@@ -11,8 +11,12 @@ pub enum DatabaseError {
     Silent(String),
     #[error("the database at {place} refuses: {why}")]
     Refused { place: String, why: String },
-    #[error("there is no `{name}` in the database at {place} that `{user}` may use, and it cannot be created: {why}")]
-    NoDatabase { place: String, name: String, user: String, why: String },
+    /// A missing database, schema or privilege, or a parameter that the server rejects. `next` is the exact remedy.
+    #[error("the database at {place} cannot be used: {why}")]
+    Misconfigured { place: String, why: String, next: String },
+    /// Retried like an outage, because the database may get a new certificate at any time.
+    #[error("cannot set up TLS with the database at {place}: {why}")]
+    Tls { place: String, why: String, next: String },
     #[error("the database at {0} can only be read: it is a standby, or was set so")]
     ReadOnly(String),
     /// It does not keep prepared statements from one transaction to the next.
@@ -38,9 +42,8 @@ pub enum DatabaseError {
 diagnostic! { DatabaseError {
     Self::Unreachable { .. } | Self::Silent(_) | Self::Pooled(_) => DatabaseUnreachable("check that it runs, and datastore-endpoint"),
     Self::Refused { .. } => DatabaseRefused("check user, password and rights in datastore-endpoint"),
-    Self::NoDatabase { name, user, .. } => DatabaseRefused(
-        "as its administrator: CREATE DATABASE {name}, and give {user} all rights there"
-    ),
+    Self::Misconfigured { next, .. } => DatabaseRefused("{next}"),
+    Self::Tls { next, .. } => DatabaseUnreachable("{next}"),
     Self::ReadOnly(_) => DatabaseRefused("name the primary in datastore-endpoint, or all hosts"),
     Self::Full(_) => NoSpace("free space where the database is"),
     Self::Unprepared(_) => DatabaseMissing("see the logs of the other servers, if it lasts"),
@@ -59,6 +62,7 @@ impl DatabaseError {
         matches!(
             self,
             Self::Unreachable { .. }
+                | Self::Tls { .. }
                 | Self::Silent(_)
                 | Self::Pooled(_)
                 | Self::ReadOnly(_)
@@ -80,7 +84,7 @@ impl DatabaseError {
         matches!(
             self,
             Self::Refused { .. }
-                | Self::NoDatabase { .. }
+                | Self::Misconfigured { .. }
                 | Self::ReadOnly(_)
                 | Self::Full(_)
                 | Self::Pooled(_)
