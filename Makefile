@@ -90,7 +90,7 @@ soak: setup-test matrix embedded debian-tools conda ## Let random faults hit thr
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
-	cargo test --locked --features fault-injection --test it -- --ignored kit::database::
+	cargo test --locked --features fault-injection --test it -- --ignored kit::database:: datastore::branches::
 	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture coredns
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 cargo test --locked --features fault-injection \

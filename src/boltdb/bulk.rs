@@ -1,5 +1,8 @@
 //! Writes a whole database from pairs in their order: they fill one leaf after the other, and the first keys of the pages fill the branches
-//! above. Each page is written once, and memory holds one page of each level.
+//! above. Each page is written once, and memory holds about one page of each level.
+//!
+//! Every branch has at least two children. bbolt panics when it removes a key below a branch with a single child (`node.go`, `rebalance`,
+//! "parent must have at least 2 children").
 //!
 //! bbolt needs no pages that are full, no free pages and no list of them (`NoFreelistSync`, as etcd sets it).
 
@@ -13,11 +16,14 @@ const PAGE: usize = PAGE_SIZE as usize;
 /// A page counts its elements with 16 bits.
 const MOST_ELEMENTS: usize = 0xffff;
 
-/// Pairs of a leaf, or children of a branch, as bytes one after the other.
+/// The fewest children that a branch may have.
+const MIN_CHILDREN: usize = 2;
+
+/// The pairs of a leaf, as bytes one after the other.
 #[derive(Debug, Default)]
 struct Page {
     bytes: Vec<u8>,
-    /// Length of the key, and of the value or 8 for a page number.
+    /// The lengths of each key and its value.
     lengths: Vec<(usize, usize)>,
 }
 
@@ -48,6 +54,56 @@ impl Page {
     }
 }
 
+/// A page that was written, as its parent refers to it.
+#[derive(Debug)]
+struct Child {
+    first_key: Vec<u8>,
+    page: u64,
+}
+
+/// The pages of one level that have no parent yet.
+#[derive(Debug, Default)]
+struct Level {
+    children: Vec<Child>,
+    /// The bytes that they need in a branch.
+    bytes: usize,
+}
+
+impl Level {
+    fn push(&mut self, child: Child) {
+        self.bytes += HEADER + child.first_key.len();
+        self.children.push(child);
+    }
+
+    /// Takes the children of one full branch, but only if enough remain for another branch.
+    fn take_full_branch(&mut self) -> Option<Vec<Child>> {
+        if HEADER + self.bytes <= PAGE {
+            return None;
+        }
+        let mut used = HEADER;
+        let fits = |child: &&Child| {
+            used += HEADER + child.first_key.len();
+            used <= PAGE
+        };
+        let count = self.children.iter().take_while(fits).count().max(MIN_CHILDREN);
+        if self.children.len() < count + MIN_CHILDREN {
+            return None;
+        }
+        let full: Vec<Child> = self.children.drain(..count).collect();
+        self.bytes -= full.iter().map(|child| HEADER + child.first_key.len()).sum::<usize>();
+        Some(full)
+    }
+
+    /// The children of the last branch of the level, or of the last two if they do not fit into one page.
+    fn into_last_branches(mut self) -> Vec<Vec<Child>> {
+        if HEADER + self.bytes <= PAGE || self.children.len() < 2 * MIN_CHILDREN {
+            return vec![self.children];
+        }
+        let second = self.children.split_off(self.children.len() / 2);
+        vec![self.children, second]
+    }
+}
+
 #[derive(Debug)]
 pub struct BulkWriter<'f> {
     file: BufWriter<&'f File>,
@@ -55,8 +111,8 @@ pub struct BulkWriter<'f> {
     /// Name and value of the finished buckets.
     buckets: Vec<(&'static str, Vec<u8>)>,
     leaf: Page,
-    /// From the one above the leaves upwards.
-    branches: Vec<Page>,
+    /// From the leaves upwards.
+    levels: Vec<Level>,
 }
 
 impl<'f> BulkWriter<'f> {
@@ -64,7 +120,7 @@ impl<'f> BulkWriter<'f> {
     pub fn new(file: &'f File) -> io::Result<Self> {
         let mut file = BufWriter::with_capacity(1 << 20, file);
         file.write_all(&[0; 2 * PAGE])?;
-        Ok(Self { file, next_page: 2, buckets: Vec::new(), leaf: Page::default(), branches: Vec::new() })
+        Ok(Self { file, next_page: 2, buckets: Vec::new(), leaf: Page::default(), levels: Vec::new() })
     }
 
     /// Adds a pair to the bucket that is being written, after those before it.
@@ -79,21 +135,12 @@ impl<'f> BulkWriter<'f> {
     /// Ends the bucket. Buckets must be written in the order of their names.
     pub fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
         let mut value = vec![0; BUCKET];
-        if self.leaf.lengths.is_empty() && self.branches.is_empty() {
+        if self.leaf.lengths.is_empty() {
             // Nothing: an empty page within the page of the buckets.
             value.extend(page::leaf(0, &[], PAGE_SIZE).unwrap_or_default());
         } else {
-            let mut root = self.end_leaf()?;
-            let mut level = 0;
-            while level < self.branches.len() {
-                // A single child is the root itself.
-                if level + 1 == self.branches.len() && self.branches[level].lengths.len() == 1 {
-                    break;
-                }
-                root = self.end_branch(level)?;
-                level += 1;
-            }
-            self.branches.clear();
+            self.end_leaf()?;
+            let root = self.end_levels()?;
             value[..8].copy_from_slice(&root.to_le_bytes());
         }
         self.buckets.push((name, value));
@@ -132,42 +179,54 @@ impl<'f> BulkWriter<'f> {
         Ok(())
     }
 
-    /// Writes the leaf, if there is anything in it, and puts it under its branch. Returns its number.
-    fn end_leaf(&mut self) -> io::Result<u64> {
+    /// Writes the leaf, and puts it under a branch.
+    fn end_leaf(&mut self) -> io::Result<()> {
         let id = self.next_page;
         let mut leaf = std::mem::take(&mut self.leaf);
         let pairs: Vec<Pair<'_>> = leaf.elements().map(|(key, value)| Pair { key, value, is_bucket: false }).collect();
         let page = page::leaf(id, &pairs, PAGE_SIZE).ok_or_else(too_large)?;
-        let first = pairs.first().map(|pair| pair.key.to_vec()).unwrap_or_default();
+        let first_key = pairs.first().map(|pair| pair.key.to_vec()).unwrap_or_default();
         self.write(&page)?;
-        self.child(0, &first, id)?;
         leaf.clear();
         self.leaf = leaf;
-        Ok(id)
+        self.add_child(0, Child { first_key, page: id })
     }
 
-    fn child(&mut self, level: usize, first: &[u8], id: u64) -> io::Result<()> {
-        if self.branches.len() == level {
-            self.branches.push(Page::default());
+    fn add_child(&mut self, level: usize, child: Child) -> io::Result<()> {
+        if self.levels.len() == level {
+            self.levels.push(Level::default());
         }
-        // The number of the child is in the element itself.
-        if !self.branches[level].has_room(first, 0) {
-            self.end_branch(level)?;
+        self.levels[level].push(child);
+        match self.levels[level].take_full_branch() {
+            Some(children) => self.write_branch(level, &children),
+            None => Ok(()),
         }
-        self.branches[level].push(first, &id.to_le_bytes());
-        Ok(())
     }
 
-    fn end_branch(&mut self, level: usize) -> io::Result<u64> {
+    /// Writes a branch over pages of this level, and adds it to the level above.
+    fn write_branch(&mut self, level: usize, children: &[Child]) -> io::Result<()> {
         let id = self.next_page;
-        let branch = std::mem::take(&mut self.branches[level]);
-        let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
-        let children: Vec<(&[u8], u64)> = branch.elements().map(|(key, child)| (key, number(child))).collect();
-        let page = page::branch(id, &children, PAGE_SIZE).ok_or_else(too_large)?;
-        let first = children.first().map(|(key, _)| key.to_vec()).unwrap_or_default();
-        self.write(&page)?;
-        self.child(level + 1, &first, id)?;
-        Ok(id)
+        let elements: Vec<(&[u8], u64)> = children.iter().map(|child| (&child.first_key[..], child.page)).collect();
+        self.write(&page::branch(id, &elements, PAGE_SIZE).ok_or_else(too_large)?)?;
+        let first_key = children.first().map(|child| child.first_key.clone()).unwrap_or_default();
+        self.add_child(level + 1, Child { first_key, page: id })
+    }
+
+    /// Writes the remaining branches of a bucket that has at least one leaf. Returns its root.
+    fn end_levels(&mut self) -> io::Result<u64> {
+        let mut level = 0;
+        loop {
+            let remaining = std::mem::take(&mut self.levels[level]);
+            // A level that has filled a branch always keeps two children, so this is the top level.
+            if let [root] = remaining.children.as_slice() {
+                self.levels.clear();
+                return Ok(root.page);
+            }
+            for children in remaining.into_last_branches() {
+                self.write_branch(level, &children)?;
+            }
+            level += 1;
+        }
     }
 }
 
@@ -215,6 +274,22 @@ mod tests {
         (file, size)
     }
 
+    /// A level that ended one page after a full branch used to get a branch with a single child, on which etcd panics.
+    #[test]
+    fn no_branch_has_a_single_child() {
+        // Each value fills a leaf. Long keys give many levels with few pages, and the longest do not fit into a page in pairs.
+        for (key_length, counts) in [(17, 120..=128), (17, 245..=250), (1000, 1..=70), (3000, 1..=20)] {
+            for count in counts {
+                let pairs: Pairs = (0..count).map(|number: u8| (vec![number; key_length], 4000)).collect();
+                let (file, size) = written(&[("key", pairs.clone())]);
+                let mut read = Read::default();
+                let walked = Database::open(&file, size, Length::Exact).unwrap().walk(&mut read).unwrap();
+                assert_eq!((walked.single_child_branches, walked.free_pages), (0, 0), "{count} keys of {key_length}");
+                assert!(read.0[0].1 == pairs);
+            }
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
@@ -230,7 +305,7 @@ mod tests {
             let database = Database::open(&file, size, Length::Exact).unwrap();
             let mut read = Read::default();
             let walked = database.walk(&mut read).unwrap();
-            prop_assert_eq!(walked.free_pages, 0);
+            prop_assert_eq!((walked.free_pages, walked.single_child_branches), (0, 0));
             let expected: Vec<_> = buckets.into_iter().map(|(name, pairs)| (name.to_owned(), pairs)).collect();
             prop_assert!(read.0 == expected);
         }

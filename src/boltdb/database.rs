@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use crate::boltdb::page::{self, BUCKET, Corruption, HEADER, Kind, META, Meta, PAGE_SIZES, ReadAt, ReadError};
-use crate::boltdb::walk::{Bounds, CONTINUE, Edge, Flow, Leaf, MAX_BRANCH_BYTES, Pages, Visitor, Walk, Walked, read};
+use crate::boltdb::walk::{
+    Bounds, CONTINUE, Edge, Flow, Leaf, Leaves, MAX_BRANCH_BYTES, Pages, Visitor, Walk, Walked, read,
+};
 
 /// The required length of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +72,18 @@ impl<'a, I: ReadAt + ?Sized> Database<'a, I> {
         if walk.tree(self.meta.root, None, visitor)?.is_continue() {
             walk.freelist()?;
         }
-        Ok(Walked { used_pages: walk.visited.count(), free_pages: self.meta.high_water_mark - walk.visited.count() })
+        let used_pages = walk.visited.count();
+        let free_pages = self.meta.high_water_mark - used_pages;
+        Ok(Walked { used_pages, free_pages, single_child_branches: walk.single_child_branches })
+    }
+
+    /// The leaves of a bucket; empty if it has no branch. `bucket` is the value that [`Self::top_level`] returned.
+    pub fn leaves(&self, bucket: &[u8]) -> Result<Leaves, ReadError> {
+        let mut found = Leaves::default();
+        if let Some(root) = page::u64_at(bucket, 0).filter(|root| *root != 0) {
+            Walk::new(self.image, self.meta)?.leaves(root, 0, &mut found)?;
+        }
+        Ok(found)
     }
 
     /// The reachable pages. Leaf contents are not read: fast, but no verification.
@@ -255,6 +268,24 @@ pub(super) mod tests {
         .concat()
     }
 
+    /// The bucket `key` with three leaves under two branches, the second of which has a single child.
+    pub fn with_single_child_branch() -> Vec<u8> {
+        let leaf = |id, key: &str| page(id, 2, &[(key.into(), b"value".to_vec(), 0)], false);
+        let child = |key: &str, id: u64| (key.into(), id.to_le_bytes().to_vec(), 0);
+        [
+            meta(0, 6, 9, 2),
+            meta(1, 7, 9, 2),
+            page(2, 2, &[("key".into(), [3u64.to_le_bytes(), [0; 8]].concat(), 1)], false),
+            page(3, 1, &[child("a", 4), child("c", 5)], true),
+            page(4, 1, &[child("a", 6), child("b", 7)], true),
+            page(5, 1, &[child("c", 8)], true),
+            leaf(6, "a"),
+            leaf(7, "b"),
+            leaf(8, "c"),
+        ]
+        .concat()
+    }
+
     #[derive(Default)]
     struct Seen(Vec<String>);
 
@@ -281,7 +312,7 @@ pub(super) mod tests {
     fn everything_is_seen_in_order_and_pages_are_counted() {
         let (seen, walked) = walk(&database()).unwrap();
         assert_eq!(seen, ["key", "/a", "/b", "/c", "/d", "meta", "/mark"]);
-        assert_eq!(walked, Walked { used_pages: 6, free_pages: 2 });
+        assert_eq!(walked, Walked { used_pages: 6, free_pages: 2, single_child_branches: 0 });
         let bytes = database();
         let opened = Database::open_newest(&bytes[..]).unwrap();
         assert!(opened.any_bucket_holds(&[b"meta"]).unwrap());

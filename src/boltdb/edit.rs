@@ -125,12 +125,23 @@ impl<'f> Editor<'f> {
             level.append(&mut pages);
             pages = self.put_branches(&level)?;
         }
-        while pages.len() > 1 {
-            pages = self.put_branches(&pages)?;
-        }
-        let root = pages.first().map_or(0, |(_, page)| *page);
+        let root = self.put_tree(pages)?;
         self.buckets.insert(name.to_vec(), point_to(root, &bucket, &[]));
         Ok(())
+    }
+
+    /// Builds new branches over the leaves of each bucket that has a branch with a single child. Keys and values stay where they are.
+    ///
+    /// [`Self::append`] keeps such a branch, and reads only what is in the file, so a repair needs an editor of its own.
+    pub fn repair_branches(mut self, path: &Path) -> Result<Meta, EditError> {
+        for (name, bucket) in self.database.top_level()? {
+            let leaves = self.database.leaves(&bucket)?;
+            if leaves.has_single_child_branch {
+                let root = self.put_tree(leaves.pages)?;
+                self.buckets.insert(name, point_to(root, &bucket, &[]));
+            }
+        }
+        self.write(path)
     }
 
     /// Writes the changes and sets the length of the file to that of the meta page. Does not sync.
@@ -186,8 +197,16 @@ impl<'f> Editor<'f> {
         Ok((first, self.put_leaf(&pairs)?))
     }
 
-    /// As many branches as these children need, each with its first key. None has a single child: bbolt panics when it removes from below
-    /// such a branch (`node.go`, `rebalance`, "parent must have at least 2 children").
+    /// Puts as many levels of branches over these pages as they need. Returns the root.
+    fn put_tree(&mut self, mut pages: Vec<Child>) -> Result<u64, Corruption> {
+        while pages.len() > 1 {
+            pages = self.put_branches(&pages)?;
+        }
+        Ok(pages.first().map_or(0, |(_, page)| *page))
+    }
+
+    /// As many branches as these children need, each with its first key. Given two children or more, no branch gets a single child:
+    /// bbolt panics when it removes a key below such a branch (`node.go`, `rebalance`, "parent must have at least 2 children").
     fn put_branches(&mut self, children: &[Child]) -> Result<Vec<Child>, Corruption> {
         let room = self.database.meta().page_size as usize - HEADER;
         let used: usize = children.iter().map(|(key, _)| HEADER + key.len()).sum();
@@ -259,7 +278,7 @@ impl Visitor for All {
 #[cfg(test)]
 mod tests {
     use super::super::database::Length;
-    use super::super::database::tests::{Ignore, database, with_large_leaf};
+    use super::super::database::tests::{Ignore, database, with_large_leaf, with_single_child_branch};
     use super::super::walk::{MAX_WHOLE_LEAF_BYTES, Walked};
     use super::*;
     use proptest::prelude::*;
@@ -309,7 +328,7 @@ mod tests {
             assert_eq!(pairs(&file, b"key"), expected);
             let database = Database::open_newest(&file).unwrap();
             assert_eq!(database.last_key(b"key").unwrap(), Some(vec![0xff; 17]));
-            let Walked { used_pages, free_pages } = database.walk(&mut Ignore).unwrap();
+            let Walked { used_pages, free_pages, .. } = database.walk(&mut Ignore).unwrap();
             assert_eq!(used_pages + free_pages, meta.high_water_mark);
         }
     }
@@ -352,8 +371,8 @@ mod tests {
                 editor.clear(b"lease");
                 let meta = editor.write(Path::new("x")).unwrap();
                 let database = Database::open(&file, file.metadata().unwrap().len(), Length::Exact).unwrap();
-                let Walked { used_pages, free_pages } = database.walk(&mut Ignore).unwrap();
-                assert_eq!(used_pages + free_pages, meta.high_water_mark);
+                let Walked { used_pages, free_pages, single_child_branches } = database.walk(&mut Ignore).unwrap();
+                assert_eq!((used_pages + free_pages, single_child_branches), (meta.high_water_mark, 0));
                 assert_eq!(database.last_key(b"key").unwrap(), new(count).map(behind).next_back().map(|(key, _)| key));
                 assert!(!database.any_bucket_holds(&[b"lease"]).unwrap());
                 let edge = database.right_edge(&database.top_level().unwrap()[&b"key"[..]]).unwrap();
@@ -364,6 +383,22 @@ mod tests {
                 editor.write(Path::new("x")).unwrap();
                 Database::open_newest(&file).unwrap().walk(&mut Ignore).unwrap();
             }
+        }
+    }
+
+    #[test]
+    fn a_branch_with_a_single_child_is_repaired() {
+        let single_child_branches =
+            |file: &File| Database::open_newest(file).unwrap().walk(&mut Ignore).unwrap().single_child_branches;
+        for appended in [None, Some((b"d".to_vec(), b"value".to_vec()))] {
+            let file = file(&with_single_child_branch());
+            let mut editor = Editor::open(&file).unwrap();
+            editor.append(b"key", appended).unwrap();
+            editor.write(Path::new("x")).unwrap();
+            let before = pairs(&file, b"key");
+            assert_eq!(single_child_branches(&file), 1);
+            Editor::open(&file).unwrap().repair_branches(Path::new("x")).unwrap();
+            assert_eq!((single_child_branches(&file), pairs(&file, b"key")), (0, before));
         }
     }
 
@@ -387,6 +422,7 @@ mod tests {
                 let _ = editor.append(b"key", [(vec![0xff; 17], Vec::new())]);
                 let _ = editor.write(Path::new("x"));
             }
+            let _ = Editor::open(&file).and_then(|editor| editor.repair_branches(Path::new("x")));
         }
     }
 }

@@ -47,6 +47,8 @@ pub struct Walked {
     pub used_pages: u64,
     /// Pages that hold nothing any more.
     pub free_pages: u64,
+    /// Branches with only one child. Their keys can be read, but bbolt panics when it removes one of them.
+    pub single_child_branches: u64,
 }
 
 pub(super) fn read<I: ReadAt + ?Sized>(image: &I, buffer: &mut [u8], offset: u64) -> Result<(), ReadError> {
@@ -63,6 +65,7 @@ pub(super) struct Walk<'a, I: ?Sized> {
     /// Reused buffers, one for each level.
     buffers: Vec<Vec<u8>>,
     read: u64,
+    pub(super) single_child_branches: u64,
 }
 
 /// A page of which the first bytes were read.
@@ -98,7 +101,7 @@ impl Bounds {
 
 impl<'a, I: ReadAt + ?Sized> Walk<'a, I> {
     pub(super) fn new(image: &'a I, meta: Meta) -> Result<Self, ReadError> {
-        Ok(Self { image, meta, visited: Pages::new(meta)?, buffers: Vec::new(), read: 0 })
+        Ok(Self { image, meta, visited: Pages::new(meta)?, buffers: Vec::new(), read: 0, single_child_branches: 0 })
     }
 
     /// Walks the tree of the top-level buckets; with `wanted`, only these buckets.
@@ -182,6 +185,28 @@ impl<'a, I: ReadAt + ?Sized> Walk<'a, I> {
             }
         }
         self.buffers.push(buffer);
+        Ok(())
+    }
+
+    /// Adds the leaves below the page `id` to `found`, in order. Reads only the branches, and the first child of each.
+    pub(super) fn leaves(&mut self, id: u64, depth: usize, found: &mut Leaves) -> Result<(), ReadError> {
+        let mut buffer = Vec::new();
+        let page = self.open_page(id, depth, &mut buffer)?;
+        if page.header.kind != Some(Kind::Branch) {
+            return Ok(());
+        }
+        self.read_rest(&page, &mut buffer, MAX_BRANCH_BYTES)?;
+        let children = page::children(&buffer, page.header).map_err(|what| page.corruption(what))?;
+        found.has_single_child_branch |= children.len() == 1;
+        for (index, (_, child)) in children.iter().enumerate() {
+            let before = found.pages.len();
+            self.leaves(*child, depth + 1, found)?;
+            if found.pages.len() == before {
+                // All leaves of a tree have the same depth, so the siblings of a leaf need not be read.
+                found.pages.extend(children[index..].iter().map(|(key, page)| (key.to_vec(), *page)));
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -302,6 +327,7 @@ impl<'a, I: ReadAt + ?Sized> Walk<'a, I> {
         each: &mut impl FnMut(&mut Self, Pair<'_>, u64) -> Result<Flow, ReadError>,
     ) -> Result<Flow, ReadError> {
         let children = page::children(bytes, page.header).map_err(|what| page.corruption(what))?;
+        self.single_child_branches += u64::from(children.len() == 1);
         let mut last = None;
         for (index, (key, child)) in children.iter().enumerate() {
             check_order(last, key, page)?;
@@ -425,6 +451,14 @@ impl Pages {
     pub(super) fn end(&self) -> u64 {
         self.end
     }
+}
+
+/// The leaves below the branches of a bucket's tree.
+#[derive(Debug, Default)]
+pub struct Leaves {
+    /// The first key and the page number of each leaf, in order.
+    pub pages: Vec<(Vec<u8>, u64)>,
+    pub has_single_child_branch: bool,
 }
 
 /// The pages along the right edge of a bucket's tree.

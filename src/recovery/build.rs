@@ -310,14 +310,12 @@ fn finish(
     origin: &Path,
 ) -> Result<Built, BuildError> {
     let path = bolt(dir);
-    let found = |error: ReadError| VerifyError::of(error, origin, None);
     // Writeback runs during the walk.
     std::thread::scope(|scope| {
         let early = scope.spawn(|| durable::sync(file, &path));
         let dropped = leases.as_ref().map(DroppedLeases::of).unwrap_or_default();
         let edited = edit(file, &path, spec, leases, origin)?;
-        let size = file.metadata().map_err(|source| VerifyError::Read { path: path.clone(), source })?.len();
-        let inspection = inspect::inspect(file, size, Length::Exact, &mut |_, _| CONTINUE).map_err(found)?;
+        let (inspection, size) = inspect_and_repair(file, &path, origin)?;
         early.join().map_err(|_| BuildError::WorkerPanicked)??;
         step("edited", "build", &path)?;
         write_log(dir, spec)?;
@@ -327,6 +325,29 @@ fn finish(
         let Edited { revision_before, cleared_alarms, members_before, note } = edited;
         Ok(Built { revision_before, inspection, cleared_alarms, size, members_before, dropped, note })
     })
+}
+
+/// Walks the database, and repairs the branches with a single child that quorate 0.2.0 could write into a snapshot of an SQL datastore.
+/// Returns its contents and its size.
+fn inspect_and_repair(file: &File, path: &Path, origin: &Path) -> Result<(Inspection, u64), BuildError> {
+    let inspect = || {
+        let size = file.metadata().map_err(|source| VerifyError::Read { path: path.to_path_buf(), source })?.len();
+        let inspection = inspect::inspect(file, size, Length::Exact, &mut |_, _| CONTINUE);
+        Ok::<_, BuildError>((inspection.map_err(|error| VerifyError::of(error, origin, None))?, size))
+    };
+    let (inspection, size) = inspect()?;
+    if !inspection.needs_repair() {
+        return Ok((inspection, size));
+    }
+    Editor::open(file).and_then(|editor| editor.repair_branches(path)).map_err(|error| edit_failure(error, origin))?;
+    inspect()
+}
+
+fn edit_failure(error: EditError, origin: &Path) -> BuildError {
+    match error {
+        EditError::Read(error) => BuildError::Snapshot(VerifyError::of(error, origin, None)),
+        EditError::Write(error) => BuildError::Write(error),
+    }
 }
 
 struct Edited {
@@ -344,10 +365,7 @@ fn edit(
     leases: Option<Leases>,
     origin: &Path,
 ) -> Result<Edited, BuildError> {
-    let found = |error: EditError| match error {
-        EditError::Read(error) => BuildError::Snapshot(VerifyError::of(error, origin, None)),
-        EditError::Write(error) => BuildError::Write(error),
-    };
+    let found = |error: EditError| edit_failure(error, origin);
     let unread = |error: ReadError| found(error.into());
     let mut editor = Editor::open(file).map_err(found)?;
     let before = Before::of(file, &mut editor).map_err(found)?;

@@ -55,6 +55,8 @@ struct VerifiedItem {
     alarms: Vec<String>,
     auth_enabled: bool,
     same_as_live: Option<bool>,
+    /// The snapshot must be restored by quorate, because `etcdutl` would not repair it.
+    needs_repair: bool,
 }
 
 impl VerifiedItem {
@@ -71,6 +73,7 @@ impl VerifiedItem {
         Self {
             path: verified.path.display().to_string(),
             status: "good",
+            needs_repair: inspection.needs_repair(),
             size: verified.stored_size,
             compression: verified.packing.word(),
             database_size: verified.database_size,
@@ -267,6 +270,15 @@ fn one(config: &Config, place: &SnapshotContext, args: &Args, path: &Path) -> Re
         }
     }
     let verified = verified?;
+    if verified.inspection.needs_repair() {
+        output::print_stderr(&format!(
+            "quorate: warning: {} has all of its data, but also a branch page with a single child, which can make etcd panic. \
+             Every restore by quorate repairs it. Instead of etcdutl snapshot restore, run: \
+             quorate etcd-snapshot restore {} --data-dir-out DIR\n",
+            escape_control(&name),
+            escape_control(&crate::shell::word(path))
+        ));
+    }
     let same_as_live = args.against_live.then(|| live::compare(config, &verified)).transpose()?;
     Ok(VerifiedItem::of(verified, same_as_live))
 }

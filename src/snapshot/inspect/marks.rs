@@ -164,6 +164,12 @@ impl Inspection {
         self.keys == 0
     }
 
+    /// True if etcd could panic on this database although its contents are intact. A restore by quorate repairs it.
+    #[must_use]
+    pub fn needs_repair(&self) -> bool {
+        self.pages.single_child_branches > 0
+    }
+
     /// The version of the etcd that wrote it, as far as known: the storage version, or the cluster version.
     #[must_use]
     pub fn etcd_version(&self) -> Option<String> {

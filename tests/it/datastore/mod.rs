@@ -1,5 +1,6 @@
 //! The datastore SQLite: the API of etcd over one file, with the same snapshots and restores.
 
+mod branches;
 mod differential;
 mod disks;
 mod peers;
