@@ -89,6 +89,43 @@ fn main() {
     for arg in ["--datastore-endpoint=sqlite://", "--datastore-endpoint="].iter().filter(|_| is_wanted("starts")) {
         starts(Node::new(&etcd).arg(arg));
     }
+    if is_wanted("snapshots") {
+        snapshots(&etcd);
+    }
+}
+
+/// Saves a snapshot of the same 850 MiB of values from SQLite and from an etcd.
+fn snapshots(etcd: &Etcd) {
+    const KEYS: usize = (850 << 20) / VALUE;
+    let [mut sqlite, mut plain] = ["sqlite://", ""].map(|endpoint| {
+        let mut node = Node::new(etcd).arg(&format!("--datastore-endpoint={endpoint}"));
+        node.start_ready();
+        measure::fill_with(&node, KEYS, VALUE);
+        node
+    });
+    let with_quorate = |node: &Node| {
+        let begun = Instant::now();
+        node.quorate(&["etcd-snapshot", "save", "--wait"]).succeeds();
+        let took = begun.elapsed();
+        std::fs::remove_dir_all(node.server_dir().join("db/snapshots")).unwrap();
+        took
+    };
+    let with_etcdctl = |node: &Node| {
+        let (path, begun) = (node.dir.path().join("snapshot.db"), Instant::now());
+        node.etcdctl(&["--command-timeout=10m", "snapshot", "save", path.to_str().unwrap()]);
+        let took = begun.elapsed();
+        std::fs::remove_file(path).unwrap();
+        took
+    };
+    let runs: Vec<[Duration; 3]> =
+        (0..RUNS).map(|_| [with_quorate(&sqlite), with_etcdctl(&sqlite), with_etcdctl(&plain)]).collect();
+    let [saved, streamed, baseline] = [0, 1, 2].map(|case| runs.iter().map(|run| run[case]).collect::<Vec<_>>());
+    println!("\nA snapshot of 850 MiB");
+    measure::row("etcd-snapshot save, SQLite", &saved, Some(0.75 * spread(&baseline).1), None);
+    measure::row("etcdctl snapshot save, SQLite", &streamed, None, None);
+    measure::row("etcdctl snapshot save, etcd", &baseline, None, Some(&saved));
+    sqlite.stop();
+    plain.stop();
 }
 
 /// Two servers on one database, next to kine on another one there.

@@ -4,53 +4,65 @@
 //! Every branch has at least two children. bbolt panics when it removes a key below a branch with a single child (`node.go`, `rebalance`,
 //! "parent must have at least 2 children").
 //!
+//! The meta pages come first in a file but describe its end. A file gets them last, by seeking back. A stream gets them first, from a
+//! [`LayoutPlanner`] that was given the same keys and the lengths of the values.
+//!
 //! bbolt needs no pages that are full, no free pages and no list of them (`NoFreelistSync`, as etcd sets it).
 
 use std::fs::File;
-use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufWriter, Seek as _, SeekFrom, Write};
 
 use crate::boltdb::page::{self, BUCKET, HEADER, Meta, NO_FREELIST, Pair};
 
 const PAGE_SIZE: u32 = 4096;
 const PAGE: usize = PAGE_SIZE as usize;
-/// A page counts its elements with 16 bits.
-const MOST_ELEMENTS: usize = 0xffff;
-
 /// The fewest children that a branch may have.
 const MIN_CHILDREN: usize = 2;
+/// The most pages that a leaf grows to in order to waste less of its last page. A single pair may be larger.
+const MAX_LEAF_PAGES: usize = 4;
+/// A leaf is full enough if at most one byte in this many is unused.
+const WASTE_RATIO: usize = 16;
 
-/// The pairs of a leaf, as bytes one after the other.
+/// The pairs of the leaf that is being filled.
 #[derive(Debug, Default)]
-struct Page {
+struct Leaf {
+    /// Keys and values, one after the other. While a layout is planned, only the keys.
     bytes: Vec<u8>,
     /// The lengths of each key and its value.
     lengths: Vec<(usize, usize)>,
+    /// The bytes that the pairs need in a page.
+    used: usize,
 }
 
-impl Page {
-    fn has_room(&self, key: &[u8], value: usize) -> bool {
-        let used = HEADER + (self.lengths.len() + 1) * HEADER + self.bytes.len() + key.len() + value;
-        self.lengths.is_empty() || (used <= PAGE && self.lengths.len() < MOST_ELEMENTS)
+impl Leaf {
+    /// Whether another pair of this length belongs into this leaf. With one page for each leaf, values of 1 KiB would leave a fifth of
+    /// the file unused, and values of 2 KiB half of it.
+    fn has_room(&self, length: usize) -> bool {
+        let used = HEADER + self.used;
+        let (allocated, needed) = (used.next_multiple_of(PAGE), used + HEADER + length);
+        let is_wasteful = allocated - used > allocated / WASTE_RATIO;
+        self.lengths.is_empty() || needed <= allocated || (is_wasteful && needed <= MAX_LEAF_PAGES * PAGE)
     }
 
-    fn push(&mut self, key: &[u8], value: &[u8]) {
-        self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value);
-        self.lengths.push((key.len(), value.len()));
+    fn first_key(&self) -> Vec<u8> {
+        self.lengths.first().map(|(key, _)| self.bytes[..*key].to_vec()).unwrap_or_default()
     }
 
-    fn elements(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    fn pairs(&self) -> Vec<Pair<'_>> {
         let mut rest = &self.bytes[..];
-        self.lengths.iter().map(move |(key, value)| {
-            let (one, after) = rest.split_at(key + value);
+        let pair = |(key, value): &(usize, usize)| {
+            let (both, after) = rest.split_at(key + value);
             rest = after;
-            one.split_at(*key)
-        })
+            let (key, value) = both.split_at(*key);
+            Pair { key, value, is_bucket: false }
+        };
+        self.lengths.iter().map(pair).collect()
     }
 
     fn clear(&mut self) {
         self.bytes.clear();
         self.lengths.clear();
+        self.used = 0;
     }
 }
 
@@ -104,31 +116,132 @@ impl Level {
     }
 }
 
+/// What the meta pages record about a finished database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+impl Layout {
+    /// The size of the database in bytes.
+    #[must_use]
+    pub fn size(self) -> u64 {
+        self.pages * u64::from(PAGE_SIZE)
+    }
+
+    fn meta_pages(self) -> Vec<u8> {
+        let meta = |transaction| Meta {
+            page_size: PAGE_SIZE,
+            root: self.root,
+            sequence: 0,
+            freelist: NO_FREELIST,
+            high_water_mark: self.pages,
+            transaction,
+        };
+        [meta(2).page(0), meta(3).page(1)].concat()
+    }
+}
+
+/// Computes the layout that a [`BulkWriter`] will produce, without needing the values.
 #[derive(Debug)]
-pub struct BulkWriter<'f> {
-    file: BufWriter<&'f File>,
+pub struct LayoutPlanner(BulkWriter<io::Sink>);
+
+impl Default for LayoutPlanner {
+    fn default() -> Self {
+        Self(BulkWriter::after_meta_pages(io::sink(), Mode::Plan))
+    }
+}
+
+impl LayoutPlanner {
+    /// Like [`BulkWriter::pair`], with the length of the value.
+    pub fn pair(&mut self, key: &[u8], value_length: usize) -> io::Result<()> {
+        self.0.begin_pair(key, value_length)
+    }
+
+    pub fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
+        self.0.end_bucket(name)
+    }
+
+    pub fn finish(mut self) -> io::Result<Layout> {
+        self.0.write_root()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// Leaves are only counted.
+    Plan,
+    /// The meta pages are written last.
+    File,
+    /// The meta pages were written first, with this layout.
+    Stream(Layout),
+}
+
+#[derive(Debug)]
+pub struct BulkWriter<W> {
+    output: W,
+    mode: Mode,
     next_page: u64,
     /// Name and value of the finished buckets.
     buckets: Vec<(&'static str, Vec<u8>)>,
-    leaf: Page,
+    leaf: Leaf,
     /// From the leaves upwards.
     levels: Vec<Level>,
 }
 
-impl<'f> BulkWriter<'f> {
-    /// Into an empty file.
+impl<'f> BulkWriter<BufWriter<&'f File>> {
+    /// Writes into an empty file.
     pub fn new(file: &'f File) -> io::Result<Self> {
         let mut file = BufWriter::with_capacity(1 << 20, file);
         file.write_all(&[0; 2 * PAGE])?;
-        Ok(Self { file, next_page: 2, buckets: Vec::new(), leaf: Page::default(), levels: Vec::new() })
+        Ok(Self::after_meta_pages(file, Mode::File))
+    }
+
+    /// Writes the page of the buckets and the two meta pages. Returns the size of the database.
+    pub fn finish(mut self) -> io::Result<u64> {
+        let layout = self.write_root()?;
+        self.output.seek(SeekFrom::Start(0))?;
+        self.output.write_all(&layout.meta_pages())?;
+        self.output.flush()?;
+        Ok(layout.size())
+    }
+}
+
+impl<W: Write> BulkWriter<W> {
+    /// Writes from front to back. It must be given the pairs from which `layout` was planned.
+    pub fn streaming(mut output: W, layout: Layout) -> io::Result<Self> {
+        output.write_all(&layout.meta_pages())?;
+        Ok(Self::after_meta_pages(output, Mode::Stream(layout)))
+    }
+
+    /// Writes the page of the buckets, which ends a stream.
+    pub fn finish_stream(mut self) -> io::Result<()> {
+        if Mode::Stream(self.write_root()?) != self.mode {
+            return Err(io::Error::other("the database differs from its planned layout"));
+        }
+        self.output.flush()
+    }
+
+    fn after_meta_pages(output: W, mode: Mode) -> Self {
+        Self { output, mode, next_page: 2, buckets: Vec::new(), leaf: Leaf::default(), levels: Vec::new() }
     }
 
     /// Adds a pair to the bucket that is being written, after those before it.
     pub fn pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        if !self.leaf.has_room(key, value.len()) {
+        self.begin_pair(key, value.len())?;
+        self.leaf.bytes.extend_from_slice(value);
+        Ok(())
+    }
+
+    /// Adds everything of a pair except the bytes of its value.
+    fn begin_pair(&mut self, key: &[u8], value_length: usize) -> io::Result<()> {
+        if !self.leaf.has_room(key.len() + value_length) {
             self.end_leaf()?;
         }
-        self.leaf.push(key, value);
+        self.leaf.bytes.extend_from_slice(key);
+        self.leaf.lengths.push((key.len(), value_length));
+        self.leaf.used += HEADER + key.len() + value_length;
         Ok(())
     }
 
@@ -147,49 +260,37 @@ impl<'f> BulkWriter<'f> {
         Ok(())
     }
 
-    /// Writes the page of the buckets and the two meta pages. Returns the size of the database.
-    pub fn finish(mut self) -> io::Result<u64> {
+    /// Writes the page of the buckets, which is the last one.
+    fn write_root(&mut self) -> io::Result<Layout> {
         let buckets = std::mem::take(&mut self.buckets);
         let pairs: Vec<Pair<'_>> =
             buckets.iter().map(|(name, value)| Pair { key: name.as_bytes(), value, is_bucket: true }).collect();
         let root = self.next_page;
-        let page = page::leaf(root, &pairs, PAGE_SIZE).ok_or_else(too_large)?;
-        self.write(&page)?;
-        let meta = |transaction| Meta {
-            page_size: PAGE_SIZE,
-            root,
-            sequence: 0,
-            freelist: NO_FREELIST,
-            high_water_mark: self.next_page,
-            transaction,
-        };
-        let heads = [meta(2).page(0), meta(3).page(1)].concat();
-        self.file.seek(SeekFrom::Start(0))?;
-        self.file.write_all(&heads)?;
-        self.file.flush()?;
-        Ok(self.next_page * u64::from(PAGE_SIZE))
+        self.write(&page::leaf(root, &pairs, PAGE_SIZE).ok_or_else(too_large)?)?;
+        Ok(Layout { root, pages: self.next_page })
     }
 
     /// Pads it to whole pages.
     fn write(&mut self, page: &[u8]) -> io::Result<()> {
+        static PADDING: [u8; PAGE] = [0; PAGE];
         let pages = page.len().div_ceil(PAGE);
-        self.file.write_all(page)?;
-        self.file.write_all(&vec![0; pages * PAGE - page.len()])?;
+        self.output.write_all(page)?;
+        self.output.write_all(&PADDING[..pages * PAGE - page.len()])?;
         self.next_page += pages as u64;
         Ok(())
     }
 
     /// Writes the leaf, and puts it under a branch.
     fn end_leaf(&mut self) -> io::Result<()> {
-        let id = self.next_page;
-        let mut leaf = std::mem::take(&mut self.leaf);
-        let pairs: Vec<Pair<'_>> = leaf.elements().map(|(key, value)| Pair { key, value, is_bucket: false }).collect();
-        let page = page::leaf(id, &pairs, PAGE_SIZE).ok_or_else(too_large)?;
-        let first_key = pairs.first().map(|pair| pair.key.to_vec()).unwrap_or_default();
-        self.write(&page)?;
-        leaf.clear();
-        self.leaf = leaf;
-        self.add_child(0, Child { first_key, page: id })
+        let child = Child { first_key: self.leaf.first_key(), page: self.next_page };
+        if self.mode == Mode::Plan {
+            self.next_page += (HEADER + self.leaf.used).div_ceil(PAGE) as u64;
+        } else {
+            let page = page::leaf(child.page, &self.leaf.pairs(), PAGE_SIZE).ok_or_else(too_large)?;
+            self.write(&page)?;
+        }
+        self.leaf.clear();
+        self.add_child(0, child)
     }
 
     fn add_child(&mut self, level: usize, child: Child) -> io::Result<()> {
@@ -274,13 +375,34 @@ mod tests {
         (file, size)
     }
 
+    fn streamed(buckets: &[(&'static str, Pairs)]) -> Vec<u8> {
+        let mut planner = LayoutPlanner::default();
+        for (name, pairs) in buckets {
+            for (key, size) in pairs {
+                planner.pair(key, *size).unwrap();
+            }
+            planner.end_bucket(name).unwrap();
+        }
+        let mut bytes = Vec::new();
+        let mut writer = BulkWriter::streaming(&mut bytes, planner.finish().unwrap()).unwrap();
+        for (name, pairs) in buckets {
+            for (key, size) in pairs {
+                writer.pair(key, &vec![7; *size]).unwrap();
+            }
+            writer.end_bucket(name).unwrap();
+        }
+        writer.finish_stream().unwrap();
+        bytes
+    }
+
     /// A level that ended one page after a full branch used to get a branch with a single child, on which etcd panics.
     #[test]
     fn no_branch_has_a_single_child() {
         // Each value fills a leaf. Long keys give many levels with few pages, and the longest do not fit into a page in pairs.
         for (key_length, counts) in [(17, 120..=128), (17, 245..=250), (1000, 1..=70), (3000, 1..=20)] {
             for count in counts {
-                let pairs: Pairs = (0..count).map(|number: u8| (vec![number; key_length], 4000)).collect();
+                let pairs: Pairs =
+                    (0..count).map(|number: u8| (vec![number; key_length], 2 * PAGE - 40 - key_length)).collect();
                 let (file, size) = written(&[("key", pairs.clone())]);
                 let mut read = Read::default();
                 let walked = Database::open(&file, size, Length::Exact).unwrap().walk(&mut read).unwrap();
@@ -288,6 +410,23 @@ mod tests {
                 assert!(read.0[0].1 == pairs);
             }
         }
+    }
+
+    #[test]
+    fn common_sizes_of_values_waste_little() {
+        for size in [100, 1100, 2100, 3000, 6000] {
+            let pairs: Pairs = (0..1000u64).map(|key| (key.to_be_bytes().to_vec(), size)).collect();
+            let (needed, written) = (1000 * (HEADER + 8 + size) as u64, written(&[("key", pairs)]).1);
+            assert!(written < needed + needed / 5, "{written} bytes for {needed} in values of {size}");
+        }
+    }
+
+    #[test]
+    fn a_stream_that_differs_from_its_plan_fails() {
+        let mut writer = BulkWriter::streaming(io::sink(), LayoutPlanner::default().finish().unwrap()).unwrap();
+        writer.pair(b"key", b"value").unwrap();
+        writer.end_bucket("key").unwrap();
+        assert!(writer.finish_stream().is_err());
     }
 
     proptest! {
@@ -306,6 +445,9 @@ mod tests {
             let mut read = Read::default();
             let walked = database.walk(&mut read).unwrap();
             prop_assert_eq!((walked.free_pages, walked.single_child_branches), (0, 0));
+            let mut in_file = vec![0; usize::try_from(size).unwrap()];
+            std::os::unix::fs::FileExt::read_exact_at(&file, &mut in_file, 0).unwrap();
+            prop_assert!(streamed(&buckets) == in_file);
             let expected: Vec<_> = buckets.into_iter().map(|(name, pairs)| (name.to_owned(), pairs)).collect();
             prop_assert!(read.0 == expected);
         }

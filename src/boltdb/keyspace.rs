@@ -110,6 +110,12 @@ pub fn encode(change: &Change<'_>, bolt_key: &mut Vec<u8>, value: &mut Vec<u8>) 
     *value = message.encoded();
 }
 
+/// The bytes that a user's value of this length adds to what [`encode`] writes: its tag, its length as a varint, and the value itself.
+#[must_use]
+pub fn encoded_value_length(length: u32) -> usize {
+    length.checked_ilog2().map_or(0, |highest_bit| 2 + highest_bit as usize / 7 + length as usize)
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct KeyValue<'a> {
     key: &'a [u8],
@@ -192,6 +198,20 @@ mod tests {
 
     fn key(main: i64, sub: i64, mark: &[u8]) -> Vec<u8> {
         [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes(), mark].concat()
+    }
+
+    #[test]
+    fn the_length_of_a_record_is_known_without_its_value() {
+        let encoded = |length: u32| {
+            let record = Record { revision: Revision { main: 5, sub: 0 }, is_tombstone: false, key: b"a" };
+            let (value, mut encoded) = (vec![7; length as usize], Vec::new());
+            let change = Change { record, create_revision: 2, version: 1, lease: 9, value: &value };
+            encode(&change, &mut Vec::new(), &mut encoded);
+            encoded.len()
+        };
+        for length in [0, 1, 127, 128, 16_383, 16_384, (1 << 21) - 1, 1 << 21] {
+            assert_eq!(encoded(0) + encoded_value_length(length), encoded(length), "{length}");
+        }
     }
 
     /// `mvccpb.KeyValue{key: "a", create_revision: 2, mod_revision: 5, version: 2, value: "x", lease: 9}`

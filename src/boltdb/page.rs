@@ -147,6 +147,7 @@ pub fn leaf(id: u64, pairs: &[Pair<'_>], page_size: u32) -> Option<Vec<u8>> {
     let whole = HEADER + pairs.len() * HEADER + bodies;
     let overflow = u32::try_from(whole.div_ceil(page_size as usize).saturating_sub(1)).ok()?;
     let mut page = header(id, LEAF, u16::try_from(pairs.len()).ok()?, overflow).to_vec();
+    page.reserve(whole - HEADER);
     let mut body = HEADER + pairs.len() * HEADER;
     for pair in pairs {
         let position = u32::try_from(body - page.len()).ok()?;

@@ -44,6 +44,8 @@ const CHILD_ENVIRONMENT: [&str; 10] = [
 pub fn child_environment(command: &mut Command) {
     command.env_clear();
     command.envs(CHILD_ENVIRONMENT.iter().filter_map(|name| environment::value(name).map(|value| (name, value))));
+    #[cfg(feature = "fault-injection")]
+    command.envs(environment::value("QUORATE_TEST_CHILD_FAILPOINTS").map(|points| ("FAILPOINTS", points)));
 }
 
 /// Removes the variables that an operator's command must not inherit: systemd's sockets, etcd's settings, and our

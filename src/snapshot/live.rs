@@ -82,11 +82,14 @@ fn open(data: &DataDir) -> Result<File, PinnedDatabaseError> {
     data.bolt()?.ok_or_else(missing)
 }
 
-/// The next message, with a timeout.
+/// The next message with data. The server of an SQL datastore sends empty messages while it prepares a large snapshot, and each of them
+/// restarts the timeout.
 pub(super) async fn next(stream: &mut SnapshotStreaming) -> Result<Option<etcd_client::SnapshotResponse>, ClientError> {
-    match tokio::time::timeout(IDLE, stream.message()).await {
-        Ok(message) => Ok(message?),
-        Err(_) => Err(ClientError::Timeout),
+    loop {
+        match tokio::time::timeout(IDLE, stream.message()).await.map_err(|_| ClientError::Timeout)?? {
+            Some(message) if message.blob().is_empty() => {}
+            message => return Ok(message),
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
@@ -169,6 +170,7 @@ pub struct Store {
     path: PathBuf,
     /// The file that was opened first: another one may get its name.
     identity: (u64, u64),
+    is_rewriting: AtomicBool,
     _lock: File,
 }
 
@@ -180,7 +182,7 @@ impl Store {
     pub fn open(member: &Path) -> Result<Self, StoreError> {
         let path = member.join(SQLITE_FILE);
         let Ok(identity) = files::identity(&path) else { return Err(StoreError::Missing(member.to_path_buf())) };
-        let store = Self { _lock: lock(member)?, path, identity };
+        let store = Self { _lock: lock(member)?, path, identity, is_rewriting: AtomicBool::new(false) };
         let connection = store.connect()?;
         let number = |pragma| connection.pragma_query_value::<i32, _>(None, pragma, |row| row.get(0));
         let found = number("application_id").and_then(|application| Ok((application, number("user_version")?)));
@@ -257,6 +259,23 @@ impl Store {
             Ok(identity) if identity == self.identity => Ok(connection),
             _ => Err(StoreError::Replaced(self.path.clone())),
         }
+    }
+
+    /// Rewrites the database without its free pages. `connection` must be the one that writes.
+    pub fn rewrite(&self, connection: &Connection) -> Result<(), StoreError> {
+        self.is_rewriting.store(true, Ordering::Relaxed);
+        // The file gets shorter when the log is copied into it.
+        let rewritten = connection
+            .execute_batch("PRAGMA temp_store=FILE; VACUUM; PRAGMA temp_store=MEMORY;")
+            .and_then(|()| empty_log(connection));
+        self.is_rewriting.store(false, Ordering::Relaxed);
+        rewritten.map_err(|source| self.failed("defragment", source))
+    }
+
+    /// True while [`Self::rewrite`] runs. It waits for open read transactions, and all writers wait with it.
+    #[must_use]
+    pub fn is_rewriting(&self) -> bool {
+        self.is_rewriting.load(Ordering::Relaxed)
     }
 
     #[must_use]
@@ -359,6 +378,12 @@ fn read<'a>(row: &'a rusqlite::Row<'_>, value: &'a [u8]) -> rusqlite::Result<Row
         key: row.get_ref(7)?.as_blob()?,
         value,
     })
+}
+
+/// The revision of the last row; 1 if there is none.
+pub fn newest_revision(connection: &Connection) -> rusqlite::Result<i64> {
+    let mut newest = connection.prepare_cached("SELECT rev FROM log ORDER BY id DESC LIMIT 1")?;
+    Ok(newest.query_row([], |row| row.get(0)).optional()?.unwrap_or(1))
 }
 
 /// The first row with at least this revision, or the one after the last. Rows are in the order of revisions, so it takes some twenty looks.

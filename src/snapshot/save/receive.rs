@@ -24,7 +24,10 @@ pub(super) async fn receive(
 ) -> Result<(Sink, String), SaveError> {
     let broken = |after| move |source| SaveError::Stream { after, source };
     let mut stream = client.snapshot().await.map_err(broken(0))?;
-    let mut next = live::next(&mut stream).await.map_err(broken(0))?;
+    let mut next = tokio::select! {
+        message = live::next(&mut stream) => message.map_err(broken(0))?,
+        () = job.cancelled() => return Err(SaveError::Cancelled),
+    };
     let size = next.as_ref().map_or(0, |first| first.blob().len() as u64 + first.remaining_bytes() + SHA256);
     let (queue, waiting) = mpsc::channel::<Vec<u8>>(QUEUED_CHUNKS);
     let writer = spawn_low_priority(move || write_stream(sink, size, waiting));

@@ -1,9 +1,9 @@
-use std::io::Read as _;
 use std::pin::Pin;
+use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, async_trait};
@@ -19,12 +19,15 @@ use super::proto::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse,
 };
+use crate::job::blocking;
 use crate::sql::VERSION;
+use crate::sql::engine::refusal::Refusal;
 use crate::sql::engine::shared::RAFT_TERM;
+use crate::sql::engine::spool::SpoolReader;
 use crate::version::Version;
 
-/// Bytes of a message of the snapshot stream (etcd: 32 KiB; larger ones cost less).
-const SNAPSHOT_BYTES: usize = 256 << 10;
+/// How long a client may leave its snapshot stream unread. The rest of the snapshot occupies the disk meanwhile.
+const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Snapshots = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
@@ -33,33 +36,41 @@ fn signed(bytes: u64) -> i64 {
 }
 
 impl Api {
-    /// The database as a snapshot of etcd: it is written to an unnamed file first, so that a slow client holds nothing up.
-    pub async fn snapshots(&self) -> Result<Snapshots, Status> {
-        let (file, size) = self.engine.image().await?;
+    /// Streams the database as a snapshot of etcd. Reading, hashing and sending run concurrently.
+    pub fn snapshots(&self) -> Result<Snapshots, Status> {
         let (sender, receiver) = mpsc::channel(4);
-        let send = move || {
-            let (mut file, mut hash, mut left) = (file, Context::new(&SHA256), size);
-            while left > 0 {
-                let mut blob = vec![0; SNAPSHOT_BYTES.min(usize::try_from(left).unwrap_or(SNAPSHOT_BYTES))];
-                if let Err(error) = file.read_exact(&mut blob) {
-                    let failure = Status::unavailable(format!("quorate: cannot read the snapshot: {error}"));
-                    let _ = sender.blocking_send(Err(failure));
-                    return;
-                }
-                left -= blob.len() as u64;
-                hash.update(&blob);
-                let part = SnapshotResponse { remaining_bytes: left, blob: blob.into(), ..Default::default() };
-                if sender.blocking_send(Ok(part)).is_err() {
-                    return;
-                }
-            }
-            // The checksum is a message of its own, and not counted.
-            let blob = Bytes::copy_from_slice(hash.finish().as_ref());
-            let _ = sender.blocking_send(Ok(SnapshotResponse { blob, ..Default::default() }));
-        };
-        tokio::task::spawn_blocking(send);
-        Ok(Box::pin(ReceiverStream::new(receiver)))
+        let sending = tokio::spawn(send_snapshot(self.engine.stream_image()?, sender));
+        // A stream without its checksum must end with an error.
+        let failure = stream::once(sending).filter_map(|sent| {
+            std::future::ready(sent.unwrap_or(Err(Refusal::Stopped)).err().map(|refusal| Err(Status::from(refusal))))
+        });
+        Ok(Box::pin(ReceiverStream::new(receiver).map(Ok).chain(failure)))
     }
+}
+
+async fn send_snapshot(mut image: SpoolReader, sender: mpsc::Sender<SnapshotResponse>) -> Result<(), Refusal> {
+    let mut hash = Context::new(&SHA256);
+    loop {
+        let read = blocking(move || {
+            let chunk = image.next_chunk()?;
+            if let Some(chunk) = &chunk {
+                hash.update(&chunk.bytes);
+            }
+            Ok::<_, Refusal>((image, hash, chunk))
+        });
+        let chunk;
+        (image, hash, chunk) = read.await.map_err(|_| Refusal::Stopped)??;
+        match chunk {
+            Some(chunk) => send_part(&sender, chunk.bytes.into(), chunk.remaining).await?,
+            // The checksum is a message of its own, and not counted.
+            None => return send_part(&sender, Bytes::copy_from_slice(hash.finish().as_ref()), 0).await,
+        }
+    }
+}
+
+async fn send_part(sender: &mpsc::Sender<SnapshotResponse>, blob: Bytes, remaining_bytes: u64) -> Result<(), Refusal> {
+    let part = SnapshotResponse { remaining_bytes, blob, ..Default::default() };
+    sender.send_timeout(part, SNAPSHOT_IDLE_TIMEOUT).await.map_err(|_| Refusal::TimedOut)
 }
 
 #[async_trait]
@@ -130,7 +141,7 @@ impl Maintenance for Api {
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Snapshots>, Status> {
-        Ok(Response::new(self.snapshots().await?))
+        Ok(Response::new(self.snapshots()?))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {

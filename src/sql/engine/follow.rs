@@ -204,7 +204,10 @@ impl Engine {
             }
             known = None;
             let stored = async {
-                let (file, _, seq) = self.positioned_image().await.map_err(|error| error.to_string())?;
+                let seq = |rows: &rusqlite::Connection| {
+                    crate::sql::store::setting(rows, crate::sql::store::SEQ).map(Option::unwrap_or_default)
+                };
+                let (file, seq) = self.positioned_image(seq).await.map_err(|error| error.to_string())?;
                 let stored = copy::store_image(&mut link, file, seq, self.identity().cluster_id).await;
                 stored.map(|()| seq).map_err(|error| error.to_string())
             };

@@ -1,41 +1,68 @@
-//! The whole state as a database of etcd, and its defragmentation.
+//! The whole state as a database of etcd: in a file, or as a stream for a client. Both are read in one transaction, for which writers do
+//! not wait.
 
 use std::fs::File;
-use std::io::{self, Seek as _};
-use std::path::Path;
+use std::io::{self, Seek as _, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rusqlite::Connection;
 
+use super::checkpoint;
 use super::handle::Engine;
 use super::refusal::Refusal;
-use super::shared::{RAFT_TERM, SILENT_CHANGES};
-use crate::boltdb::bulk::BulkWriter;
+use super::shared::{RAFT_TERM, SILENT_CHANGES, Shared};
+use super::spool::{self, SpoolReader, SpoolWriter};
+use crate::boltdb::bulk::{BulkWriter, Layout, LayoutPlanner};
 use crate::boltdb::keyspace;
 use crate::boltdb::schema::BUCKETS;
 use crate::durable::{self, WriteError};
 use crate::job::blocking;
 use crate::sql::store::{self, StoreError};
+use crate::{clock, faults};
+
+/// How often a client hears from the server while the layout of its snapshot is planned.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The length of the write-ahead log, in pages, at which a snapshot stops waiting for its client. The log cannot be reused until the
+/// transaction of the snapshot ends.
+const MAX_LOG_PAGES: u64 = 4 * checkpoint::PAGES;
 
 impl Engine {
-    /// A database of etcd with the state of this moment, in an unnamed file next to the data, and its size. Writers do not wait for it.
-    pub async fn image(&self) -> Result<(File, u64), Refusal> {
-        self.positioned_image().await.map(|(file, size, _)| (file, size))
-    }
-
-    /// The same with the last entry of a shared database that is in it.
-    pub async fn positioned_image(&self) -> Result<(File, u64, i64), Refusal> {
+    /// Writes the present state as a database of etcd into an unnamed file next to the data, which is returned at its beginning. `read`
+    /// runs in the same read transaction, so it sees exactly the state that is in the file.
+    pub async fn positioned_image<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<(File, T), Refusal> {
         let shared = self.shared.clone();
         let made = blocking(move || {
-            let connection = shared.values.connection(&shared.store)?;
-            // The directory may have been deleted, and this the last copy of the data.
-            let dir =
-                Some(shared.store.dir()).filter(|dir| dir.is_dir()).map_or_else(std::env::temp_dir, Path::to_path_buf);
+            let (connection, dir) = (shared.values.connection(&shared.store)?, scratch_dir(&shared));
             let file = durable::anonymous(&dir)?;
-            let (size, seq) = write_out(&connection, &file, &dir)?;
+            let (_, position) = write_file(&connection, &file, read).map_err(|failure| failure.at(&dir))?;
             shared.values.give_back(connection);
-            Ok::<_, StoreError>((file, size, seq))
+            Ok::<_, StoreError>((file, position))
         });
         Ok(made.await.map_err(|_| Refusal::Stopped)??)
+    }
+
+    /// Starts a thread that writes the present state as a database of etcd, and returns at once. Dropping the reader ends the thread.
+    pub fn stream_image(&self) -> Result<SpoolReader, Refusal> {
+        let (shared, estimate) = (self.shared.clone(), self.size().1);
+        let dir = scratch_dir(&shared);
+        let watched = shared.clone();
+        let must_hurry = move || watched.log_pages() > MAX_LOG_PAGES || watched.store.is_rewriting();
+        let (mut writer, reader) = spool::spool(dir.clone(), Box::new(must_hurry));
+        let produce = move || {
+            let streamed = shared.values.connection(&shared.store).and_then(|connection| {
+                write_stream(&connection, &mut writer, estimate).map_err(|failure| failure.at(&dir))?;
+                shared.values.give_back(connection);
+                Ok(())
+            });
+            writer.finish(streamed);
+        };
+        let spawned = std::thread::Builder::new().name("snapshot".into()).spawn(produce);
+        spawned.map_err(|source| self.shared.store.not_started(source))?;
+        Ok(reader)
     }
 
     /// Makes the file as small as its contents. Writers wait.
@@ -47,22 +74,28 @@ impl Engine {
         if free.is_some_and(|free| free < 2 * needed) {
             return Err(Refusal::NoRoom(crate::text::format_bytes(2 * needed)));
         }
-        let done = self
-            .alone(move |connection| {
-                // The file gets shorter when the log is copied into it.
-                connection
-                    .execute_batch("PRAGMA temp_store=FILE; VACUUM; PRAGMA temp_store=MEMORY;")
-                    .and_then(|()| store::empty_log(connection))
-                    .map_err(|source| shared.store.failed("defragment", source))
-            })
-            .await?;
-        Ok(done?)
+        Ok(self.alone(move |connection| shared.store.rewrite(connection)).await??)
     }
+}
+
+/// The directory for unnamed files. That of the data may have been deleted, and a snapshot is then the last chance to save the data.
+fn scratch_dir(shared: &Shared) -> PathBuf {
+    Some(shared.store.dir()).filter(|dir| dir.is_dir()).map_or_else(std::env::temp_dir, Path::to_path_buf)
 }
 
 enum Failure {
     Read(rusqlite::Error),
     Write(io::Error),
+}
+
+impl Failure {
+    fn at(self, path: &Path) -> StoreError {
+        let path = path.to_path_buf();
+        match self {
+            Self::Read(source) => StoreError::Sqlite { act: "read", path, source },
+            Self::Write(source) => WriteError { act: "write a snapshot to", path, source }.into(),
+        }
+    }
 }
 
 impl From<rusqlite::Error> for Failure {
@@ -80,47 +113,98 @@ impl From<io::Error> for Failure {
 /// Writes the rows as a database of etcd into an empty file: the one at `path`, or an unnamed one there. Returns the size, with the file at
 /// its beginning, and the last entry of a shared database that is in it.
 pub fn write_out(connection: &Connection, file: &File, path: &Path) -> Result<(u64, i64), StoreError> {
-    write(connection, file).map_err(|failure| match failure {
-        Failure::Read(source) => StoreError::Sqlite { act: "read", path: path.to_path_buf(), source },
-        Failure::Write(source) => WriteError { act: "write a snapshot to", path: path.to_path_buf(), source }.into(),
-    })
+    let seq = |connection: &Connection| store::setting(connection, store::SEQ).map(Option::unwrap_or_default);
+    write_file(connection, file, seq).map_err(|failure| failure.at(path))
 }
 
-fn write(connection: &Connection, mut file: &File) -> Result<(u64, i64), Failure> {
-    // All queries see the same state.
+/// Returns the size of the database, and the result of `read`.
+fn write_file<T>(
+    connection: &Connection,
+    mut file: &File,
+    read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+) -> Result<(u64, T), Failure> {
     let reading = connection.unchecked_transaction()?;
     let mut writer = BulkWriter::new(file)?;
-    let mut newest = 0;
+    write_buckets(&reading, &mut writer)?;
+    let size = writer.finish()?;
+    let found = read(&reading)?;
+    reading.finish()?;
+    file.rewind()?;
+    Ok((size, found))
+}
+
+fn write_stream(connection: &Connection, spool: &mut SpoolWriter, estimate: u64) -> Result<(), Failure> {
+    let reading = connection.unchecked_transaction()?;
+    let mut last_heartbeat = clock::monotonic();
+    let layout = plan(&reading, || {
+        faults::point("sql::plan-snapshot")?;
+        if last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+            last_heartbeat = clock::monotonic();
+            spool.heartbeat(estimate)?;
+        }
+        Ok(())
+    })?;
+    spool.begin(layout.size());
+    let mut writer = BulkWriter::streaming(spool, layout)?;
+    write_buckets(&reading, &mut writer)?;
+    writer.finish_stream()?;
+    Ok(reading.finish()?)
+}
+
+/// Computes the layout of [`write_buckets`] without reading the values. Calls `progress` for each row.
+fn plan(reading: &Connection, mut progress: impl FnMut() -> io::Result<()>) -> Result<Layout, Failure> {
+    let mut planner = LayoutPlanner::default();
     for bucket in BUCKETS {
         if bucket == "key" {
-            let (mut key, mut value, mut written) = (Vec::new(), Vec::new(), Ok(()));
-            store::scan(&reading, 0, |one| {
-                newest = one.revision;
-                keyspace::encode(&one.change(), &mut key, &mut value);
-                written = writer.pair(&key, &value);
+            let (mut key, mut record, mut planned) = (Vec::new(), Vec::new(), Ok(()));
+            store::scan_keys(reading, |row, value_length| {
+                keyspace::encode(&row.change(), &mut key, &mut record);
+                let length = record.len() + keyspace::encoded_value_length(value_length);
+                planned = planner.pair(&key, length).and_then(|()| progress());
+                Ok(planned.is_ok())
+            })?;
+            planned?;
+        } else {
+            for (key, value) in small_bucket(reading, bucket)? {
+                planner.pair(&key, value.len())?;
+            }
+        }
+        planner.end_bucket(bucket)?;
+    }
+    Ok(planner.finish()?)
+}
+
+fn write_buckets(reading: &Connection, writer: &mut BulkWriter<impl Write>) -> Result<(), Failure> {
+    for bucket in BUCKETS {
+        if bucket == "key" {
+            let (mut key, mut record, mut written) = (Vec::new(), Vec::new(), Ok(()));
+            store::scan(reading, 0, |row| {
+                keyspace::encode(&row.change(), &mut key, &mut record);
+                written = writer.pair(&key, &record);
                 Ok(written.is_ok())
             })?;
             written?;
         } else {
-            let mut pairs = store::pairs(&reading, bucket)?;
-            if bucket == "meta" {
-                // Where etcd's log would continue.
-                let index = newest.max(1) + store::setting(&reading, SILENT_CHANGES)?.unwrap_or_default();
-                for (key, number) in [(&b"consistent_index"[..], index.cast_unsigned()), (b"term", RAFT_TERM)] {
-                    pairs.retain(|(known, _)| known != key);
-                    pairs.push((key.to_vec(), number.to_be_bytes().to_vec()));
-                }
-                pairs.sort();
-            }
-            for (key, value) in &pairs {
-                writer.pair(key, value)?;
+            for (key, value) in small_bucket(reading, bucket)? {
+                writer.pair(&key, &value)?;
             }
         }
         writer.end_bucket(bucket)?;
     }
-    let size = writer.finish()?;
-    let seq = store::setting(&reading, store::SEQ)?.unwrap_or_default();
-    reading.finish()?;
-    file.rewind()?;
-    Ok((size, seq))
+    Ok(())
+}
+
+/// The pairs of a bucket other than `key`, in order.
+fn small_bucket(reading: &Connection, bucket: &str) -> rusqlite::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let mut pairs = store::pairs(reading, bucket)?;
+    if bucket == "meta" {
+        // Where etcd's log would continue.
+        let index = store::newest_revision(reading)? + store::setting(reading, SILENT_CHANGES)?.unwrap_or_default();
+        for (key, number) in [(&b"consistent_index"[..], index.cast_unsigned()), (b"term", RAFT_TERM)] {
+            pairs.retain(|(known, _)| known != key);
+            pairs.push((key.to_vec(), number.to_be_bytes().to_vec()));
+        }
+        pairs.sort();
+    }
+    Ok(pairs)
 }

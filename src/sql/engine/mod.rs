@@ -27,5 +27,6 @@ mod read;
 pub mod refusal;
 pub mod room;
 pub mod shared;
+pub mod spool;
 mod values;
 mod writer;

@@ -3,6 +3,7 @@
 mod branches;
 mod differential;
 mod disks;
+mod large;
 mod peers;
 pub mod shared;
 
