@@ -81,6 +81,15 @@ pub fn write_database(data: &DataDir, member: &DirHandle, path: &Path) -> Result
     Ok(())
 }
 
+/// The size in bytes of the database file in use, whichever datastore it belongs to; 0 if it cannot be determined.
+#[must_use]
+pub fn file_size(data: &DataDir) -> u64 {
+    let member = data.open_member().ok().flatten();
+    let sqlite = member.and_then(|member| member.stat(SQLITE_FILE).ok().flatten());
+    let found = sqlite.or_else(|| data.bolt().ok().flatten()?.metadata().ok());
+    found.map_or(0, |found| found.len())
+}
+
 /// [`database`] of the data in use.
 pub fn database_in_use(data: &DataDir) -> Result<Option<File>, DatastoreError> {
     data.open_member()?.map_or(Ok(None), |member| database(data, &member))

@@ -10,8 +10,10 @@ use hyper::{Response, StatusCode};
 
 use crate::client::exchange;
 
-/// The longest time without a part. Before the first one the server may have to get the file from a bucket.
-pub(super) const STALL: Duration = Duration::from_secs(300);
+/// The longest wait for the response to begin. The server may have to download a whole snapshot from a bucket first.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// The longest time without a part.
+const STALL: Duration = Duration::from_secs(300);
 
 pub type Parts = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 

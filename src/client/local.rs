@@ -136,7 +136,7 @@ pub async fn file(data: &DataDir, path: &str, body: Vec<u8>) -> Result<Parts, Co
     let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
     let (mut sender, connection) = begin(connect(data).await?).await.map_err(no_answer)?;
     tokio::spawn(connection);
-    let asked = exchange::send(&mut sender, (Method::POST, "localhost", path), body, file::STALL).await;
+    let asked = exchange::send(&mut sender, (Method::POST, "localhost", path), body, file::RESPONSE_TIMEOUT).await;
     match file::parts(asked.map_err(no_answer)?, sender).await.map_err(no_answer)? {
         Ok(parts) => Ok(parts),
         Err((status, body)) => Err(refused(status, &body)),

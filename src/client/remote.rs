@@ -252,10 +252,11 @@ impl RemoteConnection {
     /// The same for one that is passed on as a whole: the connection is for this file alone.
     pub async fn file(mut self, path: &str, request: &impl Serialize) -> Result<Parts, RemoteError> {
         let (host, body) = (self.host(), serde_json::to_vec(request).unwrap_or_default());
-        let answer = match exchange::send(&mut self.sender, (Method::POST, &host, path), body, file::STALL).await {
-            Ok(answer) => answer,
-            Err(source) => return Err(self.explain(source).await),
-        };
+        let answer =
+            match exchange::send(&mut self.sender, (Method::POST, &host, path), body, file::RESPONSE_TIMEOUT).await {
+                Ok(answer) => answer,
+                Err(source) => return Err(self.explain(source).await),
+            };
         let url = self.url.clone();
         let unreachable = |source| RemoteError::Unreachable { url: url.clone(), source };
         match file::parts(answer, self).await.map_err(unreachable)? {

@@ -29,7 +29,7 @@ pub enum ClientError {
     /// It does not return an acknowledged write.
     #[error("etcd does not return a write that it acknowledged")]
     WriteNotPersisted,
-    #[error("etcd did not answer within {} s", REQUEST_TIMEOUT.as_secs())]
+    #[error("etcd did not answer in time")]
     Timeout,
 }
 
@@ -173,6 +173,8 @@ pub struct Size {
 #[derive(Clone)]
 pub struct EtcdClient {
     pub(super) client: Client,
+    /// The timeout of requests whose duration grows with the database.
+    timeout: Duration,
 }
 
 impl std::fmt::Debug for EtcdClient {
@@ -203,7 +205,7 @@ impl EtcdClient {
             .ca_certificate(Certificate::from_pem(read(data.certificate("server-ca").certificate)?))
             .identity(Identity::from_pem(read(launcher.certificate)?, read(launcher.key)?));
         let options = ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
-        Ok(Self { client: within(Client::connect([url], Some(options))).await? })
+        Ok(Self { client: within(Client::connect([url], Some(options))).await?, timeout })
     }
 
     /// Checks the health of the child, and returns its status.
@@ -250,9 +252,9 @@ impl EtcdClient {
         })
     }
 
-    /// This member's hash of all keys and values at `revision`.
+    /// This member's hash of all keys and values at `revision`. Needs a connection with a long timeout (`plan::timeout::scan`).
     pub async fn hash_kv(&mut self, revision: i64) -> Result<LiveHash, ClientError> {
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, self.hash_at(revision)).await;
+        let answer = tokio::time::timeout(self.timeout, self.hash_at(revision)).await;
         answer.unwrap_or(Err(ClientError::Timeout))
     }
 

@@ -65,7 +65,7 @@ pub fn has_room(size: u64, quota: u64) -> bool {
 /// The timeout of a defragmentation of this many bytes in use, on a slow disk (4 MiB/s).
 #[must_use]
 pub fn retry_after(in_use: u64) -> Duration {
-    Duration::from_secs(60 + in_use / (4 << 20))
+    crate::plan::timeout::scan(in_use)
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ pub mod schedule;
 pub mod select;
 pub mod snapshot_name;
 pub mod start;
+pub mod timeout;
 pub mod turns;
 pub mod upgrade;
 pub mod uploads;

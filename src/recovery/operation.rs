@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use crate::boltdb::wal;
 use crate::cluster::record::MemberIdentity;
 use crate::config::Config;
-use crate::datadir::{DataDir, SQLITE_FILE};
+use crate::datadir::DataDir;
+use crate::datastore;
 use crate::error::{AppError, system_error};
 use crate::etcd::binary::InstalledEtcd;
 use crate::etcd::client::Expected;
@@ -205,7 +206,7 @@ impl Operation<'_> {
     }
 
     async fn run_gate(&self, journal: &Journal, expected: &ExpectedCluster) -> Result<i64, AppError> {
-        let size = journal.expected.map_or_else(|| self.size_in_use(), |data| data.size);
+        let size = journal.expected.map_or_else(|| datastore::file_size(self.data), |data| data.size);
         let trust = isolated_etcd::trust(&self.data.restore());
         let isolated_etcd = IsolatedEtcd {
             config: self.config,
@@ -227,14 +228,6 @@ impl Operation<'_> {
             "etcd is healthy on the new data, has the built contents, and accepted a write"
         );
         Ok(answer.revision)
-    }
-
-    /// Size of the present database in bytes.
-    fn size_in_use(&self) -> u64 {
-        let member = self.data.open_member().ok().flatten();
-        let sqlite = member.and_then(|member| member.stat(SQLITE_FILE).ok().flatten());
-        let found = sqlite.or_else(|| self.data.bolt().ok().flatten()?.metadata().ok());
-        found.map_or(0, |found| found.len())
     }
 
     /// No reset or restore may follow another one before the server was started normally.

@@ -13,10 +13,12 @@ use crate::api::rolling::{AllowRequest, EndRequest};
 use crate::client::post_to_all;
 use crate::clock;
 use crate::config::server_url::ServerUrl;
+use crate::datastore;
 use crate::error::{AppError, diagnostic};
 use crate::faults;
 use crate::plan::membership::Member;
 use crate::plan::rolling::{AskedServer, DisruptionAnswer, DisruptionRequest, StepState, answer, obstacle};
+use crate::plan::timeout;
 use crate::random::{about, random_digits};
 use crate::server::cluster::service::ClusterService;
 use crate::server::members::{ClusterView, MembersService, leader};
@@ -29,7 +31,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 /// How long a server waits for others that cannot serve in its place.
 const MAX_UNFIT: Duration = Duration::from_secs(60);
-/// How long etcd may take to start after a disruption; it reads the whole database.
+/// How long etcd may take to start after a disruption, in addition to the time for reading its database.
 const MAX_START: Duration = Duration::from_secs(300);
 /// How long it waits for the disruptions of others.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
@@ -252,8 +254,9 @@ impl DisruptionService {
 
     /// A member that does not serve may still be starting after its disruption.
     fn unfit(&self, why: String) -> NotDisrupted {
+        let max_start = timeout::scaled(MAX_START, datastore::file_size(&self.cluster.context.data));
         let known = self.known();
-        let is_starting = known.unfinished.as_ref().is_some_and(|(_, since)| since.elapsed() < MAX_START);
+        let is_starting = known.unfinished.as_ref().is_some_and(|(_, since)| since.elapsed() < max_start);
         if is_starting { NotDisrupted::Busy } else { NotDisrupted::Unfit(why) }
     }
 

@@ -20,6 +20,7 @@ use crate::faults;
 use crate::host;
 use crate::log_failure;
 use crate::plan::defrag::{self, DatabaseStats, DefragAction};
+use crate::plan::timeout;
 use crate::server::context::Context;
 use crate::server::database_lock::{DatabaseGuard, DatabaseLock};
 use crate::server::disruption::{DisruptionService, Permit};
@@ -35,8 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RESERVED_FREE_BYTES: u64 = 64 << 20;
 /// etcd's alarm for a database that has reached its quota.
 const NO_SPACE: &str = "NOSPACE";
-/// How long to wait for a compaction that another member has ordered.
-const MAX_COMPACTION: Duration = Duration::from_secs(120);
 const COMPACTION_POLL: Duration = Duration::from_millis(200);
 /// How long to wait until the result is visible in the status.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,25 +192,26 @@ async fn begin(service: &MaintenanceService, permit: &Permit) -> Result<(), AppE
 /// Compacts up to the present revision, and waits until this member has done so. Returns the revision, and false if it was ordered before.
 async fn compact(service: &MaintenanceService) -> Result<(i64, bool), AppError> {
     let size = size(service).await?;
-    let mut client = connect(service, defrag::retry_after(size.file)).await?;
+    let timeout = timeout::compaction(size.file);
+    let mut client = connect(service, timeout).await?;
     let failed = |source| MaintenanceError::Etcd { act: "compact its history", source };
     let compact_revision = client.revision().await.map_err(failed)?;
     let is_compacted = client.compact(compact_revision).await.map_err(failed)?;
     if !is_compacted {
-        wait_for_compaction(service, compact_revision).await?;
+        wait_for_compaction(service, compact_revision, timeout).await?;
     }
     tracing::info!(compact_revision, "compacted up to this revision, as requested");
     Ok((compact_revision, is_compacted))
 }
 
 /// Another member may have ordered it a moment ago, and then etcd does not wait for it. SQLite has no other members.
-async fn wait_for_compaction(service: &MaintenanceService, revision: i64) -> Result<(), AppError> {
+async fn wait_for_compaction(service: &MaintenanceService, revision: i64, timeout: Duration) -> Result<(), AppError> {
     if !service.context.binary.datastore.is_etcd() {
         return Ok(());
     }
     let begun = clock::monotonic();
     while count_in_use(service, |live| usage::last_compaction(live, live.size())).await? < Some(revision) {
-        if begun.elapsed() >= MAX_COMPACTION {
+        if begun.elapsed() >= timeout {
             tracing::warn!("the compaction is not finished yet: the defragmentation reclaims less");
             break;
         }

@@ -337,6 +337,8 @@ pub fn scan(
     id: i64,
     mut each: impl FnMut(&Row<'_>) -> rusqlite::Result<bool>,
 ) -> rusqlite::Result<()> {
+    // Tests only delay this, to imitate a large database.
+    let _ = crate::faults::point("sql::scan");
     let mut statement = connection.prepare_cached(
         "SELECT id, rev, sub, kind, creation, version, lease, key, value FROM log WHERE id >= ?1 ORDER BY id",
     )?;

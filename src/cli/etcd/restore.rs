@@ -19,6 +19,7 @@ use crate::config::RawOptions;
 use crate::error::{AppError, Code, ErrorReport, Exit, diagnostic, system_error};
 use crate::job::JobControl;
 use crate::plan::command::Invocation;
+use crate::plan::timeout;
 use crate::plan::vote::Decision;
 use crate::text::{escape_control, format_bytes};
 
@@ -86,18 +87,18 @@ enum NotFollowed {
     /// The signal came when the servers had begun to stop their etcd.
     #[error("it is too late to cancel the restore: the servers go on with it")]
     TooLate { undo: String },
-    #[error("the servers have not decided about the restore after {} min", STALL.as_secs() / 60)]
-    Undecided,
-    #[error("the snapshot is restored, but not all servers are voters again after {} min without a change", STALL.as_secs() / 60)]
-    Incomplete,
+    #[error("the servers have not decided about the restore after {} min", .0.as_secs() / 60)]
+    Undecided(Duration),
+    #[error("the snapshot is restored, but not all servers are voters again after {} min without a change", .0.as_secs() / 60)]
+    Incomplete(Duration),
 }
 
 diagnostic! { NotFollowed {
     Self::RolledBack | Self::Discarded => ResetRolledBack("see which servers are missing, and their logs: quorate status"),
     Self::Cancelled => Cancelled,
-    Self::Undecided => OperationUndecided("see which servers are missing, and their logs: quorate status"),
+    Self::Undecided(_) => OperationUndecided("see which servers are missing, and their logs: quorate status"),
     Self::TooLate { undo } => OperationUndecided("to return to the previous data, on all servers: {undo}"),
-    Self::Incomplete => JoinTimeout("see which servers are missing, and their logs: quorate status"),
+    Self::Incomplete(_) => JoinTimeout("see which servers are missing, and their logs: quorate status"),
 }}
 
 /// Starts the restore. The first signal cancels it, if no etcd was stopped yet, and the server says whether that was in time.
@@ -145,7 +146,8 @@ pub(super) fn run(
         let outcome = decide(target, operation, Decision::Commit, &args.exclude)?;
         let expected = outcome.nodes.len().saturating_sub(args.exclude.len());
         let progress = ServersProgress::start(target);
-        return finish(target, args, outcome.operation.as_deref(), progress, (expected, "restored the snapshot"));
+        let awaited = Awaited { servers: expected, what: "restored the snapshot", timeout: unknown_size_timeout() };
+        return finish(target, args, outcome.operation.as_deref(), progress, &awaited);
     }
     if let Some(operation) = args.undo.as_ref().filter(|_| !args.dry_run) {
         confirm::confirm(
@@ -188,7 +190,8 @@ pub(super) fn run(
     }
     let expected = plan.servers.iter().filter(|server| server.role != RestoreRole::Excluded).count();
     let what = format!("restored {}", escape_control(&plan.snapshot));
-    finish(target, args, plan.operation.as_deref(), progress, (expected, &what))
+    let awaited = Awaited { servers: expected, what: &what, timeout: timeout::scaled(STALL, plan.db_size) };
+    finish(target, args, plan.operation.as_deref(), progress, &awaited)
 }
 
 /// Lets a server take over a restore that is not decided.
@@ -212,7 +215,22 @@ fn is_undone_before_it_stays(target: &ControlTarget, operation: &str) -> Result<
     if outcome.decision.is_some() {
         return Ok(false);
     }
-    Ok(wait_for_decision(target, outcome.operation.as_deref())?.0 == Decision::RollBack)
+    Ok(wait_for_decision(target, outcome.operation.as_deref(), unknown_size_timeout())?.0 == Decision::RollBack)
+}
+
+/// The end of a restore, as the command waits for it.
+struct Awaited<'a> {
+    /// The number of servers that take part.
+    servers: usize,
+    /// What to report as done.
+    what: &'a str,
+    /// How long the servers may work without a visible change.
+    timeout: Duration,
+}
+
+/// The timeout for a restore that another command has started. It allows for etcd's largest recommended database.
+fn unknown_size_timeout() -> Duration {
+    timeout::scaled(STALL, 8 << 30)
 }
 
 /// Waits for the end, and shows it.
@@ -221,14 +239,15 @@ fn finish(
     args: &Args,
     operation: Option<&str>,
     progress: ServersProgress,
-    (expected, what): (usize, &str),
+    awaited: &Awaited<'_>,
 ) -> Result<Exit, AppError> {
-    let (decision, failure) = wait_for_decision(target, operation)?;
+    let Awaited { servers: expected, what, timeout } = *awaited;
+    let (decision, failure) = wait_for_decision(target, operation, timeout)?;
     drop(progress);
     if decision == Decision::RollBack {
         return Err(failure.unwrap_or_else(|| ErrorReport::of(&NotFollowed::RolledBack)).into());
     }
-    let status = wait_for_voters(target, expected)?;
+    let status = wait_for_voters(target, expected, timeout)?;
     interrupt::explain("");
     if !output::structured(&status.servers, args.output)? {
         output::print_stdout(&format!(
@@ -283,9 +302,10 @@ fn describe(plan: &RestorePlan) -> String {
 fn wait_for_decision(
     target: &ControlTarget,
     operation: Option<&str>,
+    timeout: Duration,
 ) -> Result<(Decision, Option<ErrorReport>), AppError> {
     let (runtime, begun) = (runtime()?, clock::monotonic());
-    while begun.elapsed() < STALL {
+    while begun.elapsed() < timeout {
         // It does not answer while it starts again.
         match runtime.block_on(target.get::<RestoreOutcome>("/v1/restore", REQUEST_TIMEOUT)) {
             Ok(outcome) if outcome.operation.as_deref() != operation => return Err(NotFollowed::Discarded.into()),
@@ -294,15 +314,15 @@ fn wait_for_decision(
         }
         std::thread::sleep(POLL);
     }
-    Err(NotFollowed::Undecided.into())
+    Err(NotFollowed::Undecided(timeout).into())
 }
 
 /// Waits until `expected` servers vote.
-fn wait_for_voters(target: &ControlTarget, expected: usize) -> Result<ServerStatus, AppError> {
+fn wait_for_voters(target: &ControlTarget, expected: usize, timeout: Duration) -> Result<ServerStatus, AppError> {
     let runtime = runtime()?;
     let mut seen = Vec::new();
     let mut changed = clock::monotonic();
-    while changed.elapsed() < STALL {
+    while changed.elapsed() < timeout {
         std::thread::sleep(POLL);
         let Ok(status) = runtime.block_on(target.get::<ServerStatus>("/v1/status", REQUEST_TIMEOUT)) else { continue };
         let now: Vec<(String, MemberRole, bool)> =
@@ -324,7 +344,7 @@ fn wait_for_voters(target: &ControlTarget, expected: usize) -> Result<ServerStat
             return Ok(status);
         }
     }
-    Err(NotFollowed::Incomplete.into())
+    Err(NotFollowed::Incomplete(timeout).into())
 }
 
 /// The API has an empty text for the last one.

@@ -3,19 +3,17 @@
 //! etcd refuses all writes in the whole cluster until the alarm is disarmed. The member that differs is replaced, and then the alarm is over.
 //! Where it is not known whose data is wrong, the alarm stays until all voters have the same data: writes would make them differ more.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 
 use crate::error::AppError;
 use crate::etcd::client::{EtcdClient, LiveHash, MemberFacts};
+use crate::etcd::settings::Addresses;
 use crate::plan::membership::{ListedMember, quorum};
+use crate::plan::timeout;
 use crate::server::cluster::service::ClusterService;
 
 /// etcd's alarm.
 pub const CORRUPT: &str = "CORRUPT";
-/// The timeout of hashing the keyspace of one member.
-const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the data of this member is to that of the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,17 +35,18 @@ pub enum Comparison {
 pub async fn compare_with_others(service: &ClusterService, facts: &MemberFacts) -> Result<Comparison, AppError> {
     let voters: Vec<_> = facts.member_list.iter().filter(|member| !member.is_learner).collect();
     let data = &service.context.data;
+    let timeout = timeout::scan(facts.db_size.unsigned_abs());
     let others = voters.iter().filter(|member| member.id != facts.member_id).map(|member| async move {
         for url in &member.client_urls {
-            let hashed =
-                async { EtcdClient::connect_for(data, url, HASH_TIMEOUT).await?.hash_kv(facts.revision).await };
+            let hashed = async { EtcdClient::connect_for(data, url, timeout).await?.hash_kv(facts.revision).await };
             if let Ok(found) = hashed.await {
                 return Some(found);
             }
         }
         None
     });
-    let ours = async { Ok::<_, AppError>(service.etcd().await?.hash_kv(facts.revision).await?) };
+    let own_url = Addresses::local_client_url(&service.context.config);
+    let ours = async { EtcdClient::connect_for(data, &own_url, timeout).await?.hash_kv(facts.revision).await };
     let (ours, others) = tokio::join!(ours, join_all(others));
     let others: Vec<LiveHash> = others.into_iter().flatten().collect();
     Ok(judge(ours?, &others, voters.len()))

@@ -8,12 +8,14 @@ use crate::api::cluster::CopyProgress;
 use crate::clock;
 use crate::cluster::record::{Removal, RemovedBy};
 use crate::cluster::removal;
+use crate::datastore;
 use crate::error::{AppError, ErrorReport, system_error};
 use crate::etcd::client::MemberFacts;
 use crate::etcd::members::{self, MembershipRefusal, STATUS_TIMEOUT};
 use crate::faults;
 use crate::log_failure;
 use crate::plan::membership::{self, ListedMember};
+use crate::plan::timeout;
 use crate::server::cluster::service::ClusterService;
 use crate::server::pause::PauseService;
 
@@ -115,7 +117,9 @@ async fn evict_if_stalled(
         };
         return;
     }
-    let stalled = faults::tunable("QUORATE_TEST_STALLED_MS", STALLED);
+    // A learner shows no progress while it loads the database that it has copied.
+    let stalled = timeout::scaled(STALLED, datastore::file_size(&service.context.data));
+    let stalled = faults::tunable("QUORATE_TEST_STALLED_MS", stalled);
     if progress.since.is_some_and(|since| now.duration_since(since) < stalled) {
         return;
     }

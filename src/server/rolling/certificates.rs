@@ -9,11 +9,13 @@ use crate::api::token::{CaFiles, PreparedCa};
 use crate::child::handle::{Role, State};
 use crate::client::within;
 use crate::clock;
+use crate::datastore;
 use crate::error::{AppError, system_error};
 use crate::faults;
 use crate::job::blocking;
 use crate::pki::seal::Seal;
 use crate::pki::{self, CaBundle, CaSource, EtcdState, PkiError, ReceivedCa, rotation};
+use crate::plan::timeout;
 use crate::secret::Secret;
 use crate::server::context::LauncherOrder;
 use crate::server::disruption::Permit;
@@ -21,7 +23,7 @@ use crate::server::rolling::RollingService;
 use crate::server::rolling::error::PartFailure;
 use crate::server::token;
 
-/// How long etcd may take to serve again; it reads the whole database.
+/// How long etcd may take to serve again, in addition to the time for reading its database.
 const MAX_START: Duration = Duration::from_secs(300);
 /// How long another server may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -193,7 +195,8 @@ async fn wait_until_back(service: &RollingService, before: u64) -> Result<(), Ap
         let is_back = child.generation > before && child.state == State::Running(Role::Voter);
         is_back || child.state == State::Failed
     });
-    match tokio::time::timeout(MAX_START, is_over).await {
+    let max_start = timeout::scaled(MAX_START, datastore::file_size(&service.cluster.context.data));
+    match tokio::time::timeout(max_start, is_over).await {
         Ok(Ok(child)) if child.state != State::Failed => Ok(()),
         Ok(Err(_)) => Err(PartFailure::Stopping.into()),
         _ => Err(PartFailure::NotBack.into()),

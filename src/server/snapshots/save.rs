@@ -12,12 +12,14 @@ use crate::clock;
 use crate::compression::Compression;
 use crate::config::options::DEFAULT_DATA_DIR;
 use crate::datadir::Datastore;
+use crate::datastore;
 use crate::error::{AppError, Code, ErrorReport, Exit, diagnostic};
 use crate::etcd::client::{ClientError, EtcdClient, MemberSource, NotHealthy};
 use crate::host;
 use crate::job::{CancelOnDrop, JobControl};
 use crate::log_failure;
 use crate::plan::snapshot_name::{NamePrefix, ON_DEMAND};
+use crate::plan::timeout;
 use crate::server::snapshots::service::{SnapshotService, dir, refresh_history};
 use crate::server::snapshots::uploads::attempt::UploadError;
 use crate::server::token;
@@ -27,7 +29,7 @@ use crate::snapshot::save::request::{LiveSource, SaveRequest};
 use crate::snapshot::save::{self, SaveError};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a snapshot waits for an etcd that is being restarted.
+/// How long a snapshot waits for an etcd that is being restarted, in addition to the time for reading its database.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Takes one, and uploads it if configured or requested. A failed upload is not a failure of the snapshot.
@@ -249,7 +251,8 @@ async fn is_back(service: &SnapshotService) -> bool {
         return false;
     }
     let serves = child.wait_for(|status| matches!(status.state, State::Running(_) | State::Failed));
-    tokio::time::timeout(RESTART_TIMEOUT, serves).await.is_ok_and(|status| status.is_ok())
+    let timeout = timeout::scaled(RESTART_TIMEOUT, datastore::file_size(&service.context.data));
+    tokio::time::timeout(timeout, serves).await.is_ok_and(|status| status.is_ok())
 }
 
 /// The file of the plain name that RKE1's pages expect, in the directory that they name if this is the one server that may have it. Without it,

@@ -65,3 +65,19 @@ fn a_client_that_stops_reading_its_snapshot_holds_up_neither_writers_nor_the_log
     assert_eq!(serde_json::from_str::<serde_json::Value>(verified.succeeds()).unwrap()["items"][0]["keys"], KEYS);
     node.stop();
 }
+
+/// `HashKV` reads the whole database, but used to be cut off after 5 s.
+#[test]
+fn a_slow_hash_of_the_live_data_is_waited_for() {
+    let _timed = Timed::start();
+    let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::scan=1*off->1*sleep(5500)");
+    node.start_ready();
+    node.access().put("key").unwrap();
+    let name = save(&node);
+    let verified = node.quorate(&["etcd-snapshot", "verify", &name, "--against-live", "-o", "json"]);
+    assert_eq!(
+        serde_json::from_str::<serde_json::Value>(verified.succeeds()).unwrap()["items"][0]["same_as_live"],
+        true
+    );
+    node.stop();
+}

@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::datadir::DataDir;
 use crate::error::{AppError, diagnostic};
 use crate::etcd::client::{ClientError, EtcdClient, LiveHash};
+use crate::plan::timeout;
 use crate::snapshot::verify::Verified;
 
 /// The timeout of the status request.
@@ -46,8 +47,9 @@ pub(super) fn compare(config: &Config, verified: &Verified) -> Result<bool, AppE
     let (revision, ours) = (verified.inspection.revision, verified.inspection.hash_kv);
     let live = block_on(async {
         let status = status::fetch(&data, REQUEST_TIMEOUT).await?;
-        let mut client =
-            EtcdClient::connect(&data, &status.local_client_url).await.map_err(AgainstLive::Unreachable)?;
+        let size = status.member.as_ref().map_or(0, |member| member.db_size.unsigned_abs());
+        let connected = EtcdClient::connect_for(&data, &status.local_client_url, timeout::scan(size)).await;
+        let mut client = connected.map_err(AgainstLive::Unreachable)?;
         Ok::<_, AppError>(client.hash_kv(revision).await)
     })??;
     let path = verified.path.clone();

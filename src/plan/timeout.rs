@@ -1,0 +1,40 @@
+//! Timeouts for work that grows with the database. They are generous, because a slow disk is not a failure.
+
+use std::time::Duration;
+
+/// The slowest rate at which a database is expected to be read, copied or loaded.
+const MIN_BYTES_PER_SECOND: u64 = 4 << 20;
+/// The slowest rate of a compaction, which syncs the disk after every small batch of deletions.
+const MIN_COMPACTED_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The timeout of a request that reads a whole database, if the database is empty.
+const BASE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Extends `base` by the time that it may take to read a database of this size.
+#[must_use]
+pub fn scaled(base: Duration, bytes: u64) -> Duration {
+    base.saturating_add(Duration::from_secs(bytes / MIN_BYTES_PER_SECOND))
+}
+
+/// The timeout of a request that reads or rewrites a whole database of this size, such as HashKV.
+#[must_use]
+pub fn scan(bytes: u64) -> Duration {
+    scaled(BASE_TIMEOUT, bytes)
+}
+
+/// The timeout of a compaction of a database of this size.
+#[must_use]
+pub fn compaction(bytes: u64) -> Duration {
+    2 * BASE_TIMEOUT + Duration::from_secs(bytes / MIN_COMPACTED_BYTES_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_grow_with_the_database() {
+        for (bytes, expected) in [(0, [60, 120]), (100 << 20, [85, 220]), (8 << 30, [2108, 8312])] {
+            assert_eq!([scan(bytes), compaction(bytes)].map(|timeout| timeout.as_secs()), expected, "{bytes}");
+        }
+    }
+}
