@@ -204,7 +204,8 @@ async fn compact(service: &MaintenanceService) -> Result<(i64, bool), AppError> 
     Ok((compact_revision, is_compacted))
 }
 
-/// Another member may have ordered it a moment ago, and then etcd does not wait for it. SQLite has no other members.
+/// Another member may have ordered it a moment ago, and then etcd does not wait for it. The server of an SQL datastore
+/// finishes a compaction by itself before it defragments.
 async fn wait_for_compaction(service: &MaintenanceService, revision: i64, timeout: Duration) -> Result<(), AppError> {
     if !service.context.binary.datastore.is_etcd() {
         return Ok(());

@@ -442,6 +442,8 @@ pub fn empty_log(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Size of the database in bytes: all pages, and those that are in use.
 pub fn size(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
+    // Tests only delay this, to imitate a busy machine.
+    let _ = crate::faults::point("sql::measure");
     // After each commit: parsed once.
     let number = |pragma| connection.prepare_cached(pragma)?.query_row([], |row| row.get::<_, i64>(0));
     let size = number("PRAGMA page_size")?;

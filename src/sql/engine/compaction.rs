@@ -52,7 +52,7 @@ impl Engine {
     }
 
     /// Removes all rows that the last compaction has made superfluous.
-    async fn remove_rows(&self) -> Result<(), Refusal> {
+    pub(super) async fn remove_rows(&self) -> Result<(), Refusal> {
         let _one = self.shared.compacting.lock().await;
         let revision = self.shared.compacted();
         if self.shared.finished.load(Ordering::Acquire) >= revision {

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, Seek as _, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rusqlite::Connection;
@@ -65,8 +66,12 @@ impl Engine {
         Ok(reader)
     }
 
-    /// Makes the file as small as its contents. Writers wait.
+    /// Makes the file as small as its contents. Writers wait. When it returns, [`Self::size`] has the new size.
     pub async fn defragment(&self) -> Result<(), Refusal> {
+        // The rows of a compaction that another server or client has ordered may still be there.
+        if self.compacted() >= 0 {
+            self.remove_rows().await?;
+        }
         let shared = self.shared.clone();
         let needed = self.size().1;
         let free = crate::host::free_bytes(shared.store.dir());
@@ -74,7 +79,15 @@ impl Engine {
         if free.is_some_and(|free| free < 2 * needed) {
             return Err(Refusal::NoRoom(crate::text::format_bytes(2 * needed)));
         }
-        Ok(self.alone(move |connection| shared.store.rewrite(connection)).await??)
+        let rewrite = move |connection: &Connection| {
+            shared.store.rewrite(connection)?;
+            // The writer measures the size only after it has answered, and clients ask for it at once.
+            let (all, used) = store::size(connection).map_err(|source| shared.store.failed("read", source))?;
+            shared.size.0.store(all, Ordering::Relaxed);
+            shared.size.1.store(used, Ordering::Relaxed);
+            Ok::<_, StoreError>(())
+        };
+        Ok(self.alone(rewrite).await??)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
+use etcd_client::{Txn, TxnOp};
 use quorate::error::Code;
 
 use super::{SQLITE, member, migrate, node, restore, save};
@@ -50,10 +51,51 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
     eventually("a refused write", || access.put_value("large", &value).is_none().then_some(()));
     let codes = || node.status_json()["problems"].to_string();
     eventually("the problem", || codes().contains(Code::DiskFull.name()).then_some(()));
+    assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
+    assert!(access.put_value("large", &value).is_none(), "the disk was no longer full during the read");
     fs::remove_file(&filler).unwrap();
     eventually("a write", || access.put_value("after", "2"));
     assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
     eventually("no problem", || node.status_json()["healthy"].as_bool().filter(|healthy| *healthy));
+    node.stop();
+}
+
+/// The size from before the defragmentation used to be reported, so that `space --free` failed although it had freed the space.
+#[test]
+fn space_is_freed_at_the_first_try() {
+    let _timed = Timed::start();
+    let node = node().arg("--etcd-quota-backend-bytes=4MiB").arg("--etcd-auto-defrag=false");
+    let mut node = node.env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
+    node.start_ready();
+    let (access, value) = (node.access(), "x".repeat(950 << 10));
+    let mut keys = (0..).map(|number| format!("k/{number}"));
+    eventually("the quota to be reached", || access.put_value(&keys.next()?, &value).is_none().then_some(()));
+    node.quorate(&["space", "--free"]).fails(Code::QuotaStillFull, &[]);
+    node.etcdctl(&["del", "k/", "--prefix"]);
+    node.quorate(&["space", "--free"]).succeeds();
+    node.etcdctl(&["put", "small", "x"]);
+    node.stop();
+}
+
+/// On a shared database, every server but the first defragments after a compaction that it has not waited for.
+#[test]
+fn a_defragmentation_finishes_the_compaction_before_it() {
+    let _timed = Timed::start();
+    let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
+    node.start_ready();
+    let access = node.access();
+    let size = access.ask(async |_| {
+        let mut client = access.connect_for(kit::DEADLINE).await.ok()?;
+        let puts: Vec<TxnOp> = (0..64).map(|number| TxnOp::put(format!("k/{number}"), vec![1; 8000], None)).collect();
+        let mut revision = 0;
+        for _ in 0..6 {
+            revision = client.txn(Txn::new().and_then(puts.clone())).await.ok()?.header()?.revision();
+        }
+        client.compact(revision, None).await.ok()?;
+        client.defragment().await.ok()?;
+        Some(client.status().await.ok()?.db_size())
+    });
+    assert!(size.unwrap() < 2 * 64 * 8000, "{size:?}");
     node.stop();
 }
 
