@@ -11,9 +11,10 @@ use std::path::Path;
 use rusqlite::{Connection, OpenFlags};
 
 use crate::boltdb::membership::Membership;
-use crate::datadir::{self, DataDir, Datastore, SQLITE_FILE, SQLITE_LOG};
+use crate::datadir::{self, DataDir, Datastore, SQLITE_FILE, SQLITE_LOCK, SQLITE_LOG};
 use crate::durable::{self, DirError, DirHandle, NewDir, OnPath as _, WriteError};
 use crate::error::diagnostic;
+use crate::sql::continuity::check::{self, Files, LogMismatch};
 use crate::sql::engine::image;
 use crate::sql::import::{ImportError, import};
 use crate::sql::store::{Identity, StoreError};
@@ -46,7 +47,9 @@ impl AtRest {
     fn open(data: &DataDir, member: &DirHandle) -> Result<Option<Self>, DatastoreError> {
         let Some(file) = member.file(SQLITE_FILE)? else { return Ok(None) };
         let log = member.file(SQLITE_LOG)?.filter(|log| log.metadata().is_ok_and(|found| found.len() > 0));
-        let Some(log) = log else {
+        // The pages of a foreign log would damage the data.
+        let is_foreign = log_mismatch(member)? == Some(LogMismatch::Foreign);
+        let Some(log) = log.filter(|_| !is_foreign) else {
             let connection = open_unchanged(&file).map_err(|source| failed(member, source))?;
             return Ok(Some(Self { connection, _copy: None }));
         };
@@ -60,6 +63,17 @@ impl AtRest {
         let connection = opened.map_err(|source| failed(member, source))?;
         Ok(Some(Self { connection, _copy: Some(copy) }))
     }
+}
+
+/// Checks the write-ahead log of the datastore SQLite in the directory `member`. `None` if no commit is lost, or it has another datastore.
+pub fn log_mismatch(member: &DirHandle) -> Result<Option<LogMismatch>, DatastoreError> {
+    if datadir::datastore_of(member)? != Some(Datastore::Sqlite) {
+        return Ok(None);
+    }
+    let Some(database) = member.file(SQLITE_FILE)? else { return Ok(None) };
+    let (log, lock) = (member.file(SQLITE_LOG)?, member.file(SQLITE_LOCK)?);
+    let files = Files { database: &database, log: log.as_ref(), lock: lock.as_ref() };
+    Ok(check::check(files).on("read", member.path())?.mismatch)
 }
 
 /// The data in the directory `member` as an etcd database; `None` if there is none. No server may run on it.

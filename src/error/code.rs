@@ -238,6 +238,9 @@ codes! {
     DatabaseWentBack "database-went-back" Refused
         "The PostgreSQL or MySQL database that servers share lacks changes that this server has: it was restored by its administrator, a standby took over that did not have them, or it is another one. No server writes to it.",
         "If it is the wrong one, correct `datastore-endpoint`. If it is the right one, restore a state of it that has the changes.";
+    SqliteWalMismatch "sqlite-wal-mismatch" Refused
+        "The write-ahead log of the datastore SQLite, `state.db-wal`, is missing, damaged, or does not belong to `state.db`. Serving the files as they are would lose acknowledged writes and reuse their revisions.",
+        "Restore a snapshot: `quorate server --cluster-reset --cluster-reset-restore-path=latest`. Or accept the older state that is left, under a higher revision: `quorate server --cluster-reset`.";
     DatastoreUnfit "datastore-unfit" Refused
         "The datastore cannot do what was asked for: an SQLite file has one server, no users and roles, and no etcd whose version could change.",
         "Read the message. `quorate datastore migrate --to etcd` moves the data into an etcd, which can.";

@@ -103,7 +103,12 @@ impl Operation<'_> {
         });
         let inspection = inspected.await??;
         let needed = replay::size(self.data);
-        let mut report = self.common(kind, needed, &inspection, inspection.revision)?;
+        let mut notes = Vec::new();
+        let after = match self.revision_bump(kind, &mut notes)? {
+            0 => inspection.revision,
+            raise => plan::bumped(inspection.revision.max(revision_in_use(self.data)), raise)?,
+        };
+        let mut report = RecoveryReport { notes, ..self.common(kind, needed, &inspection, after)? };
         if self.data.datastore() == Some(Datastore::Etcd) {
             report.notes.push("log entries after the database are kept, but not counted here".into());
         }

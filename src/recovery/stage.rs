@@ -19,6 +19,7 @@ use crate::job::blocking;
 use crate::pki::bootstrap::BootstrapRecord;
 use crate::plan::etcd_version::{self, DataFacts};
 use crate::plan::reset_elsewhere;
+use crate::plan::restore::DEFAULT_REVISION_BUMP;
 use crate::plan::start::DataState;
 use crate::recovery::build::{self, Built, DataDirSpec, ExpectedCluster};
 use crate::recovery::error::ResetError;
@@ -33,6 +34,7 @@ use crate::recovery::{replay, retired};
 use crate::snapshot::browse;
 use crate::snapshot::file::{self, SnapshotFile};
 use crate::snapshot::verify::VerifyError;
+use crate::sql::store::StoreError;
 
 /// The copy in which an etcd applies the log.
 const REPLAY: &str = "replay";
@@ -95,7 +97,7 @@ impl Operation<'_> {
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
         let place = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
         let work = place.clear(data)?;
-        let raise = if kind == OperationKind::Restore { self.config.cluster_reset_bump_revision } else { 0 };
+        let raise = self.revision_bump(kind, &mut report.notes)?;
         let spec = self.spec(expected, (raise, self.above.unwrap_or_else(|| revision_in_use(data))))?;
         // Damaged data is no reason not to restore a snapshot.
         // What an undo brings back has nothing of what was written since.
@@ -140,6 +142,28 @@ impl Operation<'_> {
         journal.expected = Some(ExpectedData::of(&built.inspection, built.size));
         self.stage_identity(identity, &mut report).await?;
         Ok(Prepared { journal, report, member })
+    }
+
+    /// By how much the operation bumps the revision. A reset does so only if SQLite has lost commits, whose revisions clients have seen.
+    ///
+    /// # Errors
+    /// If a migration would carry such a loss into another datastore unnoticed.
+    pub(crate) fn revision_bump(&self, kind: OperationKind, notes: &mut Vec<String>) -> Result<u64, AppError> {
+        let configured = self.config.cluster_reset_bump_revision;
+        match kind {
+            OperationKind::Restore => return Ok(configured),
+            OperationKind::Reset | OperationKind::Migration => {}
+            OperationKind::Undo => return Ok(0),
+        }
+        let Some(member) = self.data.open_member()? else { return Ok(0) };
+        let Some(mismatch) = datastore::log_mismatch(&member)? else { return Ok(0) };
+        if kind == OperationKind::Migration {
+            return Err(StoreError::Log { member: self.data.etcd_member(), mismatch }.into());
+        }
+        notes.push(format!(
+            "{mismatch}. The older state is accepted, and the revision is bumped so that it does not go back"
+        ));
+        Ok(configured.max(DEFAULT_REVISION_BUMP))
     }
 
     /// The number of members in the present database of an etcd, if readable.

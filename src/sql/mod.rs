@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod child;
+pub mod continuity;
 pub mod engine;
 pub mod flags;
 pub mod import;

@@ -6,24 +6,29 @@
 //!
 //! A commit is durable when it returns: with `journal_mode=WAL` and `synchronous=FULL`, SQLite syncs the log after each transaction
 //! (`PRAGMA synchronous` on sqlite.org). `state.lock` keeps a second server out, because SQLite itself would let it write. The file is
-//! built under another name: if `state.db` exists, it is complete.
+//! built under another name: if `state.db` exists, it is complete. A database whose write-ahead log has lost commits is not opened
+//! (`continuity`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
 
+use super::continuity::check::{self, Files, Finding, LogMismatch};
+use super::continuity::session::{self, Session};
 use crate::boltdb::keyspace::{Change, Record, Revision};
-use crate::datadir::{SQLITE_APPLICATION, SQLITE_FILE, SQLITE_FORMAT, SQLITE_LOCK};
-use crate::durable::{self, WriteError};
+use crate::datadir::{Datastore, SQLITE_APPLICATION, SQLITE_FILE, SQLITE_FORMAT, SQLITE_LOCK, SQLITE_LOG};
+use crate::durable::{self, OnPath as _, WriteError};
 use crate::error::diagnostic;
 use crate::host::files::{self, try_lock};
 use crate::host::{self, disk};
 
 /// While it is built.
 const NEW_FILE: &str = "state.db.new";
+/// `continuity` expects `setting` to be the third table, and to fit into one page.
 const TABLES: &str = "
     CREATE TABLE log (id INTEGER PRIMARY KEY, rev INTEGER NOT NULL, sub INTEGER NOT NULL, kind INTEGER NOT NULL, creation INTEGER NOT NULL,
         version INTEGER NOT NULL, lease INTEGER NOT NULL, key BLOB NOT NULL, value BLOB NOT NULL);
@@ -51,6 +56,8 @@ pub enum StoreError {
     Replaced(PathBuf),
     #[error("there is no database in {}", .0.display())]
     Missing(PathBuf),
+    #[error("the data in {} is not served, because it would go back in time: {mismatch}", member.display())]
+    Log { member: PathBuf, mismatch: LogMismatch },
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -61,6 +68,10 @@ diagnostic! { StoreError [Write] {
     Self::Foreign(_) => DataUnreadable("run the quorate that wrote it, or restore a snapshot"),
     Self::Replaced(_) => DatabaseMissing("save a snapshot before the server is stopped: quorate etcd-snapshot save"),
     Self::Missing(_) => DatabaseMissing("restore a snapshot"),
+    Self::Log { .. } => SqliteWalMismatch(
+        "restore the newest snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest. Or accept the older state that \
+        is left, under a higher revision: quorate server --cluster-reset. Both keep the present files"
+    ),
     error if error.is_full() => NoSpace("free space on its disk"),
     error if error.is_read_only() => DiskReadOnly("find out why (dmesg), repair the file system, and mount it again"),
     error if error.is_damaged() => DatabaseDamaged("restore a snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest"),
@@ -87,8 +98,11 @@ impl StoreError {
             || path.parent().is_some_and(|dir| disk::disk_usage(dir).is_ok_and(|usage| usage.is_read_only))
     }
 
-    fn is_damaged(&self) -> bool {
-        matches!(self.code_of_sqlite(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+    /// The files cannot be used as they are.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        matches!(self, Self::Log { .. })
+            || matches!(self.code_of_sqlite(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
     }
 
     /// Another start would find the same.
@@ -171,7 +185,11 @@ pub struct Store {
     /// The file that was opened first: another one may get its name.
     identity: (u64, u64),
     is_rewriting: AtomicBool,
-    _lock: File,
+    /// Closing the last connection does not remove the write-ahead log.
+    keeps_log: bool,
+    /// Stamps the commits, if this file is the datastore and not a copy.
+    session: Mutex<Option<Session>>,
+    lock: File,
 }
 
 impl Store {
@@ -182,7 +200,13 @@ impl Store {
     pub fn open(member: &Path) -> Result<Self, StoreError> {
         let path = member.join(SQLITE_FILE);
         let Ok(identity) = files::identity(&path) else { return Err(StoreError::Missing(member.to_path_buf())) };
-        let store = Self { _lock: lock(member)?, path, identity, is_rewriting: AtomicBool::new(false) };
+        let lock = lock(member)?;
+        let finding = check_log(member, &lock)?;
+        if let Some(mismatch) = finding.mismatch {
+            return Err(StoreError::Log { member: member.to_path_buf(), mismatch });
+        }
+        let (is_rewriting, session) = (AtomicBool::new(false), Mutex::new(None));
+        let store = Self { path, identity, is_rewriting, keeps_log: finding.needs_log, session, lock };
         let connection = store.connect()?;
         let number = |pragma| connection.pragma_query_value::<i32, _>(None, pragma, |row| row.get(0));
         let found = number("application_id").and_then(|application| Ok((application, number("user_version")?)));
@@ -197,6 +221,38 @@ impl Store {
         }
     }
 
+    /// Like [`Self::open`], for a server that has no other copy of the data. It must call [`Self::begin_session`] before it writes.
+    pub fn open_standalone(member: &Path) -> Result<Self, StoreError> {
+        Ok(Self { keeps_log: true, ..Self::open(member)? })
+    }
+
+    /// From now on, [`Self::commit`] records what the next start needs to notice a lost write-ahead log.
+    pub fn begin_session(&self) -> Result<(), StoreError> {
+        let lock_path = self.dir().join(SQLITE_LOCK);
+        let mut session = Session::new(&self.lock, &lock_path).on("look at", &lock_path)?;
+        match session.begin(&self.connect()?).map_err(|source| self.failed("write", source)) {
+            Err(error) if !error.may_pass() => return Err(error),
+            // A server on a full disk still starts and answers reads.
+            _ => *self.session.lock() = Some(session),
+        }
+        Ok(())
+    }
+
+    /// Commits the open transaction of the connection that writes.
+    pub fn commit(&self, connection: &Connection) -> rusqlite::Result<()> {
+        match self.session.lock().as_mut() {
+            Some(session) => session.commit(connection),
+            None => connection.prepare_cached("COMMIT")?.execute([]).map(drop),
+        }
+    }
+
+    /// Moves the whole write-ahead log into the database, and records that the server has stopped cleanly.
+    pub fn close(&self, connection: &Connection) -> rusqlite::Result<()> {
+        // First, because the stamp needs room in the log.
+        empty_log(connection)?;
+        self.session.lock().take().map_or(Ok(()), |session| session.end(connection))
+    }
+
     /// Makes a database in the directory `member`, with what `fill` writes. It appears complete and durable, or not at all.
     ///
     /// # Errors
@@ -206,11 +262,13 @@ impl Store {
         identity: Identity,
         fill: impl FnOnce(&Connection) -> rusqlite::Result<()>,
     ) -> Result<(), StoreError> {
-        let _lock = lock(member)?;
+        let lock = lock(member)?;
         let (path, new) = (member.join(SQLITE_FILE), member.join(NEW_FILE));
         if path.exists() {
             return Err(StoreError::InUse(path));
         }
+        // It may have the receipt of a database that was deleted.
+        durable::set_length(&lock, &member.join(SQLITE_LOCK), 0)?;
         for left in [new.clone(), member.join(format!("{NEW_FILE}-journal"))] {
             durable::remove_file(&left)?;
         }
@@ -248,6 +306,7 @@ impl Store {
     pub fn connect(&self) -> Result<Connection, StoreError> {
         let open = || {
             let connection = Connection::open_with_flags(&self.path, flags())?;
+            session::keep_log(&connection, self.keeps_log)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
             connection.set_prepared_statement_cache_capacity(32);
             connection
@@ -293,6 +352,25 @@ impl Store {
 fn flags() -> OpenFlags {
     // Never creates one: an empty database in place of a deleted one would serve nothing as if it were all.
     OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX
+}
+
+/// Checks that no commit is lost, unless the file is the copy of a shared database. No connection may be open in this process: closing
+/// any descriptor of the file would release its locks (sqlite.org/howtocorrupt.html).
+fn check_log(member: &Path, lock: &File) -> Result<Finding, WriteError> {
+    if [Datastore::Postgres, Datastore::Mysql]
+        .iter()
+        .filter_map(|one| one.mark())
+        .any(|mark| member.join(mark).exists())
+    {
+        return Ok(Finding::default());
+    }
+    let (path, log_path) = (member.join(SQLITE_FILE), member.join(SQLITE_LOG));
+    let database = File::open(&path).on("read", &path)?;
+    let log = match File::open(&log_path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        opened => Some(opened.on("read", &log_path)?),
+    };
+    check::check(Files { database: &database, log: log.as_ref(), lock: Some(lock) }).on("read", member)
 }
 
 fn lock(member: &Path) -> Result<File, StoreError> {

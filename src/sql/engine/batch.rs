@@ -240,8 +240,7 @@ impl<'w> Batch<'w> {
             self.store(|connection| store::set(connection, SILENT_CHANGES, count))?;
             self.shared.silent_changes.store(count, Ordering::Relaxed);
         }
-        let committed = self.connection.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([]));
-        committed.map(|_| ()).map_err(|source| self.fail(source))
+        self.shared.store.commit(self.connection).map_err(|source| self.fail(source))
     }
 
     /// Forgets everything that this batch has done.

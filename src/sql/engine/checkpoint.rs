@@ -9,7 +9,7 @@ use tokio::sync::mpsc::WeakSender;
 
 use super::handle::Job;
 use super::shared::Shared;
-use crate::sql::store;
+use crate::sql::store::Store;
 
 /// Pages in the log after which they are copied: 16 MiB.
 pub(super) const PAGES: u64 = 4096;
@@ -45,9 +45,9 @@ pub(super) fn run(shared: &Arc<Shared>, connection: &Connection, writer: &WeakSe
 }
 
 /// Copies everything and empties the log, unless a reader needs it still. The last connection that is closed removes it.
-pub(super) fn finish(connection: &Connection) {
+pub(super) fn finish(store: &Store, connection: &Connection) {
     let _ = connection.busy_timeout(LAST_WAIT);
-    let _ = store::empty_log(connection);
+    let _ = store.close(connection);
 }
 
 /// Copies what no reader needs. True if everything was copied.

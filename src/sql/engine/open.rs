@@ -25,7 +25,9 @@ const AFTER_LEADER: Duration = Duration::from_secs(3);
 impl Engine {
     /// Loads the database in the directory `member`, and starts the thread that writes. Blocks.
     pub fn open(member: &Path, settings: Settings) -> Result<Self, Refusal> {
-        writer::start(Arc::new(load::load(Store::open(member)?, settings, None)?), None)
+        let shared = load::load(Store::open_standalone(member)?, settings, None)?;
+        shared.store.begin_session()?;
+        writer::start(Arc::new(shared), None)
     }
 
     /// The same for the copy of a database that others write to, too. Returns when it has all that they have written.

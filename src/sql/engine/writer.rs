@@ -127,7 +127,7 @@ impl Thread {
         drop(self.long_log);
         let _ = self.copying.join();
         self.shared.values.close();
-        checkpoint::finish(&self.connection);
+        checkpoint::finish(&self.shared.store, &self.connection);
     }
 
     /// Runs a batch that begins with `first`. Returns a job that has to run after it.

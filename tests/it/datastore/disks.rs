@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use etcd_client::{Txn, TxnOp};
 use quorate::error::Code;
 
+use super::wal::crash;
 use super::{SQLITE, member, migrate, node, restore, save};
 use crate::kit::{self, Etcd, Mount, Node, Timed, Writer, eventually};
 
@@ -23,9 +24,7 @@ fn nothing_acknowledged_is_lost_with_the_power() {
     for loss in 0..losses {
         writer.wait_for_more(50 + loss % 7 * 20);
         // Everything ends at once: a process that outlived its disk could answer a client still.
-        let child = node.child_pid().unwrap();
-        node.kill_launcher();
-        assert!(kit::eventually_gone(child));
+        crash(&mut node);
         disk.lose_power();
         disk.restore_power();
         node.start_ready();

@@ -6,6 +6,7 @@ mod disks;
 mod large;
 mod peers;
 pub mod shared;
+mod wal;
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -1,0 +1,136 @@
+//! Decides whether a database and its write-ahead log still have every commit. It only reads, and must run before SQLite opens the files,
+//! because SQLite would merge them.
+
+use std::fs::File;
+use std::io;
+
+use super::log::{self, LogStamps, read_at};
+use super::receipt::{self, Receipt};
+use super::stamp::{PAGE_NUMBER, Stamp};
+
+/// Why a database must not be served as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LogMismatch {
+    #[error("state.db-wal is missing although the server did not stop cleanly, so the newest writes may be lost")]
+    Missing,
+    #[error("state.db-wal was deleted, cut off or damaged, and at least {commits} of the newest commits are lost")]
+    Incomplete { commits: u64 },
+    /// Applying this log would mix the pages of two different states.
+    #[error(
+        "state.db-wal does not belong to this state.db: one of them was replaced by a copy from another time, or is damaged"
+    )]
+    Foreign,
+}
+
+/// The files of a `member` directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Files<'a> {
+    pub database: &'a File,
+    pub log: Option<&'a File>,
+    pub lock: Option<&'a File>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Finding {
+    pub mismatch: Option<LogMismatch>,
+    /// The last server did not stop cleanly, so the next check will expect a log.
+    pub needs_log: bool,
+}
+
+/// Checks the files. A database whose header is damaged passes, because SQLite reports that better.
+pub fn check(files: Files<'_>) -> io::Result<Finding> {
+    let mut header = [0; 18];
+    if !read_at(files.database, &mut header, 0)? || !header.starts_with(b"SQLite format 3\0") {
+        return Ok(Finding::default());
+    }
+    let page_size = u16::from_be_bytes([header[16], header[17]]);
+    let mut page = vec![0; usize::from(page_size)];
+    if page_size < 512 || !read_at(files.database, &mut page, u64::from(PAGE_NUMBER - 1) * u64::from(page_size))? {
+        return Ok(Finding::default());
+    }
+    let database = Stamp::in_page(&page);
+    let log = files.log.map(|log| log::read(log, page.len())).transpose()?;
+    let receipt = files.lock.map(receipt::read).transpose()?.flatten();
+    let needs_log = recovered(database, log.as_ref()).is_some_and(|stamp| stamp.is_open);
+    Ok(Finding { mismatch: judge(database, log.as_ref(), receipt), needs_log })
+}
+
+/// The stamp of the state that SQLite will serve.
+fn recovered(database: Option<Stamp>, log: Option<&LogStamps>) -> Option<Stamp> {
+    log.and_then(|log| log.committed.last().copied()).or(database)
+}
+
+/// `database` is `None` if its stamp cannot be read, as after a power loss during a checkpoint.
+fn judge(database: Option<Stamp>, log: Option<&LogStamps>, receipt: Option<Receipt>) -> Option<LogMismatch> {
+    let (committed, ignored) = log.map_or((&[][..], &[][..]), |log| (&log.committed[..], &log.ignored[..]));
+    // A log continues its database, or has already been copied into it in part.
+    if let (Some(database), Some(first)) = (database, committed.first())
+        && !first.follows(database)
+        && !committed.contains(&database)
+    {
+        return Some(LogMismatch::Foreign);
+    }
+    let recovered = recovered(database, log)?;
+    // The last commit in a log may have been interrupted. The one before it was durable, or the last would not have begun.
+    let in_log = ignored.iter().filter(|stamp| stamp.session == recovered.session);
+    let in_log = in_log.map(|stamp| stamp.commit.saturating_sub(1));
+    let durable = in_log.chain(receipt.map(|receipt| receipt.stamp.commit)).max().unwrap_or_default();
+    if durable > recovered.commit {
+        return Some(LogMismatch::Incomplete { commits: durable - recovered.commit });
+    }
+    // Another program, such as the sqlite3 shell, may have merged the log into the database and removed it.
+    let is_complete = receipt.is_some_and(|receipt| receipt.is_latest && receipt.stamp == recovered);
+    (log.is_none() && recovered.is_open && !is_complete).then_some(LogMismatch::Missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LogMismatch::{Foreign, Incomplete, Missing};
+    use super::*;
+
+    /// Commits 1 to 4 belong to a session that stopped cleanly, and the later ones to a session that crashed.
+    fn stamp(commit: u64) -> Stamp {
+        (1..=commit).fold(Stamp::default(), |last, commit| last.next(if commit <= 4 { 100 } else { 200 }, commit != 4))
+    }
+
+    fn log(committed: &[u64], ignored: &[u64]) -> LogStamps {
+        let stamps = |commits: &[u64]| commits.iter().copied().map(stamp).collect();
+        LogStamps { committed: stamps(committed), ignored: stamps(ignored) }
+    }
+
+    #[test]
+    fn crashes_pass_and_lost_commits_do_not() {
+        let latest = |commit| Some(Receipt { stamp: stamp(commit), is_latest: true });
+        let before_reboot = |commit| Some(Receipt { stamp: stamp(commit), is_latest: false });
+        let lost = |commits| Some(Incomplete { commits });
+        for (case, database, log, receipt, expected) in [
+            ("never stamped", Some(0), None, None, None),
+            ("never stamped, crashed", Some(0), Some(log(&[], &[])), None, None),
+            ("killed in the first start", Some(0), Some(log(&[1], &[])), None, None),
+            ("stopped cleanly", Some(4), None, None, None),
+            ("killed while stopping", Some(1), Some(log(&[2, 3, 4], &[])), latest(3), None),
+            ("killed while starting", Some(4), Some(log(&[5], &[])), latest(5), None),
+            ("killed", Some(5), Some(log(&[6, 7], &[])), latest(7), None),
+            ("killed in a checkpoint", Some(7), Some(log(&[6, 7, 8], &[])), latest(8), None),
+            ("killed in a reused log", Some(8), Some(log(&[9], &[7, 8])), latest(9), None),
+            ("power loss in a commit", Some(5), Some(log(&[6], &[7])), before_reboot(5), None),
+            ("power loss in a checkpoint", None, Some(log(&[6, 7], &[])), before_reboot(6), None),
+            ("hot copy", Some(5), Some(log(&[6], &[])), None, None),
+            ("log merged by another program", Some(7), None, latest(7), None),
+            ("log deleted", Some(5), None, latest(8), lost(3)),
+            ("log deleted, receipt lost", Some(5), None, None, Some(Missing)),
+            ("log deleted, receipt outdated", Some(5), None, before_reboot(5), Some(Missing)),
+            ("log emptied", Some(5), Some(log(&[], &[])), latest(6), lost(1)),
+            ("last commit damaged", Some(5), Some(log(&[6], &[7])), latest(7), lost(1)),
+            ("log damaged, receipt lost", Some(5), Some(log(&[6], &[8, 9])), None, lost(2)),
+            ("log damaged before the checkpoint", Some(8), Some(log(&[6], &[8])), None, Some(Foreign)),
+            ("cold copy under a leftover log", Some(4), Some(log(&[6, 7], &[])), None, Some(Foreign)),
+            ("unstamped copy under a leftover log", Some(0), Some(log(&[6], &[])), None, Some(Foreign)),
+            ("old log next to a newer database", Some(7), Some(log(&[2, 3], &[])), None, Some(Foreign)),
+        ] {
+            assert_eq!(judge(database.map(stamp), log.as_ref(), receipt), expected, "{case}");
+        }
+        let of_a_clone = Stamp { session: 300, ..stamp(5) };
+        assert_eq!(judge(Some(of_a_clone), Some(&log(&[6], &[])), None), Some(Foreign));
+    }
+}
