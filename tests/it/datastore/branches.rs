@@ -112,11 +112,18 @@ fn a_released_snapshot_with_a_single_child_branch_is_good_and_every_restore_repa
 
 /// Shows that the tests above would notice the panic.
 #[test]
-#[ignore = "waits for the timeouts of etcdctl; make soak runs it"]
+#[ignore = "tests etcd rather than quorate; make soak runs it"]
 fn etcd_panics_on_the_released_snapshot_without_the_repair() {
     let Some(etcd) = Etcd::find("3.5") else { return };
     let dir = tempfile::tempdir().unwrap();
     let snapshot = dir.path().join("snapshot.db");
     fs::write(&snapshot, Command::new("gzip").args(["-dc", &released_snapshot()]).output().unwrap().stdout).unwrap();
-    assert!(!survives_a_compaction(&etcd, &restore_with_etcdutl(&etcd, &snapshot)));
+    // bbolt rebalances its pages in a random order, and a few orders avoid the panic.
+    let panics = |_| {
+        let data = restore_with_etcdutl(&etcd, &snapshot);
+        let has_survived = survives_a_compaction(&etcd, &data);
+        fs::remove_dir_all(data).unwrap();
+        !has_survived
+    };
+    assert!((0..5).any(panics));
 }
