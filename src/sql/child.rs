@@ -42,8 +42,8 @@ use crate::random::random;
 
 /// How long streams have for their last answer.
 const LAST_ANSWERS: Duration = Duration::from_millis(20);
-/// How long the writer may take to end.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the writer may take to end, which includes a checkpoint of the whole log. The launcher kills this process after 30 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long this process has to run before it may replace itself. After an exit, the launcher waits longer each time.
 const LEAST_TIME: Duration = Duration::from_millis(500);
 /// Between two tries to reach the database that servers share.
