@@ -12,12 +12,12 @@ use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
 /// The commits whose data is kept.
 const RELEASED: [&str; 1] = ["bb1b1c1"];
 
-fn tar(args: &[&str], dir: &Path, archive: &Path) {
+pub fn tar(args: &[&str], dir: &Path, archive: &Path) {
     let done = Command::new("tar").args(args).arg(archive).arg("-C").arg(dir).arg(".").status().unwrap();
     assert!(done.success(), "{}", archive.display());
 }
 
-fn pack(dir: &Path, archive: &Path) {
+pub fn pack(dir: &Path, archive: &Path) {
     tar(&["-cSz", "--exclude=*.sock", "--exclude=./data", "-f"], dir, archive);
 }
 

@@ -5,6 +5,7 @@ mod differential;
 mod disks;
 mod large;
 mod peers;
+mod released;
 pub mod shared;
 mod wal;
 
