@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::config::client_certificates::{self, ClientCertificate};
 use crate::config::datastore;
-use crate::config::datastore::SharedConfig;
+use crate::config::datastore::{Resolution, SharedConfig};
 use crate::config::layers::{Builder, Reader, Resolved};
 use crate::config::model::{
     Config, DashboardConfig, EtcdConfig, LogFormat, MaintenanceConfig, OwnCertificate, SnapshotConfig,
@@ -363,6 +363,7 @@ fn shared(builder: &mut Builder<'_>) -> Option<SharedConfig> {
         connections: builder
             .one(&options::DATASTORE_MAX_OPEN_CONNECTIONS, |text| text.parse().ok())
             .unwrap_or_default(),
+        resolution: Resolution::default(),
     })
 }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use crate::config::layers::{Builder, Resolved};
+use crate::config::layers::{Builder, Reader, Resolved};
 use crate::config::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS};
 use crate::config::options::{self, OptionKind, Spec};
 use crate::config::problem::ConfigProblem;
-use crate::config::rke1;
 use crate::config::value_types::{self, EtcdArg, millis};
+use crate::config::{rke1, shared_database};
 use crate::host::HostFacts;
 use crate::text::escape_control;
 
@@ -138,11 +138,22 @@ pub(super) fn datastore(builder: &mut Builder<'_>, config: &Config) {
     }
 }
 
-/// True for a problem that is no reason to keep a server from its data: a mistake in `server` or `datastore-endpoint`, which it does not use any
-/// more, or a file for object storage that is missing, which the first upload reports.
-pub(super) fn is_harmless_with_data(problem: &ConfigProblem, config: &Config) -> bool {
+/// True for a problem that is no reason to keep a server from its data: a mistake in an option that it does not use any more, or a missing
+/// file for object storage, which the first upload reports. `server` is only used for the first start, and so is `datastore-endpoint` unless
+/// the data is in a shared database.
+pub(super) fn is_harmless_with_data(problem: &ConfigProblem, config: &Config, reader: Reader) -> bool {
+    const OF_DATABASE: [&Spec; 4] = [
+        &options::DATASTORE_ENDPOINT,
+        &options::DATASTORE_CAFILE,
+        &options::DATASTORE_CERTFILE,
+        &options::DATASTORE_KEYFILE,
+    ];
     let is_of = |spec: &Spec, mark: &str| problem.message.starts_with(&format!("`{}`{mark} ", spec.name));
-    let is_unused = is_of(&options::SERVER, "") || is_of(&options::DATASTORE_ENDPOINT, "");
+    let is_of_database = OF_DATABASE.into_iter().any(|spec| is_of(spec, ""));
+    if is_of_database && reader == Reader::Server && shared_database::is_in_use(config) {
+        return false;
+    }
+    let is_unused = is_of(&options::SERVER, "") || is_of_database;
     let is_of_backups = is_of(&options::ETCD_S3_ENDPOINT_CA, ":") || is_of(&options::ETCD_S3_CONFIG_FILE, ":");
     // The data is where they say, and has its token.
     let is_odd = [value_types::IS_TEMPLATE, value_types::IS_FILE].iter().any(|why| problem.message.ends_with(why));

@@ -11,7 +11,7 @@ use crate::config::model::Config;
 use crate::config::options::{self, OPTIONS, Spec};
 use crate::config::problem::{self, ConfigProblem, OptionOrigin, log_filter_problem};
 use crate::config::raw::{self, RawOptions, command};
-use crate::config::{build, checks, files, value_types};
+use crate::config::{build, checks, datastore, files, shared_database, value_types};
 use crate::environment;
 use crate::error::{Code, Diagnostic};
 use crate::host::HostFacts;
@@ -71,6 +71,9 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
             built.as_ref().is_some_and(|config| config.cluster_reset) && is_about_a_reset(problem)
         });
     problems.extend(mistakes);
+    if let Some(config) = &mut built {
+        warnings.extend(shared_database::resolve(&resolved, config, reader, &mut problems));
+    }
     let restores = built.as_ref().is_some_and(|config| config.cluster_reset_restore_path.is_some());
     for note in &given.notes {
         if restores && note.message == value_types::IS_EMPTY && is_about_object_storage(note) {
@@ -95,7 +98,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
         ));
     }
     if let Some(config) = &built {
-        let is_harmless = |problem: &ConfigProblem| checks::is_harmless_with_data(problem, config);
+        let is_harmless = |problem: &ConfigProblem| checks::is_harmless_with_data(problem, config, reader);
         let (harmless, harmful) = problems.into_iter().partition(is_harmless);
         problems = harmful;
         warnings.extend::<Vec<ConfigProblem>>(harmless);
@@ -135,6 +138,9 @@ fn is_about_a_reset(problem: &ConfigProblem) -> bool {
 
 /// A URL is a secret only if it contains a password.
 fn has_secret(spec: &Spec, text: &str) -> bool {
+    if let Some(masked) = Some(text).filter(|_| *spec == options::DATASTORE_ENDPOINT).and_then(datastore::masked) {
+        return masked != text;
+    }
     let may_be_public = spec.name == "etcd-s3-proxy" || *spec == options::DATASTORE_ENDPOINT;
     spec.secret && (!may_be_public || text.contains('@') || text.contains("password="))
 }

@@ -6,7 +6,7 @@
 //! | sources | `raw` (flags and variables), `files`, `yaml` (with line numbers), `merge` (entries of files), `layers` (precedence) |
 //! | files of other programs | `kubernetes` recognises them, `rke1` translates a `cluster.yml` |
 //! | single values | `value_types`, `server_url`, `datastore`, `s3`, `client_certificates`, `token_file` |
-//! | the whole | `build` makes the [`Config`] of `model`, `checks` compares options, `load` does all steps |
+//! | the whole | `build` makes the [`Config`] of `model`, `checks` compares options, `shared_database` completes the endpoint, `load` does all steps |
 //! | what is said | `problem`, `suggest` (the intended name), `print`, `dashboard_file` |
 //!
 //! All problems are reported at once, and nothing starts with an invalid configuration. This module reads files, and never uses the
@@ -30,6 +30,7 @@ mod raw;
 mod rke1;
 pub mod s3;
 pub mod server_url;
+mod shared_database;
 pub mod suggest;
 mod token_file;
 mod value_types;

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use crate::config::datastore::{self, SharedConfig};
 use crate::config::layers::Resolved;
 use crate::config::model::Config;
 use crate::config::options::{self, OPTIONS, OptionKind, Spec};
@@ -35,7 +36,9 @@ pub fn print(resolved: &Resolved, config: &Config) -> String {
 fn shown(spec: &Spec, resolved: &Resolved, config: &Config) -> String {
     let found = resolved.all(spec);
     if spec.secret {
-        return if found.is_empty() { "~".into() } else { MASK.into() };
+        let Some((text, _)) = found.first() else { return "~".into() };
+        let masked = datastore::masked(text).filter(|_| spec.kind == OptionKind::Datastore);
+        return masked.map_or_else(|| MASK.into(), |masked| scalar(&masked));
     }
     let texts: Vec<String> = match found.is_empty() {
         // Defaults that depend on the host.
@@ -68,11 +71,13 @@ fn scalar(text: &str) -> String {
 }
 
 fn origins(spec: &Spec, resolved: &Resolved, config: &Config) -> String {
+    let other_sources = config.shared.iter().filter(|_| spec.kind == OptionKind::Datastore);
     let distinct: BTreeSet<String> = resolved
         .all(spec)
         .iter()
         .filter(|(_, origin)| *origin != OptionOrigin::Default)
         .map(|(_, origin)| origin.to_string())
+        .chain(other_sources.flat_map(SharedConfig::other_sources).map(str::to_owned))
         .collect();
     if !distinct.is_empty() {
         return distinct.into_iter().collect::<Vec<_>>().join(", ");

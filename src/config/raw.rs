@@ -93,7 +93,9 @@ pub(super) fn check(spec: &Spec, text: &str, origin: &OptionOrigin, problems: &m
         let message = match text.trim() {
             "" => format!("`{}` {requirement}, and is empty", spec.name),
             // The wrong part is reported already, and another part may be a password.
-            _ if spec.kind == OptionKind::Endpoint => format!("`{}` {requirement}", spec.name),
+            _ if matches!(spec.kind, OptionKind::Endpoint | OptionKind::Datastore) => {
+                format!("`{}` {requirement}", spec.name)
+            }
             _ => format!("`{}` {requirement}, not `{}`", spec.name, crate::text::escape_control(shown)),
         };
         let invisible = text.chars().find_map(yaml::blank);

@@ -6,7 +6,7 @@ use std::str::FromStr as _;
 
 use crate::compression::Compression;
 use crate::config::client_certificates;
-use crate::config::datastore::Datastore;
+use crate::config::datastore;
 use crate::config::options::{self, Arity, OptionKind, Spec};
 use crate::config::server_url::{ServerUrl, is_host_name, is_label};
 use crate::config::yaml;
@@ -28,7 +28,7 @@ impl OptionKind {
             Self::Switch => (switch(text).is_some(), "must be true or false"),
             Self::Text | Self::Path => (!text.trim().is_empty(), "must have a value"),
             Self::ServerUrl => return text.parse::<ServerUrl>().map(drop).map_err(|error| error.to_string()),
-            Self::Datastore => return text.parse::<Datastore>().map(drop).map_err(|error| error.to_string()),
+            Self::Datastore => return datastore::check(text),
             Self::Endpoint => return crate::config::s3::endpoint::check_endpoint(text),
             Self::Snapshot => {
                 (!text.trim().is_empty(), "must name the snapshot to restore: a name, a path or s3://BUCKET/KEY")
@@ -122,6 +122,10 @@ const QUOTES: [(char, char); 7] =
 /// The value that `text` means; `text` itself if it means none.
 pub(super) fn meaning(spec: &Spec, text: &str) -> String {
     let text = trim(text);
+    // An endpoint contains names and a password, so its case is never changed. Its parser accepts keywords in any case.
+    if spec.kind == OptionKind::Datastore {
+        return trim(unquoted(text).unwrap_or(text)).to_owned();
+    }
     if !may_have_quotes(spec) && spec.kind.check(text).is_err() {
         let bare = trim(unquoted(text).unwrap_or(text));
         let lower = bare.to_lowercase();

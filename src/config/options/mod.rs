@@ -253,7 +253,7 @@ pub const DATASTORE_ENDPOINT: Spec = noted(
         "datastore-endpoint",
         OptionKind::Datastore,
         "",
-        "Where the data is kept: sqlite:// is one file for one server; postgres://… and mysql://… are databases that servers share. Without effect once this server has data.",
+        "Where the data is kept: sqlite:// is one file for one server; postgres://… and mysql://… are databases that servers share. A new address or password takes effect after a restart. Existing data is only moved to another kind of datastore by quorate datastore migrate.",
     )),
 );
 
@@ -263,14 +263,19 @@ pub const DATASTORE_CAFILE: Spec = noted(
         "datastore-cafile",
         OptionKind::Path,
         "",
-        "The CA of a PostgreSQL or MySQL server. With it, the server has to show a certificate with its name.",
+        "The only CA that is trusted for a PostgreSQL or MySQL server. The host name is checked too, unless the endpoint has sslmode=verify-ca or require.",
     ),
 );
 
-pub const DATASTORE_CERTFILE: Spec =
-    spec("datastore-certfile", OptionKind::Path, "", "The client certificate for a PostgreSQL or MySQL server.");
+pub const DATASTORE_CERTFILE: Spec = spec(
+    "datastore-certfile",
+    OptionKind::Path,
+    "",
+    "The client certificate for a PostgreSQL or MySQL server. Requires datastore-keyfile.",
+);
 
-pub const DATASTORE_KEYFILE: Spec = spec("datastore-keyfile", OptionKind::Path, "", "The key of datastore-certfile.");
+pub const DATASTORE_KEYFILE: Spec =
+    spec("datastore-keyfile", OptionKind::Path, "", "The unencrypted private key of datastore-certfile.");
 
 pub const DATASTORE_MAX_OPEN_CONNECTIONS: Spec = spec(
     "datastore-max-open-connections",

@@ -1,0 +1,82 @@
+//! Keeps a server that has data on the database that it has been using.
+//!
+//! The same endpoint can come to mean another database: quorate 0.2.0 ignored `PGDATABASE` and converted some endpoints to lower case, and
+//! a command that is run from a shell does not have the environment of the service. So a value only changes when the operator changes it in
+//! the endpoint. The exception is a value other than the database name that already came from a variable or a service file, which follows
+//! that source.
+
+use super::parameters::{Parameter, Parameters, SECRETS};
+use super::shared_config::SharedConfig;
+use super::syntax;
+use crate::text::escape_control;
+
+/// The parameters that select the data. The user is among them because PostgreSQL's default schema is named after the user.
+const SELECTING: [&str; 7] = ["host", "hostaddr", "socket", "port", "dbname", "user", "options"];
+/// Other parameters that quorate 0.2.0 may have read differently. They are only kept if the endpoint itself sets them.
+const CASE_SENSITIVE: [&str; 6] = ["password", "search_path", "role", "sslrootcert", "sslcert", "sslkey"];
+
+/// Restores the values of the `previous` start in `effective`, for the parameters that are unchanged in the endpoint's text (`written`).
+/// Returns a warning for each value that it restores.
+pub(super) fn keep_previous(previous: &SharedConfig, written: &Parameters, effective: &mut Parameters) -> Vec<String> {
+    let address = previous.address.reveal();
+    let (Some(mut used), Ok(written_before)) =
+        (previous.resolution.parameters.clone(), syntax::parameters(previous.kind, address))
+    else {
+        return Vec::new();
+    };
+    used.make_paths_absolute();
+    let may_be_lower_cased = previous.resolution.is_from_0_2 && address == address.to_lowercase();
+    let mut warnings = Vec::new();
+    for name in SELECTING.into_iter().chain(CASE_SENSITIVE) {
+        let (now, before) = (written.value(name), written_before.value(name));
+        let is_unchanged =
+            now == before || (may_be_lower_cased && now.map(str::to_lowercase) == before.map(str::to_lowercase));
+        let applies = if now.is_some() { used.value(name).is_some() } else { SELECTING.contains(&name) };
+        let (wanted, kept) = (effective.find(name), used.find(name));
+        if !is_unchanged || !applies || effective.value(name) == used.value(name) || may_change(name, wanted, kept) {
+            continue;
+        }
+        warnings.push(warning(name, wanted, kept));
+        effective.remove(name);
+        if let Some(kept) = kept {
+            effective.insert(kept.clone());
+        }
+    }
+    warnings
+}
+
+fn may_change(name: &str, wanted: Option<&Parameter>, kept: Option<&Parameter>) -> bool {
+    let is_inherited = |parameter: Option<&Parameter>| parameter.is_some_and(|parameter| parameter.source.is_some());
+    let selects_schema = |parameter: Option<&Parameter>| {
+        parameter.is_some_and(|options| {
+            ["search_path", "search-path", "role="].iter().any(|word| options.keyword().contains(word))
+        })
+    };
+    match name {
+        "dbname" => false,
+        "options" if !selects_schema(wanted) && !selects_schema(kept) => true,
+        _ => is_inherited(wanted) && is_inherited(kept),
+    }
+}
+
+fn warning(name: &str, wanted: Option<&Parameter>, kept: Option<&Parameter>) -> String {
+    if SECRETS.contains(&name) {
+        return "this server keeps logging in with the password as quorate 0.2.0 read it, which is in lower case or has a space for each +; \
+                write that password in the endpoint"
+            .to_owned();
+    }
+    let shown = |parameter: &Parameter| format!("{name}={}", escape_control(&parameter.value));
+    let with_source = |parameter: &Parameter| match &parameter.source {
+        Some(source) => format!("{} from {source}", shown(parameter)),
+        None => shown(parameter),
+    };
+    let decision = match (kept.map(shown), wanted.map(with_source)) {
+        (Some(kept), Some(wanted)) => format!("keeps using {kept} instead of {wanted}"),
+        (Some(kept), None) => format!("keeps using {kept}"),
+        (None, wanted) => format!("ignores {}", wanted.unwrap_or_default()),
+    };
+    format!(
+        "this server already has data, so it {decision}; write the value that you want in the endpoint, so that new servers use the same \
+         database"
+    )
+}
