@@ -3,6 +3,7 @@
 mod branches;
 mod differential;
 mod disks;
+mod endpoints;
 mod large;
 mod peers;
 mod released;

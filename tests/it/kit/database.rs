@@ -454,7 +454,11 @@ impl Database {
     pub fn endpoint(&self, name: &str) -> String {
         let dir = self.dir.path().join("data").display().to_string();
         match self.kind {
-            Kind::Postgres | Kind::Postgres18 => format!("postgres://root@{}/{name}", dir.replace('/', "%2F")),
+            Kind::Postgres | Kind::Postgres18 => {
+                // The name of the socket contains the port.
+                let port = self.setup.port.map(|port| format!(":{port}")).unwrap_or_default();
+                format!("postgres://root@{}{port}/{name}", dir.replace('/', "%2F"))
+            }
             Kind::Mariadb | Kind::Mysql => format!("mysql://root@unix({dir}/socket)/{name}"),
         }
     }

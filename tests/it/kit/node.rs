@@ -272,6 +272,7 @@ impl Node {
                 || text.starts_with("ETCD")
                 || text == "FAILPOINTS"
                 || text.starts_with("AWS_")
+                || text.starts_with("PG")
                 || text.to_uppercase().ends_with("_PROXY")
                 || text == "NOTIFY_SOCKET"
             {
