@@ -261,7 +261,7 @@ mod tests {
         let mut problems = Vec::new();
         let resolved = layers::resolve(&given, &FileValues::default(), &mut problems);
         let config = build(&resolved, &host, Reader::Server, &mut problems).unwrap();
-        problems.retain(|problem| !is_harmless_with_data(problem, &config));
+        problems.retain(|problem| !is_harmless_with_data(problem, &config, Reader::Server));
         let messages = problems.into_iter().map(|problem| problem.message).collect();
         (messages, begins_and_joins(&resolved, &config).is_some())
     }

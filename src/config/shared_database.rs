@@ -1,6 +1,6 @@
 //! Completes the configuration of a shared database from the environment and from files, and reports what is wrong with the result.
 
-use crate::config::datastore::{Circumstances, Datastore, LibpqEnvironment, SharedConfig, TlsFile};
+use crate::config::datastore::{Circumstances, Datastore, Endpoint, LibpqEnvironment, SharedConfig, TlsFile};
 use crate::config::layers::{Reader, Resolved};
 use crate::config::model::Config;
 use crate::config::options;
@@ -53,7 +53,7 @@ pub(super) fn resolve(
 
 /// Checks the TLS files now, because the server would otherwise wait for the database without ever being able to connect.
 fn file_problems(resolved: &Resolved, shared: &SharedConfig) -> Vec<ConfigProblem> {
-    let Some(endpoint) = shared.endpoint().ok().filter(|endpoint| endpoint.may_use_tls()) else { return Vec::new() };
+    let Some(endpoint) = shared.endpoint().ok().filter(Endpoint::may_use_tls) else { return Vec::new() };
     let errors = [endpoint.authorities().err(), endpoint.client_certificate().err()];
     let problems = errors.into_iter().flatten().map(|error| {
         let (option, parameter) = match error.file {
