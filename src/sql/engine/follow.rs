@@ -141,7 +141,7 @@ impl Engine {
                     }
                     Err(error) => Err(error),
                 },
-                _ if following.was_asked() => Ok(()),
+                _ if following.was_asked() && turn % beats != 2 => Ok(()),
                 _ => self.look(following, &mut link).await,
             };
             turn += 1;
@@ -224,7 +224,15 @@ async fn answer(following: &Following, mut questions: mpsc::Receiver<Answer>) {
     let mut link = Link::of(following.pool.clone());
     let mut waiting = Vec::new();
     while questions.recv_many(&mut waiting, MOST_WAITING).await > 0 {
-        let newest = link.newest().await.map_err(Refusal::from);
+        let known = *following.position.borrow();
+        let newest = async {
+            let newest = link.newest().await?;
+            match known.compare(link.look(known.seq).await?) {
+                LastEntry::Gone => Err(DatabaseError::WentBack { known: known.seq, newest }),
+                LastEntry::Here | LastEntry::Overtaken => Ok(newest),
+            }
+        };
+        let newest = newest.await.map_err(Refusal::from);
         following.is_asked();
         for question in waiting.drain(..) {
             let _ = question.send(newest.clone());

@@ -78,13 +78,10 @@ impl Journal {
         })
     }
 
-    /// Whether no other server has added an entry since.
+    /// Returns whether this server's last entry is also the database's last entry.
     pub fn is_newest(&mut self) -> Result<bool, DatabaseError> {
-        let known = self.position.seq;
-        match self.runtime.block_on(self.link.newest())? {
-            newest if newest < known => Err(DatabaseError::WentBack { known, newest }),
-            newest => Ok(newest == known),
-        }
+        let found = self.runtime.block_on(self.link.look(self.position.seq))?;
+        Ok(self.position.compare(found) == LastEntry::Here && !found.1)
     }
 
     /// Some of the entries that follow, in order; none if this is the last.
@@ -97,16 +94,11 @@ impl Journal {
         let Self { runtime, link, .. } = self;
         runtime.block_on(async {
             let found = link.after(known).await?;
-            match found.first() {
-                Some(first) if first.seq != known + 1 => Err(DatabaseError::Trimmed(known)),
-                Some(_) => Ok(found),
-                None if known == 0 => Ok(found),
-                // Since the first question, others may have added entries.
-                None => match position.compare(link.look(known).await?) {
-                    LastEntry::Here => Ok(found),
-                    LastEntry::Overtaken => Err(DatabaseError::Trimmed(known)),
-                    LastEntry::Gone => Err(DatabaseError::WentBack { known, newest: link.newest().await? }),
-                },
+            // The check comes second, so it also covers a failover between the two statements.
+            match position.compare(link.look(known).await?) {
+                LastEntry::Gone => Err(DatabaseError::WentBack { known, newest: link.newest().await? }),
+                LastEntry::Here if found.first().is_none_or(|first| first.seq == known + 1) => Ok(found),
+                LastEntry::Here | LastEntry::Overtaken => Err(DatabaseError::Trimmed(known)),
             }
         })
     }

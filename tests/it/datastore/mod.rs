@@ -4,6 +4,7 @@ mod branches;
 mod differential;
 mod disks;
 mod endpoints;
+mod history;
 mod large;
 mod peers;
 mod released;

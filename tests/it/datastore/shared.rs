@@ -10,13 +10,13 @@ use quorate::error::Code;
 use crate::kit::database::{Database, Kind, PgBouncer, Proxy, Setup};
 use crate::kit::{Etcd, Node, Ports, Timed, Writer, eventually};
 
-const TOKEN: &str = "token: a-long-password-for-a-test\n";
+pub const TOKEN: &str = "token: a-long-password-for-a-test\n";
 
 pub fn server(database: &Database, name: &str, more: &str) -> Node {
     server_at(&database.endpoint("cluster"), name, more)
 }
 
-fn server_at(endpoint: &str, name: &str, more: &str) -> Node {
+pub fn server_at(endpoint: &str, name: &str, more: &str) -> Node {
     let mut node = Node::new(&Etcd::usual());
     node.name = name.into();
     node.listening().config(&format!("datastore-endpoint: \"{endpoint}\"\n{more}"))
@@ -28,6 +28,7 @@ macro_rules! on_each {
         mod mariadb { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Mariadb); })+ }
     };
 }
+pub(super) use on_each;
 
 on_each! {
     lost_connections_change_nothing_that_was_answered
@@ -629,7 +630,7 @@ fn a_database_that_went_back_in_time_is_refused_and_brought_forward(kind: Kind) 
 }
 
 /// Servers write keys of their own from time to time.
-fn have_the_same(one: &Node, other: &Node) {
+pub fn have_the_same(one: &Node, other: &Node) {
     eventually("equal data", || (one.access().hash_kv()? == other.access().hash_kv()?).then_some(()));
 }
 
