@@ -91,8 +91,6 @@ impl Api {
         if self.engine.alarms().has(member, kind) == is_raised {
             return Ok(false);
         }
-        let is_changed = self.engine.write(move |batch| batch.set_alarm(member, kind, is_raised)).await?;
-        self.engine.alarms().set(member, kind, is_raised);
-        Ok(is_changed)
+        self.engine.write(move |batch| batch.set_alarm(member, kind, is_raised)).await
     }
 }

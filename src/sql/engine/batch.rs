@@ -64,7 +64,6 @@ pub struct Batch<'w> {
     silent: i64,
     /// The same for other servers, if there are any.
     draft: Option<Draft>,
-    /// What another server has done, and this one has to follow.
     news: Vec<News>,
     /// What the answer to the request has that is being run.
     share: Share,
@@ -81,7 +80,7 @@ pub(super) struct Committed {
     pub(super) news: Vec<News>,
 }
 
-/// What follows from an entry of another server once it is stored here.
+/// A change to the state in memory that takes effect when the batch is committed.
 pub(super) enum News {
     Compaction(i64),
     Alarm(u64, AlarmType, bool),
@@ -609,7 +608,8 @@ impl<'w> Batch<'w> {
 
     /// Schedules a compaction. Returns the revision of the header.
     pub fn schedule_compaction(&mut self, revision: i64) -> Done<i64> {
-        if revision <= self.shared.compacted() {
+        let is_covered = |news: &News| matches!(news, News::Compaction(scheduled) if revision <= *scheduled);
+        if revision <= self.shared.compacted() || self.news.iter().any(is_covered) {
             return Err(Refusal::Compacted);
         }
         if revision > self.revision {
@@ -617,16 +617,22 @@ impl<'w> Batch<'w> {
         }
         let mark = keyspace::revision_key(revision);
         self.set_pair(Pair { bucket: Bucket::Meta, key: COMPACTION, value: Some(&mark) })?;
+        self.news.push(News::Compaction(revision));
         Ok(self.revision)
     }
 
     /// Raises or lowers an alarm. Returns whether that changed anything.
     pub fn set_alarm(&mut self, member: u64, kind: AlarmType, is_raised: bool) -> Done<bool> {
         let key = alarm::key(member, kind);
-        if self.shared.alarms.has(member, kind) == is_raised {
+        let in_this_batch = self.news.iter().rev().find_map(|news| match *news {
+            News::Alarm(of, alarm, is_raised) if (of, alarm) == (member, kind) => Some(is_raised),
+            _ => None,
+        });
+        if in_this_batch.unwrap_or_else(|| self.shared.alarms.has(member, kind)) == is_raised {
             return Ok(false);
         }
         self.set_pair(Pair { bucket: Bucket::Alarm, key: &key, value: is_raised.then_some(b"") })?;
+        self.news.push(News::Alarm(member, kind, is_raised));
         Ok(true)
     }
 }

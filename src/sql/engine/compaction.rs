@@ -1,76 +1,68 @@
-//! Removes history: first from what readers see, in one step, then the rows, a few at a time between the batches of others.
+//! Compaction: removes old versions from the index, then deletes their rows in small steps between other writes.
+//!
+//! A row that has left the index must be deleted before any later row of the same key. Otherwise a tombstone could
+//! disappear while an older value remains, and the key would come back at the next start.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rusqlite::params_from_iter;
+use tokio::sync::MutexGuard;
 
 use super::handle::Engine;
 use super::refusal::Refusal;
 use crate::boltdb::keyspace;
+use crate::sql::log::{Level, log};
 use crate::sql::store;
 
-/// Keys of the index that are looked at while all others wait.
+/// How many keys are compacted each time the index is locked.
 const KEYS_AT_ONCE: usize = 1000;
-/// Rows that are removed with one commit: those who wait for it hardly notice.
+/// How many rows are deleted in one commit. Few enough that other writes hardly notice.
 const ROWS_AT_ONCE: usize = 64;
-/// Rows that are put in order before they are removed: 8 MiB of numbers.
+/// How many row IDs are collected and sorted before they are deleted (8 MiB).
 const SORTED: usize = 1 << 20;
-/// Between two tries after the disk was full.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Engine {
-    /// Compacts the history before `revision`. With `physical`, returns when the rows are gone. The revision of the header.
+    /// Compacts the history before `revision` and returns the current revision. With `physical`, it also waits until
+    /// the rows are deleted.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<i64, Refusal> {
         let scheduled = self.write(move |batch| batch.schedule_compaction(revision)).await;
-        if let Err(Refusal::Compacted) = scheduled
-            && physical
-        {
-            // The caller wants to know that the rows are gone, also those of an earlier one.
-            drop(self.shared.compacting.lock().await);
+        if physical && matches!(scheduled, Ok(_) | Err(Refusal::Compacted)) {
+            drop(self.remove_compacted_rows().await?);
         }
-        let header = scheduled?;
-        self.shared.compacted.fetch_max(revision, Ordering::AcqRel);
-        self.shared.hub.compact(revision);
-        let engine = self.clone();
-        let removed = tokio::spawn(async move { engine.remove_rows().await });
-        if physical {
-            removed.await.map_err(|_| Refusal::Stopped)??;
-        }
-        Ok(header)
+        scheduled
     }
 
-    /// Ends the compactions that an earlier process or another server has begun. Never returns.
+    /// Deletes the rows of each compaction, whichever server or process scheduled it. Never returns.
     pub(super) async fn finish_compaction(&self) {
         loop {
-            while self.shared.compacted() >= 0 && self.remove_rows().await.is_err() {
-                tokio::time::sleep(PAUSE).await;
+            while let Err(error) = self.remove_compacted_rows().await {
+                log(Level::Warn, "cannot finish the compaction; retrying", &[("error", &error)]);
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            // Another server may begin the next one.
             self.shared.compact_now.notified().await;
         }
     }
 
-    /// Removes all rows that the last compaction has made superfluous.
-    pub(super) async fn remove_rows(&self) -> Result<(), Refusal> {
-        let _one = self.shared.compacting.lock().await;
+    /// Deletes all rows that the last compaction made obsolete. No other row is deleted while the returned guard is
+    /// held. If this fails or is cancelled, the next call continues where it stopped.
+    pub(super) async fn remove_compacted_rows(&self) -> Result<MutexGuard<'_, VecDeque<i64>>, Refusal> {
+        let mut pending = self.shared.compacting.lock().await;
         let revision = self.shared.compacted();
         if self.shared.finished.load(Ordering::Acquire) >= revision {
-            return Ok(());
+            return Ok(pending);
         }
-        let (mut after, mut rows) = (None, Vec::new());
+        let mut after = None;
         loop {
+            let mut rows = Vec::new();
             after = self.shared.index_mut().compact(revision, after.as_deref(), KEYS_AT_ONCE, &mut rows);
-            let is_last = after.is_none();
-            if is_last || rows.len() >= SORTED {
-                // Those that were written together are on the same pages; the order of the keys would change a page for each row.
-                rows.sort_unstable();
-                for some in rows.chunks(ROWS_AT_ONCE) {
-                    self.remove_some(some).await?;
-                }
-                rows.clear();
+            pending.extend(rows);
+            if after.is_none() || pending.len() >= SORTED {
+                self.remove_rows(&mut pending).await?;
             }
-            if is_last {
+            if after.is_none() {
                 break;
             }
             tokio::task::yield_now().await;
@@ -79,27 +71,30 @@ impl Engine {
         self.write(move |batch| batch.store(|rows| store::set_pair(rows, "meta", b"finishedCompactRev", &mark)))
             .await?;
         self.shared.finished.fetch_max(revision, Ordering::AcqRel);
-        Ok(())
+        Ok(pending)
     }
 
-    async fn remove_some(&self, rows: &[i64]) -> Result<(), Refusal> {
-        for row in rows {
-            self.shared.values.forget(*row);
-        }
-        loop {
-            let some = rows.to_vec();
-            let removed = self.write(move |batch| {
-                batch.store(|connection| {
-                    let marks = vec!["?"; some.len()].join(",");
-                    let mut delete = connection.prepare_cached(&format!("DELETE FROM log WHERE id IN ({marks})"))?;
-                    delete.execute(params_from_iter(&some)).map(|_| ())
-                })
-            });
-            match removed.await {
-                // They are out of the index: if these rows stayed, they would not be removed before the next start.
-                Err(Refusal::TimedOut | Refusal::Store(_)) => tokio::time::sleep(PAUSE).await,
-                done => return done,
+    /// Deletes these rows, oldest first. A row leaves the list only after its deletion was committed.
+    async fn remove_rows(&self, pending: &mut VecDeque<i64>) -> Result<(), Refusal> {
+        // This order also keeps rows that share a page together.
+        pending.make_contiguous().sort_unstable();
+        while !pending.is_empty() {
+            let rows: Vec<i64> = pending.iter().take(ROWS_AT_ONCE).copied().collect();
+            let count = rows.len();
+            for row in &rows {
+                self.shared.values.forget(*row);
             }
+            self.write(move |batch| {
+                batch.store(|connection| {
+                    let marks = vec!["?"; rows.len()].join(",");
+                    let mut delete = connection.prepare_cached(&format!("DELETE FROM log WHERE id IN ({marks})"))?;
+                    delete.execute(params_from_iter(&rows)).map(|_| ())
+                })
+            })
+            .await?;
+            pending.drain(..count);
         }
+        pending.shrink_to_fit();
+        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! `HashKV`, as etcd computes it (`server/storage/mvcc/hash.go`), so that two servers can be compared.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::handle::Engine;
 use super::refusal::Refusal;
@@ -24,9 +25,9 @@ impl Engine {
     /// Hashes everything up to `revision`; 0 for the newest.
     pub async fn hash_kv(&self, revision: i64) -> Result<KeyHash, Refusal> {
         self.confirm().await?;
-        // With the rows of an unfinished compaction the hash would be another one.
-        let _settled = self.shared.compacting.lock().await;
-        let (newest, compacted) = (self.shared.revision(), self.shared.compacted());
+        // Rows of an unfinished compaction would change the hash.
+        let _settled = self.remove_compacted_rows().await?;
+        let (newest, compacted) = (self.shared.revision(), self.shared.finished.load(Ordering::Acquire));
         if revision > 0 && revision < compacted {
             return Err(Refusal::Compacted);
         }

@@ -70,7 +70,7 @@ impl Engine {
     pub async fn defragment(&self) -> Result<(), Refusal> {
         // The rows of a compaction that another server or client has ordered may still be there.
         if self.compacted() >= 0 {
-            self.remove_rows().await?;
+            drop(self.remove_compacted_rows().await?);
         }
         let shared = self.shared.clone();
         let needed = self.size().1;

@@ -1,5 +1,6 @@
 //! What requests, the writer and background tasks share.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -54,11 +55,11 @@ pub struct Shared {
     pub(super) size: (AtomicU64, AtomicU64),
     /// Pages in the write-ahead log that are not in the database yet.
     pub(super) log_pages: Arc<AtomicU64>,
-    /// One physical compaction at a time; hashes and snapshots wait for it.
-    pub(super) compacting: tokio::sync::Mutex<()>,
+    /// Rows that a compaction has removed from the index but not deleted yet. The lock allows one compaction at a time.
+    pub(super) compacting: tokio::sync::Mutex<VecDeque<i64>>,
     /// Others write to the same database.
     pub(super) following: Option<Following>,
-    /// Another server has compacted.
+    /// Notified when a compaction was scheduled, on this server or another one.
     pub(super) compact_now: Notify,
     /// Why the writer has ended.
     pub(super) failure: watch::Sender<Option<Refusal>>,

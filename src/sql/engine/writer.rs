@@ -206,6 +206,16 @@ impl Thread {
         }
         self.next_row = committed.next_row;
         self.shared.revision.store(committed.revision, Ordering::Release);
+        for news in &committed.news {
+            match *news {
+                News::Alarm(member, kind, is_raised) => self.shared.alarms.set(member, kind, is_raised),
+                News::Compaction(revision) => {
+                    self.shared.compacted.fetch_max(revision, Ordering::AcqRel);
+                    self.shared.hub.compact(revision);
+                    self.shared.compact_now.notify_one();
+                }
+            }
+        }
         if let (Some(following), Some(journal)) = (&self.shared.following, &self.journal) {
             following.position.send_replace(journal.position);
         }
@@ -216,16 +226,6 @@ impl Thread {
         self.shared.hub.publish(committed.changes);
         if committed.is_written {
             self.measure();
-        }
-        for news in committed.news {
-            match news {
-                News::Alarm(member, kind, is_raised) => self.shared.alarms.set(member, kind, is_raised),
-                News::Compaction(revision) => {
-                    self.shared.compacted.fetch_max(revision, Ordering::AcqRel);
-                    self.shared.hub.compact(revision);
-                    self.shared.compact_now.notify_one();
-                }
-            }
         }
     }
 
