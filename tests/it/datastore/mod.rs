@@ -8,6 +8,7 @@ mod history;
 mod large;
 mod peers;
 mod released;
+mod settings;
 pub mod shared;
 mod wal;
 
