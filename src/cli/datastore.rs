@@ -48,6 +48,9 @@ struct MigrateArgs {
     /// Show what would be done, without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Leave a shared database even if other servers still use it, or it cannot be reached
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     options: ServerOptions,
 }
@@ -69,7 +72,12 @@ pub(super) fn run(global: &RawOptions, args: &Args) -> Result<Exit, AppError> {
         return Ok(Exit::Done);
     }
     // Clients go on with the same leases.
-    let asked =
-        ResetOptions { migrate_to: Some(target), dry_run: args.dry_run, keep_leases: true, ..ResetOptions::default() };
+    let asked = ResetOptions {
+        migrate_to: Some(target),
+        dry_run: args.dry_run,
+        force: args.force,
+        keep_leases: true,
+        ..ResetOptions::default()
+    };
     reset::act(&config, &warnings, &asked)
 }

@@ -95,7 +95,14 @@ fn absent(target: &ControlTarget, error: ControlError) -> AppError {
     match &error {
         ControlError::NotRunning(_) => match starting::read(data.root()) {
             Some(state) => Starting(state).into(),
-            None => error.into(),
+            None => match crate::cluster::last_refusal::read(data) {
+                Some(refusal) => {
+                    let because = vec![format!("it stopped with {}: {}", refusal.code.name(), refusal.message)];
+                    crate::error::ErrorReport { because, next: refusal.next, ..crate::error::ErrorReport::of(&error) }
+                        .into()
+                }
+                None => error.into(),
+            },
         },
         _ => error.into(),
     }

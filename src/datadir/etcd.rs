@@ -73,12 +73,13 @@ impl Datastore {
 /// That of a `member` directory, whose data decides which server runs on it, whatever the configuration says; `None` if there is no data yet.
 pub fn datastore_of(member: &DirHandle) -> Result<Option<Datastore>, DirError> {
     let has = |name: &str| member.stat(name).map(|found| found.is_some());
-    Ok(if has(SQLITE_FILE)? || has(SQLITE_LOG)? {
-        for shared in [Datastore::Postgres, Datastore::Mysql] {
-            if shared.mark().map_or(Ok(false), has)? {
-                return Ok(Some(shared));
-            }
+    // The mark also counts without the copy, which the server fetches again.
+    for shared in [Datastore::Postgres, Datastore::Mysql] {
+        if shared.mark().map_or(Ok(false), has)? {
+            return Ok(Some(shared));
         }
+    }
+    Ok(if has(SQLITE_FILE)? || has(SQLITE_LOG)? {
         Some(Datastore::Sqlite)
     } else if has("snap")? || has("wal")? {
         Some(Datastore::Etcd)

@@ -151,6 +151,18 @@ impl DataDir {
         }
     }
 
+    /// Takes the child's directories from etcd's user while no child runs, so that files can be added to them.
+    /// [`Self::prepare_etcd`] gives everything back.
+    pub fn borrow_etcd_dir(&self) -> Result<(), DirError> {
+        let Some(etcd) = self.open_etcd()?.filter(|_| self.etcd_user.is_some()) else { return Ok(()) };
+        // A link must keep leading to a directory of that user.
+        if etcd.stat(Self::MEMBER_NAME)?.is_some_and(|member| member.is_symlink()) {
+            return Ok(());
+        }
+        let member = etcd.open_dir(Self::MEMBER_NAME)?;
+        [Some(etcd), member].into_iter().flatten().try_for_each(|dir| dir.set_owner(Some(own_uid()), None))
+    }
+
     /// Checks who owns the directories below `D`, which a start does not correct. Changes nothing.
     ///
     /// # Errors

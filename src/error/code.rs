@@ -236,8 +236,8 @@ codes! {
         "The configured etcd cannot be run, or is not an etcd.",
         "Set another one with `--etcd-binary`, or correct its permissions.";
     DatabaseWentBack "database-went-back" Refused
-        "The PostgreSQL or MySQL database that servers share lacks changes that this server has: it was restored by its administrator, a standby took over that did not have them, or it is another one. No server writes to it.",
-        "If it is the wrong one, correct `datastore-endpoint`. If it is the right one, restore a state of it that has the changes.";
+        "The PostgreSQL or MySQL database that servers share lacks changes that this server has: it was restored by its administrator, a standby took over that did not have them, or it is a different database. This server stops without changing anything.",
+        "If it is the wrong database, correct `datastore-endpoint`. To keep the servers' data, run `quorate server --cluster-reset` on the server that reports the highest entry. To accept the database's data, as after loading a dump, run `quorate server --rejoin` on each server that has stopped. Then start the servers.";
     SqliteWalMismatch "sqlite-wal-mismatch" Refused
         "The write-ahead log of the datastore SQLite, `state.db-wal`, is missing, damaged, or does not belong to `state.db`. Serving the files as they are would lose acknowledged writes and reuse their revisions.",
         "Restore a snapshot: `quorate server --cluster-reset --cluster-reset-restore-path=latest`. Or accept the older state that is left, under a higher revision: `quorate server --cluster-reset`.";
@@ -702,6 +702,9 @@ codes! {
     AlarmNoSpace "alarm-nospace" Failed
         "A member has raised the alarm NOSPACE: the database reached its quota, and nothing can be written.",
         "`quorate space --free`; if that is not enough, delete keys or raise `etcd-quota-backend-bytes`.";
+    CopiesDiffer "copies-differ" Failed
+        "Two servers on a shared database have different keys or values at the same revision, so one of their local copies is wrong.",
+        "On the server that differs from most others, or on each server in turn: stop it, run `quorate server --rejoin`, and start it. It fetches a new copy and keeps the old one.";
     AlarmCorrupt "alarm-corrupt" Failed
         "A member has raised the alarm CORRUPT: its data differs from that of the others.",
         "Of three members, the one that differs gets the data of the others automatically. Otherwise compare them (`quorate etcdctl endpoint hashkv --cluster`), and restore the right data on all servers: `quorate etcd snapshot-restore`.";

@@ -128,6 +128,9 @@ pub struct MemberFacts {
     pub db_in_use: i64,
     /// Alarms of any member, such as `NOSPACE` or `CORRUPT`.
     pub alarms: Vec<String>,
+    /// The servers whose copies of a shared database differ from this server's copy.
+    #[serde(skip)]
+    pub differing_copies: Vec<String>,
 }
 
 pub(super) fn listed(member: &etcd_client::Member) -> ListedMember {
@@ -248,6 +251,7 @@ impl EtcdClient {
             db_size: status.db_size(),
             // The name in the client library is a misnomer for etcd's dbSizeInUse (field 9).
             db_in_use: status.raft_used_db_size(),
+            differing_copies: Vec::new(),
             alarms: alarms(status.errors()),
         })
     }

@@ -73,7 +73,7 @@ pub(crate) fn before_restart(data: &DataDir, invocation: &Invocation) -> Restart
         DataState::Present => Ok(()),
         DataState::Absent | DataState::MissingWal | DataState::NeverInitialized => {
             let record = ClusterRecord::read(&data.cluster()).ok().flatten();
-            let has_others = record.is_some_and(|record| record.member_count() > 1);
+            let has_others = record.is_some_and(|record| record.member_count() > 1) || data.shared().exists();
             Err(DataMissing { etcd: data.etcd(), invocation: invocation.clone(), has_others }.into())
         }
     }))
@@ -109,9 +109,11 @@ pub(crate) fn has_data(data: &DataDir) -> bool {
 /// The log is decisive: without it, etcd would start a new cluster over any other files.
 pub(crate) fn data_state(data: &DataDir) -> Result<DataState, DataUnreadable> {
     let Some(member) = data.open_member()? else { return Ok(DataState::Absent) };
-    if datastore_of(&member)?.is_some_and(|found| !found.is_etcd()) {
-        // It gets its name when it is complete. A log without it has only the last writes.
-        let Some(file) = member.file(SQLITE_FILE)? else { return Ok(DataState::MissingWal) };
+    if let Some(datastore) = datastore_of(&member)?.filter(|found| !found.is_etcd()) {
+        // It gets its name when it is complete. A log without it has only the last writes, but a shared database has all.
+        let Some(file) = member.file(SQLITE_FILE)? else {
+            return Ok(if datastore.is_shared() { DataState::Present } else { DataState::MissingWal });
+        };
         let path = member.path().join(SQLITE_FILE);
         return if is_foreign(&file) { Err(DataUnreadable::Foreign(path)) } else { Ok(DataState::Present) };
     }

@@ -83,6 +83,10 @@ fn server(data: &DataDir, running: Option<&ServerStatus>, starting: Option<&Star
         return CheckRow { next: next.clone(), ..CheckRow::note("server", format!("pid {pid}: {status}"), "") };
     }
     match running {
+        None if let Some(refusal) = crate::cluster::last_refusal::read(data) => {
+            let text = format!("stopped with {}: {}", refusal.code.name(), refusal.message);
+            CheckRow::bad("server", text, refusal.next)
+        }
         None => CheckRow::note("server", format!("no server runs on {}", data.root().display()), service("start")),
         Some(status) if status.condition() == Condition::Healthy => {
             CheckRow::ok("server", format!("healthy, pid {}, etcd {}", status.launcher.pid, status.etcd.version))

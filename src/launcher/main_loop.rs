@@ -11,6 +11,7 @@ use crate::clock;
 use crate::cluster::file::RecordOutcome;
 use crate::config::{Config, MaintenanceConfig, SnapshotConfig};
 use crate::error::{AppError, Code, ErrorReport, LastReport, system_error};
+use crate::etcd::binary;
 use crate::etcd::settings::Addresses;
 use crate::faults;
 use crate::launcher::effects::{Effect, Effects};
@@ -27,6 +28,7 @@ use crate::server::condition::{self, LoggedProblems};
 use crate::server::context::{Context, LauncherOrder};
 use crate::server::etcd_health::Health;
 use crate::server::state::ServerState;
+use crate::sql::remote::error::ways_out;
 
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long clients may take to read their answers before the launcher ends.
@@ -359,12 +361,19 @@ impl Launcher {
         StopAction::None
     }
 
-    /// An etcd that is alone and ends on its data cannot get it from another server.
+    /// Adds the commands that lead out of a failure which the server cannot repair by itself.
     fn with_way_out(&self, failure: ErrorReport) -> ErrorReport {
-        if failure.code != Code::EtcdKeepsExiting {
+        let Context { config, data, .. } = &*self.state.context;
+        if failure.code == Code::DatabaseWentBack {
+            let failure = ErrorReport { next: Some(ways_out(&config.invocation)), ..failure };
+            if let Err(error) = crate::cluster::last_refusal::write(data, &failure) {
+                tracing::warn!(%error, "cannot record why this server stops");
+            }
             return failure;
         }
-        let Context { config, data, .. } = &*self.state.context;
+        if failure.code != Code::EtcdKeepsExiting || binary::datastore(config, data).is_shared() {
+            return failure;
+        }
         let database = Some(data.etcd_bolt()).filter(|database| database.is_file());
         let database = database.map(|database| {
             let command = config.invocation.restore(&database.display().to_string());
@@ -419,7 +428,7 @@ impl Launcher {
     fn health_changed(&mut self, health: &Health) {
         let is_healthy = matches!(health, Health::Healthy(_));
         let state = self.state.context.child.borrow().state;
-        if let Health::Unhealthy(why) | Health::NoDatabase(why) = health
+        if let Health::Unhealthy(why) | Health::NoDatabase { why, .. } = health
             && state.is_alive()
         {
             systemd::status(&format!("etcd is {}, not healthy: {why}", state.word()));

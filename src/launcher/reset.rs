@@ -1,6 +1,7 @@
 //! `quorate server --cluster-reset`, with or without a snapshot, `--undo-reset` and `--rejoin`, each as one command: locates the
 //! snapshot, acquires the lock, and runs the recovery operation while it handles signals.
 
+use crate::cluster::last_refusal;
 use crate::cluster::record::MemberIdentity;
 use crate::config::{Config, Datastore};
 use crate::datadir::{DataDir, datastore_of};
@@ -12,6 +13,7 @@ use crate::etcd::settings::Addresses;
 use crate::job::JobControl;
 use crate::launcher::consent::{Consent, Others};
 use crate::launcher::signals::{SignalAction as Signal, Signals};
+use crate::launcher::start::shared::Replacement;
 use crate::launcher::start::{lock_data, lost_cas, rejoin, shared};
 use crate::log_failure;
 use crate::plan::start::DataState;
@@ -85,7 +87,15 @@ async fn reset(
     if options.rejoin {
         let _lock = lock_data(config, data, binary::stop_timeout()).await?;
         lost_cas::recover(config, data).await?;
-        let report = rejoin::retire_for_others(config, data, options.dry_run).await?;
+        let report = if binary::datastore(config, data).is_shared() {
+            swap::resume(data)?;
+            shared::accept_database(config, data, options.dry_run).await?
+        } else {
+            rejoin::retire_for_others(config, data, options.dry_run).await?
+        };
+        if !options.dry_run {
+            last_refusal::clear(data)?;
+        }
         return Ok(RecoveryReport { invocation: config.invocation.clone(), ..report });
     }
     let found = find_snapshot(config, options, data, control).await?;
@@ -131,6 +141,7 @@ async fn reset(
     let (consent, report) = if options.dry_run {
         // All that the command itself asks, in the same order.
         check_vote(data, options.force)?;
+        check_shared(config, data, kind, options).await?;
         let consent = if target_datastore.is_shared() {
             Consent::default()
         } else {
@@ -138,12 +149,30 @@ async fn reset(
         };
         (consent, dry_run(&operation, kind, found).await?)
     } else {
-        Box::pin(run_locked(operation, kind, found)).await?
+        let done = Box::pin(run_locked(operation, kind, found)).await?;
+        last_refusal::clear(data)?;
+        done
     };
     let serving = report.returns_to.as_deref().map(|cluster| consent.serving(cluster)).unwrap_or_default();
     let report = without_members(report, source_datastore, target_datastore);
     let invocation = config.invocation.clone();
     Ok(RecoveryReport { silent: consent.silent, serving, needed_etcd, invocation, ..report })
+}
+
+/// Refuses a reset or migration that would drop what other servers have written to a shared database.
+async fn check_shared(
+    config: &Config,
+    data: &DataDir,
+    kind: OperationKind,
+    options: &ResetOptions,
+) -> Result<(), AppError> {
+    match (binary::datastore(config, data).is_shared(), kind) {
+        (true, OperationKind::Reset) => shared::check_reset(config, data, options).await,
+        (true, OperationKind::Migration) if options.migrate_to.is_some_and(|to| !to.is_shared()) => {
+            shared::prepare_to_leave(config, data, options).await
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Servers that share a database are no members that could join this one, or be without a quorum.
@@ -269,10 +298,15 @@ async fn run_locked(
     if kind != OperationKind::Undo {
         operation.check_flag()?;
     }
-    // Of a database that servers share: the others take over what is in it afterwards.
-    let is_shared = target(config, data, operation.options)?.is_shared();
-    if is_shared {
-        shared::begin_replacing(config, data, kind == OperationKind::Migration).await?;
+    check_shared(config, data, kind, operation.options).await?;
+    // The other servers of a shared database take over whatever is in it afterwards.
+    if target(config, data, operation.options)?.is_shared() {
+        let replacement = match kind {
+            OperationKind::Migration => Replacement::FirstData,
+            OperationKind::Reset => Replacement::SameData,
+            _ => Replacement::OtherData,
+        };
+        shared::begin_replacing(config, data, replacement).await?;
         // What fails after the data was replaced here is finished by the next start.
         let report = Box::pin(run_announced(&mut operation, kind, found)).await?;
         shared::finish_replacing(config, data).await?;

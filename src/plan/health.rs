@@ -14,6 +14,7 @@
 //! | `snapshot…`, `uploads-failing` | `warnings`, `uploads`, `overdue` | `server::snapshots` |
 //! | `certificate-lost` | `lost_certificate` | `server::disk_sample` |
 //! | `certificate-expiring`, `client…` | `overdue`, `of_programs` | `server::programs` |
+//! | `copies-differ` | `differing_copies` | `server::etcd_health` |
 //! | `writes-not-in-cluster`, `cluster-conflict`, `operation-undecided` | `kept`, `other_life`, `undecided` | `recovery::retired`, `server::cluster::lives`, `server::restore_all` |
 
 use std::path::{Path, PathBuf};
@@ -113,6 +114,12 @@ pub struct FailingProgram {
 pub struct ServerFacts {
     /// Why etcd does not serve clients, if it does not.
     pub not_serving: Option<String>,
+    /// What to do about that, if the shared database is the cause.
+    pub database_remedy: Option<String>,
+    /// The local data is only a copy of a shared database.
+    pub shares_database: bool,
+    /// The servers whose copies differ from this server's copy.
+    pub differing_copies: Vec<String>,
     /// It starts, stops or copies data, and needs no operator.
     pub is_settling: bool,
     /// There is a process of etcd.
@@ -273,6 +280,10 @@ fn files(seen: &ServerFacts) -> Vec<Problem> {
     };
     let save = format!("{} --wait --dir=/var/tmp", seen.invocation.command("etcd-snapshot save"));
     let rescue = match &seen.rescued {
+        _ if seen.shares_database => format!(
+            "is its disk mounted? The database has all data, and this server fetches a new copy when it starts: {}",
+            service("restart")
+        ),
         _ if seen.others_serve => format!(
             "is its disk mounted? The other servers have the data, and this one copies it from them when it is started again: {}",
             service("restart")
@@ -288,7 +299,9 @@ fn files(seen: &ServerFacts) -> Vec<Problem> {
             ))
         ),
     };
-    let lost = if seen.others_serve {
+    let lost = if seen.shares_database {
+        "no data is lost, because it is only a copy of the database"
+    } else if seen.others_serve {
         "the data on this server is lost when etcd stops; the others have it"
     } else {
         "all data is lost when etcd stops"
@@ -405,7 +418,9 @@ fn serving(seen: &ServerFacts) -> Vec<Problem> {
     if let Some(why) = &seen.not_serving {
         let next = if seen.is_settling {
             None
-        } else if seen.others_serve {
+        } else if seen.database_remedy.is_some() {
+            seen.database_remedy.clone()
+        } else if seen.others_serve && !seen.shares_database {
             Some(format!(
                 "the other servers serve clients. Check the network to them, and the log here: {}",
                 command::LOG
@@ -492,6 +507,7 @@ fn warnings(seen: &ServerFacts) -> Vec<Problem> {
         ));
     }
     problems.extend(overdue(seen));
+    problems.extend(differing_copies(seen));
     problems.extend(kept(seen));
     problems.extend(of_programs(seen));
     problems
@@ -556,6 +572,16 @@ fn overdue(seen: &ServerFacts) -> impl Iterator<Item = Problem> {
         problem(Condition::Degraded, Code::CertificateExpiring, format!("{name} expires in {days} days"), next)
     });
     snapshot.into_iter().chain(certificate)
+}
+
+fn differing_copies(seen: &ServerFacts) -> Option<Problem> {
+    let others = listed(&seen.differing_copies.iter().map(String::as_str).collect::<Vec<_>>());
+    let message = format!("this server and {others} have different data at the same revision");
+    let next = format!(
+        "replace the copy of the server that differs from most others, or of each server in turn. The old copy is kept: {}",
+        seen.invocation.while_stopped("--rejoin")
+    );
+    (!seen.differing_copies.is_empty()).then(|| problem(Condition::Degraded, Code::CopiesDiffer, message, next))
 }
 
 /// Data that only an operator may delete.

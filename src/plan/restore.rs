@@ -184,6 +184,8 @@ pub enum RetiredReason {
     Damaged,
     /// `quorate datastore migrate`.
     Migration,
+    /// It was the copy of a shared database, and the database's history did not continue it.
+    CopyReplaced,
     /// A newer quorate knows.
     #[serde(other)]
     Other,
@@ -205,6 +207,7 @@ impl RetiredReason {
             Self::OldCopy => "an old copy of the data",
             Self::ClusterWentBack => "replaced by that of the other servers, which had gone back in time",
             Self::Damaged => "damaged",
+            Self::CopyReplaced => "replaced by a new copy of the shared database",
             Self::Other => "replaced",
         }
     }

@@ -168,7 +168,7 @@ pub fn last_entry(held: &DirHandle) -> Result<Option<LogPosition>, DirError> {
     Ok(log_end_of(&member_of(held)?)?.map(|end| end.last))
 }
 
-fn write_missing(dir: &DirHandle, missing: MissingWrites) -> Result<(), DirError> {
+pub(super) fn write_missing(dir: &DirHandle, missing: MissingWrites) -> Result<(), DirError> {
     let text = serde_json::to_vec(&missing).unwrap_or_default();
     Ok(dir.write_file(MISSING_WRITES, &text, durable::PRIVATE_FILE)?)
 }

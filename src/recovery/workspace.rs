@@ -71,7 +71,7 @@ impl RecoveryDirs {
     }
 
     /// The first free name from the second `now` on.
-    fn free(&self, now: u64) -> Result<OsString, DirError> {
+    pub(super) fn free(&self, now: u64) -> Result<OsString, DirError> {
         for second in now..=u64::MAX {
             let name = OsString::from(format!("{}{second}", self.aside()));
             if self.dir.stat(&name)?.is_none() {

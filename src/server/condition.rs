@@ -66,6 +66,9 @@ fn observe(state: &ServerState) -> ServerFacts {
     let upload = state.snapshots.uploads.present().into_iter().max_by_key(|upload| upload.failures);
     ServerFacts {
         not_serving,
+        database_remedy: if let Health::NoDatabase { next, .. } = &health { next.clone() } else { None },
+        shares_database: state.context.binary.datastore.is_shared(),
+        differing_copies: health.facts().map(|facts| facts.differing_copies.clone()).unwrap_or_default(),
         is_settling,
         is_running: child.state.is_alive(),
         alarms,
@@ -141,7 +144,7 @@ fn not_serving(state: State, last_exit: Option<&str>, health: &Health) -> (Optio
         (State::Running(_), Health::Healthy(_)) => (None, false),
         (_, Health::Learner) => (Some("this member is a learner and does not vote yet".into()), true),
         (State::Running(_), Health::Unhealthy(why))
-        | (State::Starting | State::Running(_), Health::NoDatabase(why)) => (Some(why.clone()), false),
+        | (State::Starting | State::Running(_), Health::NoDatabase { why, .. }) => (Some(why.clone()), false),
         (State::Running(_), Health::Unknown) => (Some("etcd was not checked yet".into()), true),
         (state, _) => (Some(format!("etcd is {}", state.word())), true),
     }

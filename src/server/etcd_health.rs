@@ -1,23 +1,34 @@
 //! Polls the child's health: often until it is ready, then every few seconds.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 
 use crate::child::handle::{ChildStatus, Handle, Role, State};
+use crate::client::request;
 use crate::clock;
 use crate::config::Config;
 use crate::config::datastore::Endpoint;
-use crate::datadir::DataDir;
+use crate::datadir::{DataDir, Datastore};
+use crate::error::ErrorReport;
 use crate::etcd::client::{EtcdClient, Expected, MemberFacts, NotHealthy};
 use crate::etcd::settings::Addresses;
+use crate::job::blocking;
 use crate::pki::Expiry;
-use crate::sql::remote::link::Link;
+use crate::recovery::set_aside;
+use crate::sql::engine::comparison::DatabaseStatus;
+use crate::sql::remote::error::DatabaseError;
+use crate::sql::remote::pool::Pool;
+use crate::sql::remote::tables::SharedDatabase as _;
 
 /// The poll interval of a ready child.
 const POLL_HEALTHY: Duration = Duration::from_secs(5);
+/// The same on a shared database, so that a hung commit is reported within ten seconds.
+const POLL_SHARED: Duration = Duration::from_secs(3);
 /// The poll interval of another child: from this …
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_secs(1);
@@ -38,8 +49,11 @@ pub enum Health {
     /// The member is a learner: it receives the log, but does not serve clients yet.
     Learner,
     Unhealthy(String),
-    /// The same because of the database that servers share.
-    NoDatabase(String),
+    /// The shared database cannot commit a write.
+    NoDatabase {
+        why: String,
+        next: Option<String>,
+    },
 }
 
 impl Health {
@@ -49,7 +63,7 @@ impl Health {
             Self::Healthy(facts) => Ok(facts),
             Self::Unknown => Err("etcd is starting"),
             Self::Learner => Err("this member is a learner"),
-            Self::Unhealthy(why) | Self::NoDatabase(why) => Err(why),
+            Self::Unhealthy(why) | Self::NoDatabase { why, .. } => Err(why),
         }
     }
 }
@@ -79,8 +93,10 @@ pub struct HealthMonitor {
     data: DataDir,
     url: String,
     expected: Expected,
-    /// That servers share.
+    /// The shared database, if the server uses one.
     database: Option<Arc<Endpoint>>,
+    /// The child's metrics port, if it uses a shared database.
+    database_status_at: Option<SocketAddr>,
     handle: Handle,
     child: watch::Receiver<ChildStatus>,
     certificates: watch::Receiver<Vec<Expiry>>,
@@ -100,11 +116,14 @@ impl HealthMonitor {
         defragmentation: Arc<Defragmentation>,
     ) -> (Self, watch::Receiver<Health>) {
         let (health, seen) = watch::channel(Health::Unknown);
+        let is_shared = data.datastore().is_some_and(Datastore::is_shared);
+        let endpoint = config.shared.as_ref().filter(|_| is_shared).and_then(|shared| shared.endpoint().ok());
         let prober = Self {
             data: data.clone(),
             url: Addresses::local_client_url(config),
             expected: Expected { name: member_name.to_owned(), peer_url: Addresses::peer_url(config) },
-            database: config.shared.as_ref().and_then(|shared| shared.endpoint().ok()).map(Arc::new),
+            database: endpoint.map(Arc::new),
+            database_status_at: Addresses::of(config).metrics.first().copied().filter(|_| is_shared),
             child: handle.watch(),
             handle,
             certificates,
@@ -140,9 +159,9 @@ impl HealthMonitor {
             let role = match health {
                 Health::Healthy(_) => Some(Role::Voter),
                 Health::Learner => Some(Role::Learner),
-                Health::Unknown | Health::Unhealthy(_) | Health::NoDatabase(_) => None,
+                Health::Unknown | Health::Unhealthy(_) | Health::NoDatabase { .. } => None,
             };
-            if let Health::Unhealthy(why) | Health::NoDatabase(why) = &health {
+            if let Health::Unhealthy(why) | Health::NoDatabase { why, .. } = &health {
                 if !is_alive {
                     return;
                 }
@@ -154,7 +173,13 @@ impl HealthMonitor {
                 wait = (wait * 3 / 2).min(POLL_MAX);
             } else {
                 // A learner is about to be promoted, and is ready then.
-                wait = if role == Some(Role::Learner) { POLL_LEARNER } else { POLL_HEALTHY };
+                wait = if role == Some(Role::Learner) {
+                    POLL_LEARNER
+                } else if self.database_status_at.is_some() {
+                    POLL_SHARED
+                } else {
+                    POLL_HEALTHY
+                };
             }
             // First the facts, then the health that depends on them.
             self.publish(health);
@@ -196,8 +221,11 @@ impl HealthMonitor {
         let state = self.child.borrow().state;
         match connected.check(&self.expected).await {
             Ok(facts) => match facts.alarms.iter().find_map(|alarm| alarm.strip_prefix(OF_DATABASE)) {
-                Some(why) => (Health::NoDatabase(why.to_owned()), true),
-                None => (Health::Healthy(facts), true),
+                Some(why) => {
+                    let without_remedy = Health::NoDatabase { why: why.to_owned(), next: None };
+                    (self.cause().await.unwrap_or(without_remedy), true)
+                }
+                None => (Health::Healthy(self.with_copies(facts).await), true),
             },
             Err(NotHealthy::OtherAddress { member, found, wanted }) => {
                 tracing::warn!(
@@ -226,21 +254,55 @@ impl HealthMonitor {
         }
     }
 
-    /// Without the database, what is seen of the server depends on how far it has started.
+    async fn database_status(&self) -> Option<DatabaseStatus> {
+        let asked = async {
+            let stream = TcpStream::connect(self.database_status_at?).await.ok()?;
+            serde_json::from_slice(&request(stream, DatabaseStatus::PATH, DATABASE_TIMEOUT).await.ok()?.1).ok()
+        };
+        tokio::time::timeout(DATABASE_TIMEOUT, asked).await.ok().flatten()
+    }
+
+    /// Adds what the server has found out about the copies of a shared database, and retires any that it has replaced.
+    async fn with_copies(&self, facts: MemberFacts) -> MemberFacts {
+        let Some(status) = self.database_status().await else { return facts };
+        let data = self.data.clone();
+        let collected = tokio::time::timeout(DATABASE_TIMEOUT, blocking(move || set_aside::collect(&data))).await;
+        if let Ok(Ok(Err(error))) = collected {
+            tracing::warn!(%error, "cannot move the previous copy of the database to the retired data");
+        }
+        MemberFacts { differing_copies: status.differing, ..facts }
+    }
+
+    /// Finds out whether the shared database is why the server does not serve.
     async fn cause(&self) -> Option<Health> {
-        let mut link = Link::new(self.database.clone()?);
-        link.trouble(DATABASE_TIMEOUT).await.map(|trouble| Health::NoDatabase(trouble.to_string()))
+        let trouble = if let Some(status) = self.database_status().await {
+            status.trouble?
+        } else {
+            // The server does not listen yet while it waits for the database.
+            let mut tables = Pool::new(self.database.clone()?, 1).tables();
+            let asked = async {
+                match tables.newest_image().await? {
+                    Some(image) if image.is_damaged => Err(DatabaseError::DamagedImage(tables.place())),
+                    _ => Ok(()),
+                }
+            };
+            let answer = tokio::time::timeout(DATABASE_TIMEOUT, asked).await;
+            ErrorReport::of(&answer.unwrap_or_else(|_| Err(DatabaseError::Silent(tables.place()))).err()?)
+        };
+        Some(Health::NoDatabase { why: trouble.message, next: trouble.next })
     }
 
     fn publish(&self, health: Health) {
         self.health.send_if_modified(|present| {
             let is_news = *present != health;
             if is_news {
-                if let (Health::Healthy(_), Health::Unhealthy(why) | Health::NoDatabase(why)) = (&*present, &health)
+                if let (Health::Healthy(_), Health::Unhealthy(why) | Health::NoDatabase { why, .. }) =
+                    (&*present, &health)
                     && self.child.borrow().state == State::Running(Role::Voter)
                 {
                     tracing::warn!(why, "etcd is not healthy any more");
-                } else if let (Health::Unhealthy(_) | Health::NoDatabase(_), Health::Healthy(_)) = (&*present, &health)
+                } else if let (Health::Unhealthy(_) | Health::NoDatabase { .. }, Health::Healthy(_)) =
+                    (&*present, &health)
                     && self.child.borrow().state == State::Running(Role::Voter)
                 {
                     tracing::info!("etcd is healthy again");

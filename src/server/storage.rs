@@ -323,7 +323,8 @@ pub async fn save_vanished(state: Arc<ServerState>, rescued: watch::Sender<Optio
     let mut storage = state.storage.clone();
     let mut stopping = state.context.stopping.clone();
     loop {
-        let is_gone = is_gone(&storage.borrow_and_update());
+        // A shared database still has the data, and refusing writes would stop all of its servers.
+        let is_gone = is_gone(&storage.borrow_and_update()) && !state.context.binary.datastore.is_shared();
         let is_saved = rescued.borrow().is_some();
         match (is_gone, is_saved) {
             (true, false) => match save(&state).await {

@@ -16,17 +16,18 @@ use tokio::sync::watch;
 use super::VERSION;
 use super::api::serve::serve;
 use super::api::{Api, Limits, Member, peers};
-use super::engine::follow::ImagePolicy;
 use super::engine::handle::Engine;
 use super::engine::refusal::Refusal;
 use super::engine::shared::Settings;
+use super::engine::upkeep::ImagePolicy;
 use super::flags::{self, Compaction, FlagError, Flags};
 use super::log::{self, Level, log};
-use super::remote::copy::{self, CopyError};
+use super::remote::copy::{self, CopyError, CopySpec};
 use super::remote::error::DatabaseError;
-use super::remote::link::Link;
 use super::remote::pool::Pool;
 use super::remote::servers::Facts;
+use super::remote::set_aside;
+use super::remote::tables::SharedDatabase;
 use super::store::{self, Identity, Store, StoreError};
 use crate::boltdb::membership::{Membership, MembershipError};
 use crate::clock;
@@ -86,6 +87,14 @@ impl ChildError {
         matches!(self, Self::Refused(Refusal::Database(error)) if matches!(**error, DatabaseError::Trimmed(_)))
     }
 
+    fn is_damage(&self) -> bool {
+        match self {
+            Self::Store(error) | Self::Copy(CopyError::Store(error)) => error.is_damaged(),
+            Self::Refused(Refusal::Store(error)) => error.is_damaged() || matches!(**error, StoreError::Replaced(_)),
+            _ => false,
+        }
+    }
+
     /// What the launcher needs to know if another start would find the same.
     fn final_report(&self) -> Option<ErrorReport> {
         match self {
@@ -127,6 +136,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         std::process::exit(2);
     }));
     let begun = clock::monotonic();
+    let copy = flags.shared.is_some().then(|| flags.data_dir.join(DataDir::MEMBER_NAME));
     let served = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -135,14 +145,17 @@ pub fn run(arguments: &[String]) -> ExitCode {
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            if error.is_outdated() && begun.elapsed() > LEAST_TIME {
-                log(Level::Info, "the database has other data now: this server takes it over", &[]);
+            // A damaged copy is only a damaged cache.
+            let is_refetched = error.is_damage() && copy.is_some_and(|member| set_aside::mark_damaged(&member).is_ok());
+            if (error.is_outdated() || is_refetched) && begun.elapsed() > LEAST_TIME {
+                log(Level::Info, "this server's copy cannot be continued; fetching a new one", &[("reason", &error)]);
                 // As the same process: nothing has failed. Returns only if that does.
                 let failure = Command::new("/proc/self/exe").args(binary::OWN).args(arguments).exec();
                 log(Level::Error, "cannot start again", &[("error", &failure)]);
             }
             let why: Vec<String> = causes(&error).map(ToString::to_string).collect();
-            let report = error.final_report().and_then(|report| serde_json::to_string(&report).ok());
+            let report =
+                error.final_report().filter(|_| !is_refetched).and_then(|report| serde_json::to_string(&report).ok());
             let why = why.join(": ");
             let mut fields: Vec<(&str, &dyn std::fmt::Display)> = Vec::new();
             if !why.is_empty() {
@@ -194,8 +207,8 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
     let one =
         Member { name: flags.name.clone(), peer_urls: flags.peer_urls.clone(), client_urls: flags.client_urls.clone() };
     let api = Api::new(engine.clone(), limits, one, is_stopping);
-    for (listeners, router) in [(&flags.client_listeners, api.router()), (&flags.metrics_listeners, api.plain_routes())]
-    {
+    let monitoring = api.plain_routes().merge(peers::status_route(&engine));
+    for (listeners, router) in [(&flags.client_listeners, api.router()), (&flags.metrics_listeners, monitoring)] {
         for (is_secure, address) in listeners {
             let listener = TcpListener::bind(address).await.map_err(|source| ChildError::Listen(*address, source))?;
             tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), router.clone()));
@@ -207,7 +220,7 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
         _ = terminated.recv() => Ok(()),
         refusal = engine.run() => Err(ChildError::Refused(refusal)),
         () = compact_regularly(&engine, flags.compaction) => Ok(()),
-        () = peers::notify_others(&engine, &flags.tls) => Ok(()),
+        () = peers::connect_to_others(&engine, &flags.tls) => Ok(()),
         () = engine.store_images(ImagePolicy { entries: flags.snapshot_count }) => Ok(()),
     };
     log(Level::Info, "stopping", &[]);
@@ -219,28 +232,36 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
     ended
 }
 
-/// Opens the copy of a database that other servers write to, too. Waits for it, as long as it takes.
+/// Opens the copy of a shared database. Waits for the database until the server is stopped.
 async fn follow(flags: &Flags, member: &Path, settings: Settings, file: &Path) -> Result<Engine, ChildError> {
     let shared = read_small(file).ok().and_then(|text| SharedConfig::of_json(&text));
     let pool = shared.and_then(|shared| Some(Pool::new(Arc::new(shared.endpoint().ok()?), shared.connections)));
-    let pool = pool.ok_or_else(|| ChildError::Address(file.into()))?;
+    let database: Arc<dyn SharedDatabase> = pool.ok_or_else(|| ChildError::Address(file.into()))?;
     let (name, peer_urls, client_urls) = (flags.name.clone(), flags.peer_urls.clone(), flags.client_urls.clone());
-    let facts = Facts { name, peer_urls, client_urls, ..Facts::default() };
+    let facts = Facts { name, peer_urls, client_urls, forward_key: hex::encode(random::<16>()?), ..Facts::default() };
+    let spec = CopySpec { member, name: &flags.name, peer_urls: &flags.peer_urls };
+    let mut may_refetch = true;
     loop {
         let opened = async {
-            let mut link = Link::of(pool.clone());
-            while !copy::ensure(&mut link, member, &flags.name, &flags.peer_urls).await? {
-                // Under a launcher, it has begun the cluster already.
+            if !copy::ensure(&database, spec).await? {
+                // Under a launcher, the cluster already exists.
                 if !flags.is_new {
                     return Err(ChildError::Empty);
                 }
-                copy::found(&mut link, random::<8>().map(u64::from_be_bytes)?, &[]).await?;
+                copy::found(&mut *database.clone().tables(), random::<8>().map(u64::from_be_bytes)?, &[]).await?;
+                copy::ensure(&database, spec).await?.then_some(()).ok_or(ChildError::Empty)?;
             }
-            let (member, pool, facts) = (member.to_path_buf(), pool.clone(), facts.clone());
-            let open = move || Engine::follow_others(&member, settings, pool, facts);
-            Ok(blocking(open).await.map_err(std::io::Error::other)??)
+            let (member, database, facts) = (member.to_path_buf(), database.clone(), facts.clone());
+            let open = move || Engine::follow_others(&member, settings, database, facts);
+            let engine = blocking(open).await.map_err(std::io::Error::other)??;
+            engine.announce().await;
+            Ok(engine)
         };
         let why = match opened.await {
+            Err(error) if error.is_damage() && std::mem::take(&mut may_refetch) => {
+                set_aside::mark_damaged(member)?;
+                continue;
+            }
             Err(ChildError::Database(error) | ChildError::Copy(CopyError::Database(error))) if error.may_pass() => {
                 error.to_string()
             }

@@ -37,7 +37,8 @@ impl Level {
     }
 }
 
-static LEAST: AtomicU8 = AtomicU8::new(Level::Info as u8);
+/// Nothing is logged until the child sets a level, because the launcher runs the same code and has its own log format.
+static LEAST: AtomicU8 = AtomicU8::new(u8::MAX);
 
 pub fn set_least(level: Level) {
     LEAST.store(level as u8, Ordering::Relaxed);

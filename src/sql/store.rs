@@ -38,6 +38,8 @@ const TABLES: &str = "
 /// The settings with the last entry of the shared database that a copy has.
 pub const SEQ: &str = "seq";
 pub const MARK: &str = "mark";
+/// The setting that counts changes without a revision.
+pub const SILENT_CHANGES: &str = "changes";
 
 /// How long a connection waits for another one of this process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -314,8 +316,13 @@ impl Store {
             Ok(connection)
         };
         let connection = open().map_err(|source| self.failed("open", source))?;
+        self.check_in_place().map(|()| connection)
+    }
+
+    /// Fails if the file was deleted or replaced since it was opened.
+    pub fn check_in_place(&self) -> Result<(), StoreError> {
         match files::identity(&self.path) {
-            Ok(identity) if identity == self.identity => Ok(connection),
+            Ok(identity) if identity == self.identity => Ok(()),
             _ => Err(StoreError::Replaced(self.path.clone())),
         }
     }

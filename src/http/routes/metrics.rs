@@ -123,6 +123,8 @@ fn member(registry: &mut Registry, health: &Health, is_healthy: bool) {
     }
     registry.register("etcd_alarm", "1 if any member has raised this alarm", alarms);
     let Health::Healthy(facts) = health else { return };
+    let help = "1 if this server's copy of a shared database differs from another server's";
+    gauge(registry, "copies_differ", help, None, f64::from(u8::from(!facts.differing_copies.is_empty())));
     #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats; databases are below 2^53 bytes")]
     for (name, help, value) in [
         ("etcd_db_size", "Size of the database file", facts.db_size as f64),

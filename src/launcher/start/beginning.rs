@@ -70,7 +70,7 @@ impl Start<'_> {
             config.shared.as_ref().filter(|_| is_new || data.datastore().is_some_and(Datastore::is_shared))
         {
             if is_new {
-                let first = First { config, data, shared, name: &plan.name };
+                let first = First { config, data, name: &plan.name };
                 Box::pin(first.begin(|| async { establish_trust(config, data, true).await.map(drop) })).await?;
             }
             shared::write_address(data, shared)?;

@@ -36,7 +36,7 @@ use crate::clock;
 use crate::cluster::record::ClusterRecord;
 use crate::config::Config;
 use crate::config::server_url::ServerUrl;
-use crate::datadir::{DataDir, lock};
+use crate::datadir::{DataDir, SQLITE_FILE, lock};
 use crate::durable::{self, DirError, PRIVATE_FILE};
 use crate::error::{AppError, system_error};
 use crate::etcd::binary;
@@ -49,6 +49,7 @@ use crate::launcher::start::machine::{MachineError, check_machine, check_network
 use crate::launcher::start::ports::RemoteNeed;
 use crate::launcher::start::rejoin::Settled;
 use crate::launcher::start::remote::{RemotePort, RemoteServer};
+use crate::launcher::start::shared::CopyState;
 use crate::log_failure;
 use crate::pki::token_holder::TokenHolder;
 use crate::pki::token_state::TokenState;
@@ -59,8 +60,8 @@ use crate::plan::start::{self, DataState, Observed, StartDecision, StartPlan};
 use crate::random::random_digits;
 use crate::recovery::journal::Journal;
 use crate::recovery::offline_snapshot::{self, DataChange};
-use crate::recovery::swap;
 use crate::recovery::workspace::RecoveryDirs;
+use crate::recovery::{set_aside, swap};
 use crate::server::restore_all::{service, vote};
 use crate::server::snapshots::known::{self, KnownSnapshots};
 use crate::snapshot::data_facts;
@@ -191,8 +192,8 @@ async fn settle_data(
     }
     shared::finish_replacing(config, data).await?;
     if binary::datastore(config, data).is_shared() {
-        // The database says what is so, and no other server has to be asked.
-        return Ok((look()?, Settled::default()));
+        // The database is the source of truth, so no other server has to be asked.
+        return Ok((settle_copy(config, data, look()?).await?, Settled::default()));
     }
     removed::check(data, config).await?;
     let mut found = look()?;
@@ -208,6 +209,26 @@ async fn settle_data(
         found = inspect(data)?;
     }
     Ok((found, settled))
+}
+
+/// Decides how a server on a shared database starts if it lacks its copy or the record of its cluster.
+async fn settle_copy(config: &Config, data: &DataDir, found: DiskState) -> Result<DiskState, AppError> {
+    set_aside::collect(data)?;
+    let has_copy = found.state == DataState::Present && data.etcd_member().join(SQLITE_FILE).exists();
+    if config.shared.is_none() || (has_copy && found.remembered.is_some()) {
+        return Ok(found);
+    }
+    Ok(match shared::find_data(config, data, found.remembered.as_ref()).await? {
+        CopyState::Refetched => DiskState { state: DataState::Present, ..found },
+        CopyState::NotJoined => DiskState { state: DataState::Absent, joins_database: true, ..found },
+        CopyState::Nowhere if has_copy => found,
+        // The other servers cannot give this one a copy.
+        CopyState::Nowhere => {
+            let remembered =
+                found.remembered.map(|record| ClusterRecord { servers: vec![record.own_server()], ..record });
+            DiskState { state: DataState::Absent, remembered, ..found }
+        }
+    })
 }
 
 /// Whether this start needs the port for other servers.
@@ -258,6 +279,7 @@ pub(super) async fn lock_data(config: &Config, data: &DataDir, grace: Duration) 
 /// The same, without leftovers.
 async fn take_over(config: &Config, data: &DataDir, grace: Duration) -> Result<lock::Lock, AppError> {
     let lock = lock_data(config, data, grace).await?;
+    crate::cluster::last_refusal::clear(data)?;
     // A restore would have resumed it, but the server was started instead.
     if data.downloads().is_dir() {
         durable::remove_dir_all(&data.downloads())?;
@@ -271,23 +293,26 @@ struct DiskState {
     /// The content of `cluster.json`.
     remembered: Option<ClusterRecord>,
     state: DataState,
+    /// The shared database has a cluster, so starting without data does not create an empty one.
+    joins_database: bool,
 }
 
 /// Looks at the record and at etcd's data.
 fn inspect(data: &DataDir) -> Result<DiskState, AppError> {
     let state = data_facts::resting_state(data)?;
-    Ok(DiskState { remembered: crate::cluster::file::load(data)?, state })
+    Ok(DiskState { remembered: crate::cluster::file::load(data)?, state, joins_database: false })
 }
 
 /// Resume, begin, or refuse. Without data, snapshots of this server are looked for first.
 async fn decide(config: &Config, data: &DataDir, found: &DiskState) -> Result<StartPlan, AppError> {
-    let is_without_data = found.state != DataState::Present && !config.new_cluster;
+    let new_cluster = config.new_cluster || found.joins_database;
+    let is_without_data = found.state != DataState::Present && !new_cluster;
     let known = if is_without_data { known::newest(config, data).await } else { KnownSnapshots::default() };
     let plan = start::plan(&Observed {
         cluster: found.remembered.clone(),
         data: found.state,
         name: data.member_name(),
-        new_cluster: config.new_cluster,
+        new_cluster,
         joins: !config.servers.is_empty(),
         is_server_empty: config.is_server_empty && !config.cluster_init,
         is_founder: config.is_founder(),

@@ -30,7 +30,7 @@ impl Kv for Api {
         self.check_space(check::cost_of_put(&request)).await?;
         check::put(&request)?;
         self.check_size(&request)?;
-        Ok(Response::new(self.engine.write(move |batch| batch.put(&request)).await?))
+        Ok(Response::new(self.engine.put(request).await?))
     }
 
     async fn delete_range(
@@ -40,7 +40,7 @@ impl Kv for Api {
         let request = request.into_inner();
         check::delete(&request)?;
         self.check_size(&request)?;
-        Ok(with_room(self.engine.write(move |batch| batch.delete_range(&request)).await?))
+        Ok(with_room(self.engine.delete_range(request).await?))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -51,7 +51,7 @@ impl Kv for Api {
             return Ok(with_room(self.engine.read_txn(request).await?));
         }
         self.check_size(&request)?;
-        Ok(with_room(self.engine.write(move |batch| batch.txn(&request)).await?))
+        Ok(with_room(self.engine.txn(request).await?))
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {

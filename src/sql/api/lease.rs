@@ -39,18 +39,14 @@ impl Lease for Api {
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         self.check_space(LEASE_BYTES).await?;
-        let LeaseGrantRequest { id, ttl } = request.into_inner();
-        let (id, ttl) = self.engine.write(move |batch| batch.grant(id, ttl)).await?;
-        Ok(Response::new(LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() }))
+        Ok(Response::new(self.engine.grant(request.into_inner()).await?))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let id = request.into_inner().id;
-        let revision = self.engine.write(move |batch| batch.revoke(id)).await?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header_at(revision) }))
+        Ok(Response::new(self.engine.revoke(request.into_inner()).await?))
     }
 
     async fn lease_keep_alive(

@@ -23,7 +23,9 @@ impl From<Refusal> for Status {
             }
             Refusal::Corrupt => Code::DataLoss,
             // Clients may try again.
-            Refusal::TimedOut | Refusal::Stopped | Refusal::Store(_) | Refusal::Database(_) => Code::Unavailable,
+            Refusal::TimedOut | Refusal::Stopped | Refusal::Store(_) | Refusal::Database(_) | Refusal::OfLeader(_) => {
+                Code::Unavailable
+            }
         };
         Self::new(code, refusal.to_string())
     }

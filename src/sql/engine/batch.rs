@@ -17,7 +17,7 @@ use super::lease::{Lease, MAX_TTL, Renewal};
 use super::range::{self, Selection};
 use super::refusal::Refusal;
 use super::room::{Share, Taken};
-use super::shared::{SILENT_CHANGES, Shared};
+use super::shared::Shared;
 use crate::boltdb::{keyspace, schema};
 use crate::clock;
 use crate::random::random;
@@ -30,8 +30,8 @@ use crate::sql::api::proto::{
 };
 use crate::sql::remote::entry::{Bucket, Draft, Entry, Malformed, Pair};
 use crate::sql::remote::error::DatabaseError;
-use crate::sql::remote::journal::{Appended, Journal};
-use crate::sql::remote::link::Position;
+use crate::sql::remote::lineage;
+use crate::sql::remote::tables::{JournalEntry, Position};
 use crate::sql::store::{self, Kind, Row};
 
 type Done<T> = Result<T, Refusal>;
@@ -59,6 +59,10 @@ pub struct Batch<'w> {
     changes: Vec<SharedChange>,
     undo: Vec<Undo>,
     first_row: i64,
+    /// The revision before this batch.
+    first_revision: i64,
+    /// The journal entry that this batch ends with, if it has one.
+    position: Option<Position>,
     is_begun: bool,
     /// Number of changes without a revision, such as new leases.
     silent: i64,
@@ -78,31 +82,13 @@ pub(super) struct Committed {
     pub(super) changes: Vec<SharedChange>,
     pub(super) is_written: bool,
     pub(super) news: Vec<News>,
+    pub(super) silent_changes: i64,
 }
 
 /// A change to the state in memory that takes effect when the batch is committed.
 pub(super) enum News {
     Compaction(i64),
     Alarm(u64, AlarmType, bool),
-}
-
-/// Why nothing of a batch was stored.
-pub(super) enum Failure {
-    /// Another server was faster: its requests are to be evaluated again.
-    Overtaken,
-    Refused(Refusal),
-}
-
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
-impl From<DatabaseError> for Failure {
-    fn from(error: DatabaseError) -> Self {
-        Self::Refused(error.into())
-    }
 }
 
 impl<'w> Batch<'w> {
@@ -116,6 +102,8 @@ impl<'w> Batch<'w> {
             changes: Vec::new(),
             undo: Vec::new(),
             first_row: next_row,
+            first_revision: revision,
+            position: None,
             is_begun: false,
             silent: 0,
             draft: None,
@@ -170,48 +158,37 @@ impl<'w> Batch<'w> {
         self.next_row - self.first_row
     }
 
-    /// Makes everything durable: in the shared database first, if there is one.
-    pub(super) fn commit(mut self, journal: Option<&mut Journal>) -> Result<Committed, Failure> {
-        let Some(journal) = journal else { return self.end(None) };
-        match self.publish(journal) {
-            Ok(position) => {
-                let committed = self.end(position)?;
-                journal.position = position.unwrap_or(journal.position);
-                Ok(committed)
-            }
-            Err(failure) => {
-                self.roll_back();
-                Err(failure)
-            }
+    /// Adds a note for other servers to this batch's entry. The batch then has an entry even if it changes nothing.
+    pub(super) fn annotate(&mut self, key: &[u8], value: &[u8]) {
+        if let Some(draft) = &mut self.draft {
+            draft.push(Pair { bucket: Bucket::Identity, key, value: Some(value) });
         }
     }
 
-    /// Adds the entry of this batch to the journal. Without one, what its requests have read must be the newest state still.
-    fn publish(&mut self, journal: &mut Journal) -> Result<Option<Position>, Failure> {
-        if !self.is_whole() {
-            return Ok(None);
-        }
-        let silent = self.silent;
-        match self.draft.as_mut().filter(|draft| !draft.is_empty()) {
-            Some(draft) => match journal.append(draft.finish(silent))? {
-                Appended::Done(position) => {
-                    if let Some(following) = &self.shared.following {
-                        following.bytes.fetch_add(draft.len() as u64, Ordering::Relaxed);
-                    }
-                    Ok(Some(position))
-                }
-                Appended::Overtaken => Err(Failure::Overtaken),
-            },
-            None if journal.is_newest()? => Ok(None),
-            None => Err(Failure::Overtaken),
-        }
+    /// Takes the journal entry for this batch. Returns `None` if other servers need not know of it.
+    pub(super) fn take_entry(&mut self) -> Option<Bytes> {
+        self.draft.take().filter(|draft| !draft.is_empty()).map(|draft| draft.finish(self.silent))
     }
 
-    /// Stores it here. `position`: the entry of it.
-    pub(super) fn end(mut self, position: Option<Position>) -> Result<Committed, Failure> {
-        if let Err(refusal) = self.finish(position) {
+    /// Records that this batch's own entry was appended after `previous`.
+    pub(super) fn appended(&mut self, previous: Position, position: Position) -> Done<()> {
+        self.advance(previous, self.first_revision, position)
+    }
+
+    fn advance(&mut self, previous: Position, revision: i64, position: Position) -> Done<()> {
+        self.position = Some(position);
+        if previous.mark == position.mark {
+            return Ok(());
+        }
+        self.store(|connection| lineage::record_change_of_mark(connection, previous, revision))
+    }
+
+    /// Commits the batch to the local database, or rolls it back.
+    pub(super) fn commit(mut self) -> Done<Committed> {
+        let silent_changes = self.shared.silent_changes.load(Ordering::Relaxed) + self.silent;
+        if let Err(refusal) = self.finish(silent_changes) {
             self.roll_back();
-            return Err(refusal.into());
+            return Err(refusal);
         }
         Ok(Committed {
             news: std::mem::take(&mut self.news),
@@ -219,14 +196,15 @@ impl<'w> Batch<'w> {
             next_row: self.next_row,
             changes: std::mem::take(&mut self.changes),
             is_written: self.is_begun,
+            silent_changes,
         })
     }
 
-    fn finish(&mut self, position: Option<Position>) -> Done<()> {
+    fn finish(&mut self, silent_changes: i64) -> Done<()> {
         if !self.is_whole() {
             return Err(self.failure.clone().unwrap_or(Refusal::Stopped));
         }
-        if let Some(Position { seq, mark }) = position {
+        if let Some(Position { seq, mark }) = self.position {
             self.store(|connection| {
                 store::set(connection, store::SEQ, seq).and_then(|()| store::set(connection, store::MARK, mark))
             })?;
@@ -235,9 +213,7 @@ impl<'w> Batch<'w> {
             return Ok(());
         }
         if self.silent > 0 {
-            let count = self.shared.silent_changes.load(Ordering::Relaxed) + self.silent;
-            self.store(|connection| store::set(connection, SILENT_CHANGES, count))?;
-            self.shared.silent_changes.store(count, Ordering::Relaxed);
+            self.store(|connection| store::set(connection, store::SILENT_CHANGES, silent_changes))?;
         }
         self.shared.store.commit(self.connection).map_err(|source| self.fail(source))
     }
@@ -299,6 +275,10 @@ impl<'w> Batch<'w> {
 
     pub(super) fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader { revision, ..self.shared.header() }
+    }
+
+    pub(super) fn current_header(&self) -> ResponseHeader {
+        self.header(self.revision)
     }
 
     fn newest(&self, key: &[u8]) -> Option<Version> {
@@ -572,7 +552,7 @@ impl<'w> Batch<'w> {
     }
 
     /// Ends a lease; its keys are deleted in one revision, in their order.
-    pub fn revoke(&mut self, id: i64) -> Done<i64> {
+    pub fn revoke(&mut self, id: i64) -> Done<()> {
         if self.shared.alarms.raised().1 {
             return Err(Refusal::Corrupt);
         }
@@ -588,12 +568,12 @@ impl<'w> Batch<'w> {
             }
         }
         self.end_revision();
-        Ok(self.revision)
+        Ok(())
     }
 
-    /// Renews a lease on all servers.
-    pub fn renew(&mut self, id: i64) -> Renewal {
-        let renewal = self.shared.leases().renew(id, clock::monotonic());
+    /// Renews a lease on all servers of a shared database.
+    pub(super) fn renew(&mut self, id: i64) -> Renewal {
+        let renewal = self.shared.leases().renew_late(id, clock::monotonic());
         if let (Renewal::Renewed(_), Some(draft)) = (renewal, &mut self.draft) {
             draft.push(Pair { bucket: Bucket::Renewal, key: &id.to_be_bytes(), value: None });
         }
@@ -603,7 +583,7 @@ impl<'w> Batch<'w> {
     /// Ends a lease if its time is over still.
     pub fn expire(&mut self, id: i64) -> Done<()> {
         let is_over = self.shared.leases().is_expired(id, clock::monotonic());
-        if is_over { self.revoke(id).map(|_| ()) } else { Ok(()) }
+        if is_over { self.revoke(id) } else { Ok(()) }
     }
 
     /// Schedules a compaction. Returns the revision of the header.
@@ -640,9 +620,10 @@ impl<'w> Batch<'w> {
 // What other servers have done
 
 impl Batch<'_> {
-    /// Does what an entry of another server says.
-    pub(super) fn repeat(&mut self, entry: &[u8]) -> Done<()> {
-        let entry = Entry::parse(entry).map_err(DatabaseError::from)?;
+    /// Applies the journal entry that follows `previous`.
+    pub(super) fn repeat(&mut self, previous: Position, entry: &JournalEntry) -> Done<()> {
+        self.advance(previous, self.revision, entry.position)?;
+        let entry = Entry::parse(&entry.data).map_err(DatabaseError::from)?;
         let silent = self.silent + entry.silent;
         for pair in entry {
             let pair = pair.map_err(DatabaseError::from)?;
@@ -674,6 +655,9 @@ impl Batch<'_> {
                 }
                 (Bucket::Meta, Some(value)) if key == COMPACTION => {
                     self.news.extend(keyspace::compaction(value).ok().map(News::Compaction));
+                }
+                (Bucket::Identity, Some(value)) => {
+                    self.shared.following.iter().for_each(|following| following.forwarding.observe(key, value));
                 }
                 _ => {}
             }

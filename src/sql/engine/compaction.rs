@@ -68,8 +68,10 @@ impl Engine {
             tokio::task::yield_now().await;
         }
         let mark = keyspace::revision_key(revision);
-        self.write(move |batch| batch.store(|rows| store::set_pair(rows, "meta", b"finishedCompactRev", &mark)))
-            .await?;
+        self.write_locally(move |batch| {
+            batch.store(|rows| store::set_pair(rows, "meta", b"finishedCompactRev", &mark))
+        })
+        .await?;
         self.shared.finished.fetch_max(revision, Ordering::AcqRel);
         Ok(pending)
     }
@@ -84,7 +86,7 @@ impl Engine {
             for row in &rows {
                 self.shared.values.forget(*row);
             }
-            self.write(move |batch| {
+            self.write_locally(move |batch| {
                 batch.store(|connection| {
                     let marks = vec!["?"; rows.len()].join(",");
                     let mut delete = connection.prepare_cached(&format!("DELETE FROM log WHERE id IN ({marks})"))?;

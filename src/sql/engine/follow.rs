@@ -1,104 +1,124 @@
-//! What a server does because others write to the same database: it learns of their changes, shows that it is alive, and asks before it answers
-//! a read whether it knows everything.
+//! The background work of a server on a shared database: it checks that its copy is current before a linearizable
+//! read, polls for entries that it was not told about, and sends heartbeats.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::following::{Answer, Following, MOST_WAITING};
+use super::availability::{Activity, HEARTBEAT_INTERVAL};
+use super::following::{Following, MAX_WAITING_READS, WaitingRead};
 use super::handle::{Engine, Job};
 use super::refusal::Refusal;
+use super::shared::Shared;
 use crate::clock;
 use crate::sql::log::{Level, log};
-use crate::sql::remote::copy;
 use crate::sql::remote::error::DatabaseError;
-use crate::sql::remote::link::{LastEntry, Link};
-use crate::sql::remote::servers::{self, BEAT, Observer, Server};
+use crate::sql::remote::servers::{self, Server};
+use crate::sql::remote::tables::{Freshness, Outcome, Tables};
 
-/// How often the database is asked for changes, in case a notification was lost.
-const POLL: Duration = Duration::from_secs(1);
-/// How often it is looked whether an image is due.
-const IMAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Bytes of entries after which one is due, however few they are.
-const IMAGE_BYTES: u64 = 64 << 20;
-/// How long a read waits for the database (etcd's limit for a request).
+/// How often the database is polled while no client reads, in case a notification was lost.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a read waits for the database. This is etcd's limit for a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
-/// The same while it is known not to answer: the launcher waits for 5 s, and shows the reason.
-const KNOWN_TROUBLE: Duration = Duration::from_secs(3);
+/// The same during a known outage, so that the launcher gets the reason before its own timeout of 5 s.
+const READ_TIMEOUT_IN_OUTAGE: Duration = Duration::from_secs(3);
 
-/// When the next image of the whole state is due, so that a new server need not repeat everything.
-#[derive(Clone, Copy, Debug)]
-pub struct ImagePolicy {
-    /// As etcd's `snapshot-count`.
-    pub entries: i64,
+impl Shared {
+    /// Records how a statement ended. After an outage, it gives leases back the time that they could not be renewed.
+    pub(super) fn record<T>(&self, activity: Activity, outcome: Outcome<T>) -> Result<T, Refusal> {
+        let Some(following) = &self.following else { return Ok(outcome?) };
+        // Held until the leases are extended, so that nothing sees the outage over and a lease still expired.
+        let mut availability = following.availability.lock();
+        let now = clock::monotonic();
+        match outcome {
+            Ok(value) => {
+                if let Some(outage) = availability.succeed(activity, now) {
+                    self.leases().extend_all(outage, now);
+                }
+                Ok(value)
+            }
+            Err(error) => {
+                let error = Arc::new(error);
+                let is_new = availability.failure(activity).is_none_or(|last| last.to_string() != error.to_string());
+                availability.fail(activity, error.clone());
+                drop(availability);
+                if is_new && !error.ends_copy() {
+                    log(Level::Warn, "cannot use the database", &[("error", &error)]);
+                }
+                Err(Refusal::Database(error))
+            }
+        }
+    }
 }
 
 impl Engine {
-    /// Waits until the copy has everything that any server has acknowledged before.
+    /// Waits until the copy has every write that any server acknowledged before this call.
     pub async fn confirm(&self) -> Result<(), Refusal> {
         let Some(following) = &self.shared.following else { return Ok(()) };
-        let asked = async {
+        let confirmed = async {
             let (reply, answer) = oneshot::channel();
-            following.waiting.send(reply).await.map_err(|_| Refusal::Stopped)?;
+            following.reads.send(reply).await.map_err(|_| Refusal::Stopped)?;
             let newest = answer.await.map_err(|_| Refusal::Stopped)??;
             let mut position = following.position.subscribe();
-            if position.borrow().seq < newest {
-                self.catch_up().await;
-            }
             position.wait_for(|position| position.seq >= newest).await.map(|_| ()).map_err(|_| Refusal::Stopped)
         };
-        tokio::time::timeout(if following.has_trouble() { KNOWN_TROUBLE } else { READ_TIMEOUT }, asked)
-            .await
-            .unwrap_or_else(|_| Err(following.why_late()))
+        let timeout = if following.trouble().is_some() { READ_TIMEOUT_IN_OUTAGE } else { READ_TIMEOUT };
+        tokio::time::timeout(timeout, confirmed).await.unwrap_or_else(|_| Err(following.why_late()))
     }
 
-    /// Another server has written.
-    pub async fn catch_up(&self) {
-        // Fails only if the writer has ended, and the server with it.
-        let _ = self.jobs.send(Job::CatchUp).await;
-    }
-
-    /// The same, if this entry of it is not known yet.
-    pub async fn learn(&self, seq: i64) {
-        if self.shared.following.as_ref().is_some_and(|following| following.position.borrow().seq < seq) {
-            self.catch_up().await;
+    /// Tells the writer that the entry `seq` exists. It does not wait, and does nothing if the writer is overloaded,
+    /// because each batch catches up anyway.
+    pub fn learn(&self, seq: i64) {
+        if self.shared.following.is_some() && self.last_entry() < seq {
+            let _ = self.jobs.try_send(Job::CatchUp(seq));
         }
     }
 
-    /// The last entry that the copy has; 0 with a database of its own.
+    /// The sequence number of the copy's last entry, or 0 without a shared database.
     #[must_use]
     pub fn last_entry(&self) -> i64 {
         self.shared.following.as_ref().map_or(0, |following| following.position.borrow().seq)
     }
 
-    /// The last entry of this server, and the servers that want to know of it.
+    /// Follows the sequence number of the last entry that this server appended.
     #[must_use]
-    pub fn news(&self) -> Option<(watch::Receiver<i64>, watch::Receiver<Vec<Server>>)> {
-        let following = self.shared.following.as_ref()?;
-        Some((following.written.subscribe(), following.live.subscribe()))
+    pub fn watch_appends(&self) -> Option<watch::Receiver<i64>> {
+        self.shared.following.as_ref().map(|following| following.written.subscribe())
     }
 
-    /// All servers that are alive, this one included; with a database of its own, `None`.
+    #[must_use]
+    pub fn watch_servers(&self) -> Option<watch::Receiver<Vec<Server>>> {
+        self.shared.following.as_ref().map(|following| following.live.subscribe())
+    }
+
+    /// The live servers, including this one, or `None` without a shared database.
     #[must_use]
     pub fn servers(&self) -> Option<Vec<Server>> {
         self.shared.following.as_ref().map(|following| following.live.borrow().clone())
     }
 
-    /// The server that does what one has to do; 0 while the database that servers share does not answer, as etcd says that there is none.
+    /// Returns the leader, which expires leases and runs compaction. Like etcd without a quorum, it returns 0 while
+    /// no write can commit.
     #[must_use]
     pub fn leader(&self) -> u64 {
         match &self.shared.following {
-            Some(following) if following.has_trouble() => 0,
+            Some(following) if following.trouble().is_some() => 0,
             Some(following) => servers::leader(&following.live.borrow()),
             None => self.shared.identity.member_id,
         }
     }
 
-    /// Why writes are refused, if the database that servers share does that.
+    /// Why the shared database cannot commit a write now, if it cannot.
+    #[must_use]
+    pub fn database_trouble(&self) -> Option<Arc<DatabaseError>> {
+        self.shared.following.as_ref()?.trouble()
+    }
+
+    /// [`Self::database_trouble`] as clients get it.
     #[must_use]
     pub fn refusal_of_writes(&self) -> Option<Refusal> {
-        self.shared.following.as_ref()?.refusal()
+        self.database_trouble().map(Refusal::Database)
     }
 
     #[must_use]
@@ -106,136 +126,94 @@ impl Engine {
         self.leader() == self.shared.identity.member_id
     }
 
-    /// Runs as long as the engine. Returns why the copy cannot be used any more.
+    /// Registers this server and reads the list of servers, so that the list is complete before the first request.
+    /// A database that cannot be written to does not prevent the start; the heartbeats report it.
+    pub async fn announce(&self) {
+        let Some(following) = &self.shared.following else { return };
+        following.own.lock().facts.since = self.last_entry();
+        let _ = self.beat(following, &mut *following.database.clone().tables()).await;
+    }
+
+    /// Runs until the copy can no longer be used, and returns why.
     pub(super) async fn follow(&self) -> Refusal {
         let Some(following) = &self.shared.following else { return std::future::pending().await };
-        let Some(questions) = following.questions.lock().take() else { return Refusal::Stopped };
+        let Some(reads) = following.read_queue.lock().take() else { return Refusal::Stopped };
         tokio::select! {
-            failure = self.watch_database(following) => failure.into(),
-            () = answer(following, questions) => Refusal::Stopped,
+            failure = self.serve_reads(following, reads) => failure,
+            () = self.send_heartbeats(following) => Refusal::Stopped,
         }
     }
 
-    /// One short statement a second, and nothing else.
-    async fn watch_database(&self, following: &Following) -> DatabaseError {
-        let (mut link, mut observer) = (Link::of(following.pool.clone()), Observer::default());
-        let (beats, mut turn, mut is_new) = (BEAT.as_secs().max(2), 0, true);
-        let facts = serde_json::to_vec(&following.own.facts).unwrap_or_default();
-        let id = following.own.id.cast_signed();
+    /// Asks for the newest entry, once for all the reads that are waiting.
+    async fn serve_reads(&self, following: &Following, mut reads: mpsc::Receiver<WaitingRead>) -> Refusal {
+        let (mut tables, mut waiting) = (following.database.clone().tables(), Vec::new());
         loop {
-            let done = match turn % beats {
-                0 => link.beat(id, &facts, is_new).await.map(|()| is_new = false),
-                1 => match link.servers().await {
-                    Ok(rows) => {
-                        let (live, gone) = observer.look(&following.own, rows, clock::monotonic());
-                        following.live.send_if_modified(|known| {
-                            let is_news = *known != live;
-                            *known = live;
-                            is_news
-                        });
-                        // One of them is enough.
-                        match gone.first().filter(|_| self.leads()) {
-                            Some(gone) => link.forget(*gone).await,
-                            None => Ok(()),
-                        }
-                    }
-                    Err(error) => Err(error),
-                },
-                _ if following.was_asked() && turn % beats != 2 => Ok(()),
-                _ => self.look(following, &mut link).await,
-            };
-            turn += 1;
-            // Clients may have stopped trying.
-            if done.is_ok() && following.refusal().is_some() && link.try_room(id).await.is_ok() {
-                following.note_refusal(None);
-            }
-            match done {
-                Ok(()) => following.note_trouble(None),
-                Err(error) if !error.ends_copy() => {
-                    log(Level::Warn, "the database cannot be asked", &[("error", &error)]);
-                    following.note_trouble(Some(error.into()));
+            let _ = tokio::time::timeout(POLL_INTERVAL, reads.recv_many(&mut waiting, MAX_WAITING_READS)).await;
+            let known = *following.position.borrow();
+            following.begin(Activity::Read, 0);
+            let newest = tables.newest().await.and_then(|newest| {
+                if known.freshness(newest)? == Freshness::Behind {
+                    self.learn(newest.seq);
                 }
-                Err(error) => return error,
+                Ok(newest.seq)
+            });
+            let newest = self.shared.record(Activity::Read, newest);
+            for read in waiting.drain(..) {
+                let _ = read.send(newest.clone());
             }
-            tokio::time::sleep(POLL).await;
+            if let Err(Refusal::Database(error)) = newest
+                && error.ends_copy()
+            {
+                return Refusal::Database(error);
+            }
         }
     }
 
-    /// Looks for entries whose notification was lost, and whether the database is the one that the copy was made from.
-    async fn look(&self, following: &Following, link: &mut Link) -> Result<(), DatabaseError> {
-        let known = *following.position.borrow();
-        let found = link.look(known.seq).await?;
-        if known.compare(found) == LastEntry::Gone {
-            return Err(DatabaseError::WentBack { known: known.seq, newest: link.newest().await? });
-        }
-        if found.1 {
-            self.catch_up().await;
-        }
-        Ok(())
-    }
-}
-
-impl Engine {
-    /// Stores an image of the whole state in the shared database from time to time, if this server leads. Never returns.
-    pub async fn store_images(&self, policy: ImagePolicy) {
-        let Some(following) = &self.shared.following else { return std::future::pending().await };
-        let mut link = Link::of(following.pool.clone());
-        let mut known: Option<(i64, u64)> = None;
+    async fn send_heartbeats(&self, following: &Following) {
+        let mut tables = following.database.clone().tables();
         loop {
-            tokio::time::sleep(IMAGE_INTERVAL).await;
-            if !self.leads() {
-                known = None;
-                continue;
-            }
-            let (last, packed) = match known {
-                Some(known) => known,
-                None => match link.since_image().await {
-                    Ok((last, packed, bytes)) => {
-                        following.bytes.store(bytes, Ordering::Relaxed);
-                        *known.insert((last, packed))
-                    }
-                    Err(_) => continue,
-                },
-            };
-            let (entries, bytes) = (following.position.borrow().seq - last, following.bytes.load(Ordering::Relaxed));
-            // As much is written for images as for entries, at most.
-            if bytes < packed || (entries < policy.entries && bytes < IMAGE_BYTES) {
-                continue;
-            }
-            known = None;
-            let stored = async {
-                let seq = |rows: &rusqlite::Connection| {
-                    crate::sql::store::setting(rows, crate::sql::store::SEQ).map(Option::unwrap_or_default)
-                };
-                let (file, seq) = self.positioned_image(seq).await.map_err(|error| error.to_string())?;
-                let stored = copy::store_image(&mut link, file, seq, self.identity().cluster_id).await;
-                stored.map(|()| seq).map_err(|error| error.to_string())
-            };
-            match stored.await {
-                Ok(seq) => log(Level::Info, "stored an image of the state in the database", &[("entry", &seq)]),
-                Err(why) => log(Level::Warn, "cannot store an image of the state in the database", &[("error", &why)]),
+            tokio::time::sleep(if following.trouble().is_some() { POLL_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
+            let is_committed = self.beat(following, &mut *tables).await.is_ok();
+            // Clients may have stopped trying, and only an append shows that appends work again.
+            let failure = following.availability.lock().failure(Activity::Append);
+            let id = self.shared.identity.member_id;
+            if let Some(failure) = failure.filter(|_| is_committed)
+                && (!matches!(*failure, DatabaseError::Full(_)) || tables.check_space(id).await.is_ok())
+            {
+                let _ = self.append_empty_entry().await;
             }
         }
     }
-}
 
-/// Asks for the newest entry, once for all reads that have come meanwhile.
-async fn answer(following: &Following, mut questions: mpsc::Receiver<Answer>) {
-    let mut link = Link::of(following.pool.clone());
-    let mut waiting = Vec::new();
-    while questions.recv_many(&mut waiting, MOST_WAITING).await > 0 {
-        let known = *following.position.borrow();
-        let newest = async {
-            let newest = link.newest().await?;
-            match known.compare(link.look(known.seq).await?) {
-                LastEntry::Gone => Err(DatabaseError::WentBack { known: known.seq, newest }),
-                LastEntry::Here | LastEntry::Overtaken => Ok(newest),
-            }
-        };
-        let newest = newest.await.map_err(Refusal::from);
-        following.is_asked();
-        for question in waiting.drain(..) {
-            let _ = question.send(newest.clone());
+    /// Commits a heartbeat, which shows that a write can commit.
+    pub(super) async fn commit_heartbeat(&self, activity: Activity, tables: &mut dyn Tables) -> Result<(), Refusal> {
+        let Some(following) = &self.shared.following else { return Ok(()) };
+        let facts = serde_json::to_vec(&following.own.lock().facts).unwrap_or_default();
+        following.begin(activity, 0);
+        self.shared.record(activity, tables.heartbeat(self.shared.identity.member_id, &facts).await)
+    }
+
+    async fn beat(&self, following: &Following, tables: &mut dyn Tables) -> Result<(), Refusal> {
+        let committed = self.commit_heartbeat(Activity::Heartbeat, tables).await;
+        // While no server can commit, none looks alive. The first list is still better than none.
+        if committed.is_err() && following.observer.lock().has_looked() {
+            return committed;
         }
+        let rows = tables.servers().await?;
+        let own = following.own.lock().clone();
+        let seen = following.observer.lock().look(&own, rows, clock::monotonic());
+        following.live.send_if_modified(|live| std::mem::replace(live, seen.live) != *live);
+        if let Some(gone) = seen.forgotten.first().filter(|_| self.leads()) {
+            tables.forget_server(*gone).await?;
+        }
+        committed
+    }
+
+    pub(super) async fn append_empty_entry(&self) -> Result<(), Refusal> {
+        self.write(|batch| {
+            batch.annotate(b"probe", b"");
+            Ok(())
+        })
+        .await
     }
 }

@@ -1,101 +1,78 @@
-//! What the engine knows of a database that others write to, too.
+//! The engine's state for a shared database.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::availability::{Activity, Availability, Trouble};
+use super::forwarding::Forwarding;
 use super::refusal::Refusal;
-use crate::sql::remote::link::Position;
-use crate::sql::remote::pool::Pool;
-use crate::sql::remote::servers::Server;
+use crate::clock;
+use crate::sql::remote::error::DatabaseError;
+use crate::sql::remote::servers::{Observer, Server};
+use crate::sql::remote::tables::{Position, SharedDatabase};
 
-/// Reads that may wait for one answer.
-pub(super) const MOST_WAITING: usize = 16_384;
+/// How many reads may wait for one query.
+pub(super) const MAX_WAITING_READS: usize = 16_384;
 
-/// Questions without a read that are spared after those with a read. The health checks of the launcher read every few seconds, so that no
-/// entry is overlooked for longer.
-const MOST_SPARED: u32 = 6;
+/// Receives the sequence number of the newest entry.
+pub(super) type WaitingRead = oneshot::Sender<Result<i64, Refusal>>;
 
-/// Gets the number of the newest entry.
-pub(super) type Answer = oneshot::Sender<Result<i64, Refusal>>;
-
-/// The part of the engine that a shared database needs.
-#[derive(Debug)]
 pub struct Following {
-    pub(super) pool: Arc<Pool>,
-    /// The last entry that the copy has.
+    pub(super) database: Arc<dyn SharedDatabase>,
+    /// The last entry in the local copy.
     pub(super) position: watch::Sender<Position>,
-    pub(super) own: Server,
-    /// The last entry of this server.
+    /// This server, as it publishes itself.
+    pub(super) own: Mutex<Server>,
+    pub(super) observer: Mutex<Observer>,
+    /// The sequence number of the last entry that this server appended.
     pub(super) written: watch::Sender<i64>,
     pub(super) live: watch::Sender<Vec<Server>>,
-    pub(super) waiting: mpsc::Sender<Answer>,
-    pub(super) questions: Mutex<Option<mpsc::Receiver<Answer>>>,
-    /// How often the database was asked for a read: each time, it need not be asked once without one.
-    pub(super) asked: AtomicU32,
-    /// Why the database could not be asked the last time.
-    pub(super) trouble: Mutex<Option<Refusal>>,
-    /// Why the database took no entry the last time, though it answers.
-    pub(super) refusal: Mutex<Option<Refusal>>,
-    /// Bytes of the entries since the last image of the database.
-    pub(super) bytes: AtomicU64,
+    pub(super) reads: mpsc::Sender<WaitingRead>,
+    pub(super) read_queue: Mutex<Option<mpsc::Receiver<WaitingRead>>>,
+    pub(super) availability: Mutex<Availability>,
+    pub(super) forwarding: Forwarding,
+    /// The total size of the entries that this process has applied.
+    pub(super) applied_bytes: AtomicU64,
 }
 
 impl Following {
     #[must_use]
-    pub(super) fn new(pool: Arc<Pool>, own: Server, position: Position) -> Self {
-        let (waiting, questions) = mpsc::channel(MOST_WAITING);
-        let live = watch::Sender::new(vec![own.clone()]);
-        let position = watch::Sender::new(position);
-        let questions = Mutex::new(Some(questions));
-        let written = watch::Sender::new(0);
+    pub(super) fn new(database: Arc<dyn SharedDatabase>, own: Server, position: Position) -> Self {
+        let (reads, read_queue) = mpsc::channel(MAX_WAITING_READS);
         Self {
-            pool,
-            position,
-            own,
-            live,
-            written,
-            waiting,
-            questions,
-            asked: AtomicU32::default(),
-            trouble: Mutex::default(),
-            refusal: Mutex::default(),
-            bytes: AtomicU64::default(),
+            database,
+            position: watch::Sender::new(position),
+            live: watch::Sender::new(vec![own.clone()]),
+            own: Mutex::new(own),
+            observer: Mutex::default(),
+            written: watch::Sender::new(0),
+            reads,
+            read_queue: Mutex::new(Some(read_queue)),
+            availability: Mutex::new(Availability::new(clock::monotonic())),
+            forwarding: Forwarding::default(),
+            applied_bytes: AtomicU64::default(),
         }
     }
 
-    /// What a request that took too long is refused with.
+    /// Why a write cannot commit now, if it cannot.
+    pub(super) fn trouble(&self) -> Option<Arc<DatabaseError>> {
+        let trouble = self.availability.lock().trouble(clock::monotonic())?;
+        Some(match trouble {
+            Trouble::Failed(error) => error,
+            Trouble::Hangs(Activity::Read) => Arc::new(DatabaseError::Silent(self.database.place())),
+            Trouble::Hangs(_) => Arc::new(DatabaseError::CommitHangs(self.database.place())),
+        })
+    }
+
+    /// The error for a request that took too long.
     pub(super) fn why_late(&self) -> Refusal {
-        let trouble = self.trouble.lock().clone();
-        trouble.unwrap_or(Refusal::TimedOut)
+        self.trouble().map_or(Refusal::TimedOut, Refusal::Database)
     }
 
-    pub(super) fn has_trouble(&self) -> bool {
-        self.trouble.lock().is_some()
-    }
-
-    pub(super) fn note_trouble(&self, trouble: Option<Refusal>) {
-        *self.trouble.lock() = trouble;
-    }
-
-    pub(super) fn note_refusal(&self, refusal: Option<Refusal>) {
-        *self.refusal.lock() = refusal;
-    }
-
-    /// Why the database takes no entries.
-    pub(super) fn refusal(&self) -> Option<Refusal> {
-        self.refusal.lock().clone()
-    }
-
-    /// True as often as the database was asked since, but not for long.
-    pub(super) fn was_asked(&self) -> bool {
-        self.asked.fetch_update(Ordering::AcqRel, Ordering::Acquire, |asked| asked.checked_sub(1)).is_ok()
-    }
-
-    pub(super) fn is_asked(&self) {
-        let _ =
-            self.asked.fetch_update(Ordering::AcqRel, Ordering::Acquire, |asked| Some((asked + 1).min(MOST_SPARED)));
+    pub(super) fn begin(&self, activity: Activity, bytes: usize) {
+        self.availability.lock().begin(activity, bytes, clock::monotonic());
     }
 }

@@ -9,36 +9,55 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::alarm::Alarms;
 use super::batch::Batch;
+use super::command::{Command, CommandOutput, CommandResponse};
 use super::following::Following;
 use super::hub::Hub;
 use super::lease::Renewal;
 use super::refusal::Refusal;
+use super::room::Taken;
 use super::shared::{Commits, Shared};
 use crate::clock;
-use crate::sql::api::proto::ResponseHeader;
+use crate::sql::api::proto::{
+    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, ResponseHeader, TxnRequest, TxnResponse,
+};
 use crate::sql::store::Identity;
 
 /// etcd's limit for a request (`ReqTimeout`: 5 s and two election timeouts).
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// A request. It is evaluated in a batch, again if another server was faster, and answered after the commit.
+/// A write. It is evaluated in a batch, again if another server was faster, and answered after the commit.
 pub trait Request: Send {
     fn evaluate(&mut self, batch: &mut Batch<'_>);
     fn answer(self: Box<Self>, committed: Result<(), Refusal>);
-    /// The client waits for the answer still.
+    /// Whether the client is still waiting.
     fn is_wanted(&self) -> bool;
+
+    /// Whether it concerns only the local copy, and so needs no shared database.
+    fn is_local(&self) -> bool {
+        false
+    }
+
+    /// The command to send, if the leader may evaluate it.
+    fn forwardable(&self) -> Option<&Command> {
+        None
+    }
+
+    /// Passes on the leader's result for [`Self::forwardable`].
+    fn answer_from_leader(self: Box<Self>, _: Result<CommandResponse, Refusal>) {
+        self.answer(Err(Refusal::Stopped));
+    }
 }
 
-struct Asked<T, W> {
+struct InternalRequest<T, W> {
     work: W,
+    is_local: bool,
     done: Option<Result<T, Refusal>>,
     reply: oneshot::Sender<Result<T, Refusal>>,
 }
 
-impl<T: Send, W: Fn(&mut Batch<'_>) -> Result<T, Refusal> + Send> Request for Asked<T, W> {
+impl<T: Send, W: Fn(&mut Batch<'_>) -> Result<T, Refusal> + Send> Request for InternalRequest<T, W> {
     fn evaluate(&mut self, batch: &mut Batch<'_>) {
-        // What an earlier answer has taken is free for the next one.
-        self.done = None;
         self.done = Some(batch.attempt(&self.work));
     }
 
@@ -49,15 +68,59 @@ impl<T: Send, W: Fn(&mut Batch<'_>) -> Result<T, Refusal> + Send> Request for As
     fn is_wanted(&self) -> bool {
         !self.reply.is_closed()
     }
+
+    fn is_local(&self) -> bool {
+        self.is_local
+    }
+}
+
+struct ClientRequest {
+    command: Command,
+    done: Option<Result<CommandOutput, Refusal>>,
+    reply: oneshot::Sender<Result<CommandOutput, Refusal>>,
+}
+
+impl Request for ClientRequest {
+    fn evaluate(&mut self, batch: &mut Batch<'_>) {
+        // Frees the memory of an earlier response before the next one asks for its share.
+        self.done = None;
+        self.done = Some(batch.attempt(|batch| self.command.apply(batch)));
+    }
+
+    fn answer(self: Box<Self>, committed: Result<(), Refusal>) {
+        let _ = self.reply.send(committed.and(self.done.unwrap_or(Err(Refusal::Stopped))));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.reply.is_closed()
+    }
+
+    fn forwardable(&self) -> Option<&Command> {
+        Some(&self.command).filter(|command| command.may_be_forwarded())
+    }
+
+    fn answer_from_leader(self: Box<Self>, result: Result<CommandResponse, Refusal>) {
+        let _ = self.reply.send(result.map(|response| CommandOutput { response, room: None }));
+    }
 }
 
 pub enum Job {
     Write(Box<dyn Request>),
-    /// Another server has written to the same database.
-    CatchUp,
-    /// Between two batches, with the connection.
+    /// The shared database has an entry with this sequence number.
+    CatchUp(i64),
+    /// Runs between two batches, with the writer's connection.
     Alone(Box<dyn FnOnce(&Connection) + Send>),
     Stop(oneshot::Sender<()>),
+}
+
+/// Runs a command and unwraps the response of the same name.
+macro_rules! execute {
+    ($engine:expr, $name:ident, $request:expr) => {
+        match $engine.execute(Command::$name($request)).await? {
+            CommandOutput { response: CommandResponse::$name(response), room } => (response, room),
+            _ => return Err(Refusal::OfLeader("quorate: the leader sent a response of the wrong type".into())),
+        }
+    };
 }
 
 #[derive(Clone)]
@@ -73,24 +136,79 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Runs `work` in a batch. What it returns is given back when the batch is durable.
+    pub async fn put(&self, request: PutRequest) -> Result<PutResponse, Refusal> {
+        Ok(execute!(self, Put, request).0)
+    }
+
+    /// Returns the response, and the memory that it holds until it is sent.
+    pub async fn delete_range(
+        &self,
+        request: DeleteRangeRequest,
+    ) -> Result<(DeleteRangeResponse, Option<Taken>), Refusal> {
+        Ok(execute!(self, Delete, request))
+    }
+
+    /// Returns the response, and the memory that it holds until it is sent.
+    pub async fn txn(&self, request: TxnRequest) -> Result<(TxnResponse, Option<Taken>), Refusal> {
+        Ok(execute!(self, Txn, request))
+    }
+
+    pub async fn grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Refusal> {
+        Ok(execute!(self, Grant, request).0)
+    }
+
+    pub async fn revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Refusal> {
+        Ok(execute!(self, Revoke, request).0)
+    }
+
+    async fn execute(&self, command: Command) -> Result<CommandOutput, Refusal> {
+        let (reply, answer) = oneshot::channel();
+        self.submit_counted(Box::new(ClientRequest { command, done: None, reply }), answer).await
+    }
+
+    /// Runs `work` in a batch on this server, and returns its result once the batch is durable.
     pub async fn write<T: Send + 'static>(
         &self,
         work: impl Fn(&mut Batch<'_>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
         let (reply, answer) = oneshot::channel();
-        let request = Box::new(Asked { work, done: None, reply });
+        self.submit_counted(Box::new(InternalRequest { work, is_local: false, done: None, reply }), answer).await
+    }
+
+    /// Like [`Self::write`], for work on the local copy that other servers need not know of.
+    pub(super) async fn write_locally(
+        &self,
+        work: impl Fn(&mut Batch<'_>) -> Result<(), Refusal> + Send + 'static,
+    ) -> Result<(), Refusal> {
+        let (reply, answer) = oneshot::channel();
+        self.submit(Box::new(InternalRequest { work, is_local: true, done: None, reply }), answer).await?
+    }
+
+    async fn submit_counted<T>(
+        &self,
+        request: Box<dyn Request>,
+        answer: oneshot::Receiver<Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
         self.shared.commits.requests.fetch_add(1, Ordering::Relaxed);
-        let asked = async {
-            self.jobs.send(Job::Write(request)).await.map_err(|_| Refusal::Stopped)?;
-            answer.await.map_err(|_| Refusal::Stopped)?
-        };
-        let late = || self.shared.following.as_ref().map_or(Refusal::TimedOut, Following::why_late);
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, asked).await.unwrap_or_else(|_| Err(late()));
+        let answer = self.submit(request, answer).await.flatten();
         if answer.is_err() {
             self.shared.commits.failed.fetch_add(1, Ordering::Relaxed);
         }
         answer
+    }
+
+    /// Queues a request for the writer, and waits for its answer.
+    pub(super) async fn submit<T>(
+        &self,
+        request: Box<dyn Request>,
+        answer: oneshot::Receiver<T>,
+    ) -> Result<T, Refusal> {
+        let asked = async {
+            self.jobs.send(Job::Write(request)).await.map_err(|_| Refusal::Stopped)?;
+            answer.await.map_err(|_| Refusal::Stopped)
+        };
+        let late = || self.shared.following.as_ref().map_or(Refusal::TimedOut, Following::why_late);
+        tokio::time::timeout(REQUEST_TIMEOUT, asked).await.unwrap_or_else(|_| Err(late()))
     }
 
     /// Runs `work` between two batches, while nothing is written.
@@ -115,12 +233,11 @@ impl Engine {
     /// Renews a lease. Returns its time to live, or 0 if there is none any more.
     pub async fn keep_alive(&self, id: i64) -> Result<i64, Refusal> {
         const TRIES: u32 = 500;
+        if self.shared.following.is_some() {
+            return Ok(execute!(self, Renew, LeaseKeepAliveRequest { id }).0.ttl);
+        }
         for _ in 0..TRIES {
-            let renewal = match self.shared.following {
-                // The others have to know of it.
-                Some(_) => self.write(move |batch| Ok(batch.renew(id))).await?,
-                None => self.shared.leases().renew(id, clock::monotonic()),
-            };
+            let renewal = self.shared.leases().renew(id, clock::monotonic());
             match renewal {
                 Renewal::Renewed(ttl) => return Ok(ttl),
                 Renewal::Unknown => return Ok(0),

@@ -12,7 +12,7 @@ use rusqlite::Connection;
 use super::checkpoint;
 use super::handle::Engine;
 use super::refusal::Refusal;
-use super::shared::{RAFT_TERM, SILENT_CHANGES, Shared};
+use super::shared::{RAFT_TERM, Shared};
 use super::spool::{self, SpoolReader, SpoolWriter};
 use crate::boltdb::bulk::{BulkWriter, Layout, LayoutPlanner};
 use crate::boltdb::keyspace;
@@ -212,7 +212,8 @@ fn small_bucket(reading: &Connection, bucket: &str) -> rusqlite::Result<Vec<(Vec
     let mut pairs = store::pairs(reading, bucket)?;
     if bucket == "meta" {
         // Where etcd's log would continue.
-        let index = store::newest_revision(reading)? + store::setting(reading, SILENT_CHANGES)?.unwrap_or_default();
+        let index =
+            store::newest_revision(reading)? + store::setting(reading, store::SILENT_CHANGES)?.unwrap_or_default();
         for (key, number) in [(&b"consistent_index"[..], index.cast_unsigned()), (b"term", RAFT_TERM)] {
             pairs.retain(|(known, _)| known != key);
             pairs.push((key.to_vec(), number.to_be_bytes().to_vec()));

@@ -83,10 +83,18 @@ impl Leases {
         }
     }
 
-    /// The same for one that was renewed on another server a moment ago: also if it seems to be over here.
-    pub fn renew_late(&mut self, id: i64, now: Instant) {
-        if let Some(lease) = self.all.get_mut(&id) {
-            lease.expires = later(now, lease.ttl);
+    /// Like [`Self::renew`], but also for a lease that has expired and is not revoked yet. With a shared database,
+    /// the journal decides whether the renewal or the revocation came first.
+    pub fn renew_late(&mut self, id: i64, now: Instant) -> Renewal {
+        let Some(lease) = self.all.get_mut(&id) else { return Renewal::Unknown };
+        lease.expires = later(now, lease.ttl);
+        Renewal::Renewed(lease.ttl)
+    }
+
+    /// Gives each lease back the time of an outage that ended `now`, up to its full time to live.
+    pub fn extend_all(&mut self, outage: Duration, now: Instant) {
+        for lease in self.all.values_mut() {
+            lease.expires = (lease.expires + outage).min(later(now, lease.ttl)).max(lease.expires);
         }
     }
 
@@ -139,5 +147,19 @@ mod tests {
         assert!(leases.expired(after(105)).is_empty() && leases.is_expired(7, after(106)));
         leases.insert(8, Lease::granted(MAX_TTL, begun));
         assert_eq!(leases.ids(), [7, 8]);
+    }
+
+    #[test]
+    fn an_outage_does_not_count_against_a_lease() {
+        let (begun, mut leases) = (clock::monotonic(), Leases::default());
+        let after = |seconds| begun + Duration::from_secs(seconds);
+        leases.insert(1, Lease::granted(2, begun));
+        leases.insert(2, Lease::granted(10, begun));
+        leases.insert(3, Lease::granted(10, after(20)));
+        // The outage lasts from second 3 to second 20.
+        leases.extend_all(Duration::from_secs(17), after(20));
+        assert_eq!(leases.expired(after(26)), [1]);
+        assert_eq!(leases.expired(after(27)), [1, 2]);
+        assert_eq!(leases.expired(after(30)), [1, 2, 3]);
     }
 }

@@ -14,7 +14,7 @@ use super::hub::Hub;
 use super::index::{Index, Version};
 use super::lease::{Lease, Leases};
 use super::room::Room;
-use super::shared::{Commits, SILENT_CHANGES, Settings, Shared};
+use super::shared::{Commits, Settings, Shared};
 use super::values::Values;
 use crate::boltdb::{keyspace, schema};
 use crate::clock;
@@ -142,7 +142,7 @@ fn read_rest(
         revision,
         compacted,
         leases,
-        silent: store::setting(connection, SILENT_CHANGES)?.unwrap_or_default(),
+        silent: store::setting(connection, store::SILENT_CHANGES)?.unwrap_or_default(),
         identity: Identity { cluster_id: id("cluster")?, member_id: id("member")? },
         size: store::size(connection)?,
     })

@@ -5,13 +5,20 @@
 //! of it.
 
 pub mod alarm;
+mod availability;
 pub mod batch;
 pub mod change;
 pub mod check;
 mod checkpoint;
+pub mod command;
 mod compaction;
+pub mod comparison;
 pub mod follow;
 mod following;
+mod forward_messages;
+mod forward_receive;
+pub mod forward_send;
+pub mod forwarding;
 pub mod handle;
 mod hash;
 mod history;
@@ -27,6 +34,8 @@ mod read;
 pub mod refusal;
 pub mod room;
 pub mod shared;
+mod shared_commit;
 pub mod spool;
+pub mod upkeep;
 mod values;
 mod writer;

@@ -53,6 +53,9 @@ pub enum Refusal {
     Store(Arc<StoreError>),
     #[error("quorate: {0}")]
     Database(Arc<DatabaseError>),
+    /// Any other refusal of a write that was forwarded to the leader.
+    #[error("{0}")]
+    OfLeader(String),
 }
 
 /// With its causes: it is all that a client gets.

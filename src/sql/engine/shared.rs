@@ -21,8 +21,6 @@ use crate::sql::store::{Identity, Store};
 
 /// As etcd counts elections: a single member has won the second one.
 pub const RAFT_TERM: u64 = 2;
-/// The setting that counts changes without a revision.
-pub const SILENT_CHANGES: &str = "changes";
 
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {

@@ -1,34 +1,36 @@
-//! The one thread that writes: what waits becomes one batch with one sync of the disk.
+//! The only thread that writes. All waiting requests become one batch, with one commit.
+//!
+//! With a shared database, the batch is first appended to the journal (`shared_commit`), or it is sent to the leader
+//! (`forward_send`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rusqlite::Connection;
 use rusqlite::hooks::Wal;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::batch::{Batch, Committed, Failure, News};
+use super::batch::{Batch, Committed, News};
 use super::checkpoint;
+use super::forwarding::BatchId;
 use super::handle::{Engine, Job, Request};
 use super::refusal::Refusal;
 use super::shared::Shared;
 use crate::clock;
+use crate::random::random;
 use crate::sql::remote::journal::Journal;
-use crate::sql::remote::link::Position;
 use crate::sql::store;
 
-/// Requests that may wait.
-const MOST_WAITING: usize = 8192;
-/// Requests and rows of one batch: those after it do not wait much longer than for one sync.
-const MOST_REQUESTS: usize = 1024;
-const MOST_ROWS: i64 = 2048;
-/// What other servers get of one batch.
-const MOST_BYTES: usize = 4 << 20;
-/// How long a server waits at most for another one that was slower, so that both have their turn.
-const LONGEST_PAUSE: Duration = Duration::from_millis(10);
+/// How many jobs may wait.
+const MAX_WAITING: usize = 8192;
+/// The limits of one batch, which keep later requests from waiting much longer than one commit.
+pub(super) const MAX_REQUESTS: usize = 1024;
+const MAX_ROWS: i64 = 2048;
+pub(super) const MAX_BYTES: usize = 4 << 20;
 
 /// Starts the threads that write. They end with the engine. With a journal, other servers write to the same database, and the copy of it has to
 /// follow them first.
@@ -49,7 +51,7 @@ pub(super) fn start(shared: Arc<Shared>, journal: Option<Journal>) -> Result<Eng
         .wal_hook(Some(count))
         .and_then(|()| store::first_from(&connection, i64::MAX))
         .map_err(|source| shared.store.failed("read", source))?;
-    let (jobs, queue) = mpsc::channel(MOST_WAITING);
+    let (jobs, queue) = mpsc::channel(MAX_WAITING);
     let (long_log, is_log_long) = std::sync::mpsc::sync_channel(1);
     let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
         let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
@@ -57,14 +59,31 @@ pub(super) fn start(shared: Arc<Shared>, journal: Option<Journal>) -> Result<Eng
     };
     let (copier, of_copier, weak) = (shared.store.connect()?, shared.clone(), jobs.downgrade());
     let copying = spawn("checkpoint", Box::new(move || checkpoint::run(&of_copier, &copier, &weak, &is_log_long)))?;
-    let mut thread =
-        Thread { shared: shared.clone(), connection, next_row, long_log, copying, journal, pause: Duration::ZERO };
-    thread.catch_up()?;
-    spawn("writer", Box::new(move || thread.run(queue)))?;
+    let sender = random::<8>().map(u64::from_le_bytes).map_err(|source| shared.store.not_started(source))?;
+    let mut remote = journal.map(|journal| Remote {
+        journal,
+        runtime: Handle::current(),
+        contended_at: None,
+        last_forwarded: BatchId { sender, number: 0 },
+    });
+    let queue = JobQueue { jobs: queue, next: None, announced: 0 };
+    let mut writer = Writer { shared: shared.clone(), connection, next_row, long_log, copying, queue };
+    if let Some(remote) = &mut remote {
+        writer.catch_up(remote)?;
+    }
+    spawn("writer", Box::new(move || writer.run(remote)))?;
     Ok(Engine { shared, jobs })
 }
 
-/// The next batch may succeed, and nothing is known to be lost.
+/// Gives all requests the same outcome, and returns it.
+pub(super) fn answer_all(requests: Requests, outcome: Result<(), Refusal>) -> Result<(), Refusal> {
+    for request in requests {
+        request.answer(outcome.clone());
+    }
+    outcome
+}
+
+/// Whether the next batch may succeed. After any other failure, only a new process can tell what is on disk.
 fn may_pass(refusal: &Refusal) -> bool {
     match refusal {
         Refusal::Store(error) => error.may_pass(),
@@ -73,51 +92,102 @@ fn may_pass(refusal: &Refusal) -> bool {
     }
 }
 
-struct Thread {
-    shared: Arc<Shared>,
-    connection: Connection,
-    next_row: i64,
-    /// Gets a message when the write-ahead log is long.
-    long_log: SyncSender<()>,
-    /// Who gets it.
-    copying: JoinHandle<()>,
-    journal: Option<Journal>,
-    /// Another server had its turn a moment ago, and needs this long for the next.
-    pause: Duration,
+/// The writer's state for a shared database.
+pub(super) struct Remote {
+    pub(super) journal: Journal,
+    pub(super) runtime: Handle,
+    /// When other servers last kept this one from appending.
+    pub(super) contended_at: Option<Instant>,
+    pub(super) last_forwarded: BatchId,
 }
 
-impl Thread {
-    fn run(mut self, mut queue: mpsc::Receiver<Job>) {
-        while let Some(job) = queue.blocking_recv() {
-            let mut next = Some(job);
-            while let Some(job) = next.take() {
-                match job {
-                    Job::Write(request) => match self.batch(request, &mut queue) {
-                        Ok(left) => next = left,
-                        Err(failure) => {
-                            self.shared.failure.send_replace(Some(failure));
-                            return;
-                        }
-                    },
-                    Job::CatchUp => {
-                        if let Err(failure) = self.catch_up()
-                            && !may_pass(&failure)
-                        {
-                            self.shared.failure.send_replace(Some(failure));
-                            return;
-                        }
-                    }
-                    Job::Alone(work) => {
-                        work(&self.connection);
-                        self.measure();
-                    }
-                    Job::Stop(done) => {
-                        drop(queue);
-                        self.end();
-                        let _ = done.send(());
-                        return;
-                    }
+pub(super) type Requests = Vec<Box<dyn Request>>;
+
+pub(super) struct JobQueue {
+    jobs: mpsc::Receiver<Job>,
+    /// A job that was taken from the channel but did not fit into the batch.
+    next: Option<Job>,
+    /// The highest entry that other servers have announced since the last catch-up.
+    announced: i64,
+}
+
+impl JobQueue {
+    /// Takes the next job without waiting, if it is a write that `fits`.
+    pub(super) fn next_request(&mut self, fits: impl Fn(&dyn Request) -> bool) -> Option<Box<dyn Request>> {
+        loop {
+            match self.next.take().or_else(|| self.jobs.try_recv().ok())? {
+                Job::CatchUp(seq) => self.announced = self.announced.max(seq),
+                Job::Write(request) if !request.is_wanted() => {}
+                Job::Write(request) if fits(&*request) => return Some(request),
+                other => {
+                    self.next = Some(other);
+                    return None;
                 }
+            }
+        }
+    }
+
+    /// Adds the waiting requests to a batch until it is full.
+    pub(super) fn fill(&mut self, batch: &mut Batch<'_>, requests: &mut Requests) {
+        while requests.len() < MAX_REQUESTS
+            && batch.rows() < MAX_ROWS
+            && batch.bytes() < MAX_BYTES
+            && batch.is_whole()
+            && let Some(mut request) = self.next_request(|_| true)
+        {
+            request.evaluate(batch);
+            requests.push(request);
+        }
+    }
+}
+
+pub(super) struct Writer {
+    pub(super) shared: Arc<Shared>,
+    pub(super) connection: Connection,
+    pub(super) next_row: i64,
+    pub(super) queue: JobQueue,
+    /// Gets a message when the write-ahead log is long.
+    long_log: SyncSender<()>,
+    /// The thread that receives it.
+    copying: JoinHandle<()>,
+}
+
+impl Writer {
+    fn run(mut self, mut remote: Option<Remote>) {
+        while let Some(job) = self.queue.next.take().or_else(|| self.queue.jobs.blocking_recv()) {
+            let mut done = Ok(());
+            match job {
+                Job::Alone(work) => {
+                    work(&self.connection);
+                    self.measure();
+                }
+                Job::Stop(stopped) => {
+                    self.queue.jobs.close();
+                    self.end();
+                    let _ = stopped.send(());
+                    return;
+                }
+                // A waiting write goes first, because its commit also brings the announced entries.
+                job @ (Job::Write(_) | Job::CatchUp(_)) => {
+                    self.queue.next = Some(job);
+                    done = match (self.queue.next_request(|_| true), &mut remote) {
+                        (None, _) => Ok(()),
+                        (Some(first), None) => self.commit_locally(first),
+                        (Some(first), Some(remote)) => self.forward_or_commit(remote, first),
+                    };
+                }
+            }
+            let announced = std::mem::take(&mut self.queue.announced);
+            if let Some(remote) =
+                remote.as_mut().filter(|remote| done.is_ok() && remote.journal.position().seq < announced)
+            {
+                done = self.catch_up(remote).map(drop);
+            }
+            if let Err(failure) = done
+                && !may_pass(&failure)
+            {
+                self.shared.failure.send_replace(Some(failure));
+                return;
             }
         }
     }
@@ -130,73 +200,26 @@ impl Thread {
         checkpoint::finish(&self.shared.store, &self.connection);
     }
 
-    /// Runs a batch that begins with `first`. Returns a job that has to run after it.
-    ///
-    /// # Errors
-    /// If the disk fails in a way after which only a new process knows what it has.
-    fn batch(&mut self, first: Box<dyn Request>, queue: &mut mpsc::Receiver<Job>) -> Result<Option<Job>, Refusal> {
-        let shared = self.shared.clone();
-        let (mut requests, mut left) = (vec![first], None);
-        // While the database was away, others may have timed out.
-        requests.retain(|request| request.is_wanted());
-        let begun = clock::monotonic();
-        let refusal = loop {
-            let mut batch = Batch::new(&shared, &self.connection, shared.revision(), self.next_row);
-            if self.journal.is_some() {
-                batch = batch.for_others();
+    /// Runs a batch that starts with `first`, without a shared database.
+    fn commit_locally(&mut self, mut first: Box<dyn Request>) -> Result<(), Refusal> {
+        let (shared, begun) = (self.shared.clone(), clock::monotonic());
+        let mut batch = Batch::new(&shared, &self.connection, shared.revision(), self.next_row);
+        first.evaluate(&mut batch);
+        let mut requests = vec![first];
+        self.queue.fill(&mut batch, &mut requests);
+        match batch.commit() {
+            Ok(committed) => {
+                self.settle(&committed, begun);
+                answer_all(requests, Ok(()))?;
+                self.publish(committed);
+                Ok(())
             }
-            for request in &mut requests {
-                request.evaluate(&mut batch);
-            }
-            while left.is_none()
-                && requests.len() < MOST_REQUESTS
-                && batch.rows() < MOST_ROWS
-                && batch.bytes() < MOST_BYTES
-                && batch.is_whole()
-            {
-                match queue.try_recv() {
-                    Ok(Job::Write(mut request)) if request.is_wanted() => {
-                        request.evaluate(&mut batch);
-                        requests.push(request);
-                    }
-                    Ok(Job::Write(_)) => {}
-                    Ok(other) => left = Some(other),
-                    Err(_) => break,
-                }
-            }
-            match batch.commit(self.journal.as_mut()) {
-                Ok(committed) => {
-                    self.settle(&committed, begun);
-                    for request in requests {
-                        request.answer(Ok(()));
-                    }
-                    self.publish(committed);
-                    if let (Some(following), Some(journal)) = (&shared.following, &self.journal) {
-                        following.written.send_replace(journal.position.seq);
-                        following.note_refusal(None);
-                    }
-                    std::thread::sleep(std::mem::take(&mut self.pause));
-                    return Ok(left);
-                }
-                Err(Failure::Refused(refusal)) => break refusal,
-                Err(Failure::Overtaken) => {
-                    if let Err(refusal) = self.catch_up() {
-                        break refusal;
-                    }
-                }
-            }
-        };
-        if let Some(following) = &shared.following {
-            following.note_refusal(Some(refusal.clone()));
+            Err(refusal) => answer_all(requests, Err(refusal)),
         }
-        for request in requests {
-            request.answer(Err(refusal.clone()));
-        }
-        if may_pass(&refusal) { Ok(left) } else { Err(refusal) }
     }
 
-    /// From now on readers see it.
-    fn settle(&mut self, committed: &Committed, begun: Instant) {
+    /// Makes a committed batch visible to readers.
+    pub(super) fn settle(&mut self, committed: &Committed, begun: Instant) {
         if committed.is_written {
             self.shared.commits.add(begun.elapsed());
             if self.shared.log_pages() > checkpoint::PAGES {
@@ -205,6 +228,7 @@ impl Thread {
             }
         }
         self.next_row = committed.next_row;
+        self.shared.silent_changes.store(committed.silent_changes, Ordering::Relaxed);
         self.shared.revision.store(committed.revision, Ordering::Release);
         for news in &committed.news {
             match *news {
@@ -216,54 +240,13 @@ impl Thread {
                 }
             }
         }
-        if let (Some(following), Some(journal)) = (&self.shared.following, &self.journal) {
-            following.position.send_replace(journal.position);
-        }
     }
 
-    /// Watches get it.
-    fn publish(&self, committed: Committed) {
+    /// Sends a committed batch to the watches.
+    pub(super) fn publish(&self, committed: Committed) {
         self.shared.hub.publish(committed.changes);
         if committed.is_written {
             self.measure();
-        }
-    }
-
-    /// Repeats what other servers have written since.
-    fn catch_up(&mut self) -> Result<(), Refusal> {
-        let Some(mut journal) = self.journal.take() else { return Ok(()) };
-        let done = self.repeat(&mut journal);
-        self.journal = Some(journal);
-        done
-    }
-
-    fn repeat(&mut self, journal: &mut Journal) -> Result<(), Refusal> {
-        let shared = self.shared.clone();
-        let begun = clock::monotonic();
-        loop {
-            let entries = journal.following()?;
-            let Some(last) = entries.last() else { return Ok(()) };
-            let position = Position { seq: last.seq, mark: last.mark };
-            let mut batch = Batch::new(&shared, &self.connection, shared.revision(), self.next_row);
-            if let Err(refusal) = entries.iter().try_for_each(|entry| batch.repeat(&entry.data)) {
-                batch.roll_back();
-                return Err(refusal);
-            }
-            match batch.end(Some(position)) {
-                Ok(committed) => {
-                    journal.position = position;
-                    self.settle(&committed, clock::monotonic());
-                    if let Some(following) = &shared.following {
-                        let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-                        following.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-                        following.position.send_replace(position);
-                    }
-                    self.publish(committed);
-                    self.pause = begun.elapsed().min(LONGEST_PAUSE);
-                }
-                Err(Failure::Refused(refusal)) => return Err(refusal),
-                Err(Failure::Overtaken) => {}
-            }
         }
     }
 

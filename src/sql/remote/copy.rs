@@ -1,23 +1,28 @@
-//! The copy of a server: made from the last image in the database, if there is one. The entries after it follow when the engine begins.
+//! The local copy of a shared database: checks that it can continue, and otherwise fetches a new one.
+//!
+//! A new copy starts from the newest image, and the engine then applies the entries after it. An old copy is deleted
+//! only if the database's history is known to contain it.
 
-use std::fs::File;
-use std::io::{self, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 
 use super::entry::{Bucket, Draft, Entry, Malformed, Pair};
 use super::error::DatabaseError;
-use super::link::{Link, Position};
+use super::image::{self, ImageError, ImageManifest};
+use super::journal::{Break, new_mark, successors};
+use super::lineage::{CopyHistory, CopyVerdict, Lineage};
+use super::set_aside;
+use super::tables::{Outcome, Position, SharedDatabase, Tables};
 use crate::boltdb::keyspace::{Change, Record, Revision};
 use crate::boltdb::membership::{Membership, MembershipError};
-use crate::datadir::{Datastore, SQLITE_FILE, SQLITE_LOG, SQLITE_SHARED_MEMORY};
+use crate::datadir::{Datastore, SQLITE_FILE};
 use crate::durable::{self, WriteError};
 use crate::error::diagnostic;
-use crate::job::blocking;
-use crate::random::random;
 use crate::sql::import::{ImportError, import};
+use crate::sql::log::{Level, log};
 use crate::sql::store::{self, Identity, Store, StoreError};
 
-/// The key of the first pair: the ID of the cluster follows.
+/// The key of the first pair in the first entry. Its value is the cluster ID.
 const CLUSTER: &[u8] = b"cluster";
 
 #[derive(Debug, thiserror::Error)]
@@ -32,17 +37,34 @@ pub enum CopyError {
     Import(#[from] ImportError),
     #[error(transparent)]
     Membership(#[from] MembershipError),
-    #[error("cannot unpack the image in the database")]
-    Packed(#[from] io::Error),
+    #[error(transparent)]
+    Image(ImageError),
 }
 
-diagnostic! { CopyError [Database, Store, Write, Import] {
+diagnostic! { CopyError [Database, Store, Write, Import, Image] {
     Self::Membership(_) => InvalidConfiguration("set another node-ip: each server has its own"),
-    Self::Packed(_) => DataUnreadable("restore a snapshot"),
 }}
 
-/// Begins the cluster `id` in an empty database, with keys that it has from the start. False if another server was faster.
-pub async fn found(link: &mut Link, id: u64, keys: &[(Vec<u8>, Vec<u8>)]) -> Result<bool, DatabaseError> {
+impl From<ImageError> for CopyError {
+    fn from(error: ImageError) -> Self {
+        match error {
+            ImageError::Database(error) => Self::Database(error),
+            other @ ImageError::File(_) => Self::Image(other),
+        }
+    }
+}
+
+/// Where a copy is, and which server it belongs to.
+#[derive(Clone, Copy, Debug)]
+pub struct CopySpec<'a> {
+    /// The `member` directory.
+    pub member: &'a Path,
+    pub name: &'a str,
+    pub peer_urls: &'a [String],
+}
+
+/// Starts the cluster `id` in an empty database, with these keys. Returns false if another server was faster.
+pub async fn found(tables: &mut dyn Tables, id: u64, keys: &[(Vec<u8>, Vec<u8>)]) -> Outcome<bool> {
     let mut draft = Draft::default();
     draft.push(Pair { bucket: Bucket::Identity, key: CLUSTER, value: Some(&id.to_be_bytes()) });
     for (sub, (key, value)) in keys.iter().enumerate() {
@@ -51,189 +73,186 @@ pub async fn found(link: &mut Link, id: u64, keys: &[(Vec<u8>, Vec<u8>)]) -> Res
         let record = Record { revision, is_tombstone: false, key };
         draft.change(&Change { record, create_revision: 2, version: 1, lease: 0, value });
     }
-    let mark = mark(link)?;
-    let added = link.append(Position::default(), mark, draft.finish(0)).await;
-    match added {
-        // The answer was lost: the mark says whose it is.
-        Err(error) if error.may_pass() => Ok(link.look(1).await?.0 == Some(mark)),
+    let mark = new_mark(tables)?;
+    match tables.append(Position::default(), mark, &draft.finish(0)).await {
+        // If only the reply was lost, the entry has this mark.
+        Err(error) if error.may_pass() => match tables.mark_of(1).await? {
+            Some(found) => Ok(found == mark),
+            None => Err(error),
+        },
         added => added,
     }
 }
 
-/// The ID of the cluster whose data the database has; `None` if it has none.
-pub async fn cluster(link: &mut Link) -> Result<Option<u64>, DatabaseError> {
-    if link.newest().await? == 0 {
+/// The ID of the cluster in the database, or `None` if the database is empty.
+pub async fn cluster(tables: &mut dyn Tables) -> Outcome<Option<u64>> {
+    if tables.newest().await?.seq == 0 {
         return Ok(None);
     }
-    if let Some(image) = link.image().await? {
+    if let Some(image) = tables.newest_image().await? {
         return Ok(Some(image.cluster));
     }
-    let first = link.after(0).await?;
-    let first = first.first().ok_or(Malformed)?;
+    let page = tables.entries_after(0).await?;
+    let Some(first) = page.entries.first().filter(|first| first.position.seq == 1) else {
+        // The first entry is deleted only after an image is complete, so one may have appeared just now.
+        let image = tables.newest_image().await?.ok_or_else(|| DatabaseError::DamagedImage(tables.place()))?;
+        return Ok(Some(image.cluster));
+    };
     let Pair { value, .. } = Entry::parse(&first.data)?.next().ok_or(Malformed)??;
-    let id = value.and_then(|id| id.try_into().ok()).map(u64::from_be_bytes);
-    Ok(Some(id.ok_or(Malformed)?))
+    Ok(Some(value.and_then(|id| id.try_into().ok()).map(u64::from_be_bytes).ok_or(Malformed)?))
 }
 
-/// Makes the copy in the directory `member`, for the server with this name and these peer URLs. One that is there stays, unless the database
-/// does not have the entries any more that it needs. False if the database is empty.
-pub async fn ensure(link: &mut Link, member: &Path, name: &str, peer_urls: &[String]) -> Result<bool, CopyError> {
-    link.prepare().await?;
-    let Some(cluster) = cluster(link).await? else { return Ok(false) };
-    if member.join(SQLITE_FILE).exists() {
-        let known = position(member)?;
-        let found = if known.seq > 0 { link.look(known.seq).await?.0 } else { None };
-        let image = link.image().await?.map_or(0, |image| image.seq);
-        match found {
-            Some(mark) if mark == known.mark => return Ok(true),
-            None if known.seq == 0 && image == 0 => return Ok(true),
-            None if known.seq < image => {}
-            _ => return Err(DatabaseError::WentBack { known: known.seq, newest: link.newest().await? }.into()),
-        }
-        for name in [SQLITE_FILE, SQLITE_LOG, SQLITE_SHARED_MEMORY] {
-            durable::remove_file(&member.join(name))?;
-        }
-    }
-    durable::create_dir(member, durable::PRIVATE_DIR)?;
-    // Without it, the copy would be taken for data of this server alone.
-    let datastore = if link.is_postgres() { Datastore::Postgres } else { Datastore::Mysql };
-    if let Some(mark) = datastore.mark() {
-        durable::write_file(&member.join(mark), b"", durable::PRIVATE_FILE)?;
-    }
-    let membership = Membership::new(&[(name.to_owned(), peer_urls.to_vec())], &format!("{cluster:x}"))?;
-    let identity = Identity { cluster_id: cluster, member_id: membership.ids().next().unwrap_or_default() };
-    let at = |position: Position| {
-        let membership = &membership;
-        move |connection: &rusqlite::Connection| {
-            store::set(connection, store::SEQ, position.seq)?;
-            store::set(connection, store::MARK, position.mark)?;
-            // Those of the server that has made the image.
-            connection.execute("DELETE FROM bucket WHERE name = 'members'", [])?;
-            for one in &membership.members {
-                store::set_pair(connection, "members", one.key().as_bytes(), one.json().as_bytes())?;
-            }
-            store::set_pair(connection, "meta", b"confState", membership.conf_state_json().as_bytes())
-        }
+/// Makes sure that there is a copy which the database's entries continue. Returns false if there is neither a copy
+/// nor any data in the database.
+///
+/// # Errors
+/// [`DatabaseError::WentBack`] if an operator has to choose between the copy and the database. The copy is unchanged.
+pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> Result<bool, CopyError> {
+    let (member, tables) = (spec.member, &mut *database.clone().tables());
+    tables.prepare().await?;
+    let cluster = cluster(tables).await?;
+    let verdict = match (member.join(SQLITE_FILE).exists().then(|| history(member)), cluster) {
+        (None, None) => return Ok(false),
+        (None, Some(_)) => CopyVerdict::Contained,
+        (Some(Err(error)), Some(_)) if error.is_damaged() => CopyVerdict::Damaged,
+        (Some(Err(error)), _) => return Err(error.into()),
+        (Some(Ok(copy)), None) => return Err(DatabaseError::WentBack { known: copy.position.seq, newest: 0 }.into()),
+        (Some(Ok(copy)), Some(cluster)) => match examine(tables, cluster, &copy).await? {
+            None | Some(CopyVerdict::Contained) if set_aside::is_marked_damaged(member) => CopyVerdict::Damaged,
+            None => return Ok(true),
+            Some(verdict) => verdict,
+        },
     };
-    let Some(image) = link.image().await? else {
-        Store::create(member, identity, at(Position::default()))?;
-        return Ok(true);
-    };
-    let mark = link.look(image.seq).await?.0.ok_or(DatabaseError::Trimmed(image.seq))?;
-    let database = durable::anonymous(member)?;
-    let mut unpacking = zstd::stream::write::Decoder::new(&database)?;
-    for part in 0..image.parts {
-        unpacking.write_all(&link.image_part(image.seq, part).await?)?;
+    mark(member, database.datastore())?;
+    if verdict == CopyVerdict::Contained {
+        set_aside::discard(member)?;
+    } else {
+        set_aside::keep(member, database.datastore(), verdict)?;
+        log(Level::Warn, "set the local copy aside; fetching a new one", &[("verdict", &format!("{verdict:?}"))]);
     }
-    unpacking.flush()?;
-    drop(unpacking);
-    import(&database, member, identity, at(Position { seq: image.seq, mark }))?;
+    fetch(tables, cluster.unwrap_or_default(), spec).await?;
     Ok(true)
 }
 
-/// The last entry that a copy has, which is 0 for other data, and whose data it is.
-pub fn known(store: &Store) -> Result<(Position, Identity), StoreError> {
-    let connection = store.connect()?;
-    let number = |name| store::setting(&connection, name).map(|number: Option<i64>| number.unwrap_or_default());
-    let read = || {
-        let position = Position { seq: number(store::SEQ)?, mark: number(store::MARK)? };
-        let [cluster_id, member_id] = [number("cluster")?, number("member")?].map(i64::cast_unsigned);
-        Ok((position, Identity { cluster_id, member_id }))
+/// Returns `None` if the journal continues the copy, and otherwise what discarding the copy would lose.
+async fn examine(tables: &mut dyn Tables, cluster: u64, copy: &CopyHistory) -> Outcome<Option<CopyVerdict>> {
+    let known = copy.position;
+    let verdict = match successors(known, tables.entries_after(known.seq).await?) {
+        _ if known.seq == 0 && copy.revision > 1 => CopyVerdict::Ahead(0),
+        Ok(_) if known.seq > 0 || copy.cluster == cluster => return Ok(None),
+        _ if known.seq == 0 => CopyVerdict::Contained,
+        Ok(_) | Err(Break::Lost) => CopyVerdict::Unrelated,
+        Err(Break::Trimmed) => match tables.newest_image().await? {
+            Some(image) => match image::manifest(tables, image.seq).await? {
+                Some(manifest) => manifest.lineage.judge(image.cluster, copy),
+                None => CopyVerdict::Unknown,
+            },
+            None => CopyVerdict::Unrelated,
+        },
     };
-    read().map_err(|source| store.failed("read", source))
+    if verdict == CopyVerdict::Unrelated {
+        return Err(DatabaseError::WentBack { known: known.seq, newest: tables.newest().await?.seq });
+    }
+    Ok(Some(verdict))
 }
 
-/// The last entry of the data in the directory `member`.
-pub fn position(member: &Path) -> Result<Position, StoreError> {
-    Ok(known(&Store::open(member)?)?.0)
+/// How a copy relates to the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The database has everything that the copy has.
+    Contained,
+    /// The copy has everything that the database has, and more.
+    Ahead,
+    /// Each may have something that the other lacks.
+    Diverged,
 }
 
-/// Of the data in the directory `member`.
-pub fn identity(member: &Path) -> Result<Identity, StoreError> {
-    Ok(known(&Store::open(member)?)?.1)
-}
-
-/// Bytes of a part of an image.
-const PART: usize = 1 << 20;
-
-/// Adds the parts of an image, but for the last one, with which it counts. Returns how many.
-async fn upload(link: &mut Link, database: File, seq: i64) -> Result<i64, CopyError> {
-    link.remove_image(seq).await?;
-    let mut packed = zstd::stream::read::Encoder::new(database, 1)?;
-    let mut parts = 0;
-    loop {
-        let (read, rest) = blocking(move || {
-            let mut part = Vec::with_capacity(PART);
-            let read = io::Read::read_to_end(&mut io::Read::take(&mut packed, PART as u64), &mut part);
-            (read.map(|_| part), packed)
-        })
-        .await
-        .map_err(io::Error::other)?;
-        packed = rest;
-        let part = read?;
-        if part.is_empty() {
-            return Ok(parts);
+pub async fn standing(tables: &mut dyn Tables, cluster: u64, copy: &CopyHistory) -> Outcome<Standing> {
+    match examine(tables, cluster, copy).await {
+        Ok(None | Some(CopyVerdict::Contained)) => Ok(Standing::Contained),
+        Ok(Some(_)) => Ok(Standing::Diverged),
+        Err(DatabaseError::WentBack { .. }) => {
+            let newest = tables.newest().await?;
+            // A copy of an earlier version does not know its older entries.
+            let is_ahead = copy.lineage.contains(newest).unwrap_or(cluster == copy.cluster);
+            Ok(if is_ahead { Standing::Ahead } else { Standing::Diverged })
         }
-        link.add_image_part(seq, parts, &part).await?;
-        parts += 1;
+        Err(error) => Err(error),
     }
 }
 
-/// Stores the state after the entry `seq` as an image, and removes what no server needs any more: earlier images, and the entries before the last
-/// one, which servers may need that were away for a while.
-pub async fn store_image(link: &mut Link, database: File, seq: i64, cluster: u64) -> Result<(), CopyError> {
-    let previous = link.image().await?.map_or(0, |image| image.seq);
-    if previous >= seq {
-        return Ok(());
+async fn lineage_of_newest_image(tables: &mut dyn Tables) -> Outcome<Option<Lineage>> {
+    let Some(image) = tables.newest_image().await? else { return Ok(None) };
+    Ok(image::manifest(tables, image.seq).await?.map(|manifest| manifest.lineage))
+}
+
+/// Whether the database's history includes this entry, even if it was trimmed since.
+pub async fn has_entry(tables: &mut dyn Tables, position: Position) -> Outcome<bool> {
+    Ok(tables.mark_of(position.seq).await? == Some(position.mark)
+        || lineage_of_newest_image(tables).await?.is_some_and(|lineage| lineage.contains(position) == Some(true)))
+}
+
+/// Whether the database's data has replaced the data of this cluster.
+pub async fn descends_from(tables: &mut dyn Tables, cluster: u64) -> Outcome<bool> {
+    Ok(lineage_of_newest_image(tables).await?.is_some_and(|lineage| lineage.descends_from(cluster)))
+}
+
+/// Marks the directory `member` as holding a copy, which would otherwise be taken for a standalone SQLite datastore.
+pub fn mark(member: &Path, datastore: Datastore) -> Result<(), WriteError> {
+    durable::create_dir(member, durable::PRIVATE_DIR)?;
+    datastore.mark().map_or(Ok(()), |mark| durable::write_file(&member.join(mark), b"", durable::PRIVATE_FILE))
+}
+
+async fn fetch(tables: &mut dyn Tables, cluster: u64, spec: CopySpec<'_>) -> Result<(), CopyError> {
+    let member = spec.member;
+    let image = tables.newest_image().await?;
+    let cluster = image.map_or(cluster, |image| image.cluster);
+    let membership = Membership::new(&[(spec.name.to_owned(), spec.peer_urls.to_vec())], &format!("{cluster:x}"))?;
+    let identity = Identity { cluster_id: cluster, member_id: membership.ids().next().unwrap_or_default() };
+    let finish = |connection: &rusqlite::Connection, manifest: &ImageManifest| {
+        store_position(connection, manifest.position, &manifest.lineage)?;
+        store::set(connection, store::SILENT_CHANGES, manifest.silent_changes)?;
+        // The image lists the server that made it.
+        connection.execute("DELETE FROM bucket WHERE name = 'members'", [])?;
+        for one in &membership.members {
+            store::set_pair(connection, "members", one.key().as_bytes(), one.json().as_bytes())?;
+        }
+        store::set_pair(connection, "meta", b"confState", membership.conf_state_json().as_bytes())
+    };
+    let Some(image) = image else {
+        return Ok(Store::create(member, identity, |connection| finish(connection, &ImageManifest::default()))?);
+    };
+    let unpacked = durable::anonymous(member)?;
+    let manifest = image::download(tables, image, &unpacked).await?;
+    match import(&unpacked, member, identity, |connection| finish(connection, &manifest)) {
+        // An image of an earlier version has no checksum that would have shown this.
+        Err(ImportError::Read(_)) => Err(image::report_damage(tables, image).await.into()),
+        imported => Ok(imported?),
     }
-    let parts = upload(link, database, seq).await?;
-    link.end_image(seq, parts, cluster).await?;
-    Ok(link.trim(seq, previous).await?)
 }
 
-/// A state that the database has, and that does not count yet.
-#[derive(Clone, Copy, Debug)]
-pub struct Sent {
-    pub position: Position,
-    parts: i64,
-    cluster: u64,
+fn store_position(connection: &rusqlite::Connection, position: Position, lineage: &Lineage) -> rusqlite::Result<()> {
+    store::set(connection, store::SEQ, position.seq)?;
+    store::set(connection, store::MARK, position.mark)?;
+    lineage.store(connection)
 }
 
-/// Sends a state with which the cluster is to go on.
-pub async fn send(link: &mut Link, database: File, cluster: u64) -> Result<Sent, CopyError> {
-    /// More entries than others add until it counts.
-    const GAP: i64 = 1 << 32;
-    let newest = link.newest().await?.max(link.image().await?.map_or(0, |image| image.seq));
-    let position = Position { seq: newest + GAP, mark: mark(link)? };
-    Ok(Sent { position, parts: upload(link, database, position.seq).await?, cluster })
+/// The history of the data in the directory `member`. Data that is not a copy has the default position.
+pub fn history(member: &Path) -> Result<CopyHistory, StoreError> {
+    let store = Store::open(member)?;
+    CopyHistory::read(&store.connect()?).map_err(|source| store.failed("read", source))
 }
 
-/// Replaces what the database has by what was sent. Other servers notice that their entries are gone, and take a new copy. To be called after
-/// [`Link::lock_journal`], whose transaction ends here.
-pub async fn replace(link: &mut Link, sent: &Sent) -> Result<(), CopyError> {
-    let Sent { position, parts, cluster } = *sent;
-    link.begin_again(position, Draft::default().finish(0), parts, cluster).await?;
-    Ok(link.trim(position.seq, position.seq - 1).await?)
-}
-
-/// The data in the directory `member` is a copy from now on, with the entries up to this one.
-pub fn adopt(member: &Path, datastore: Datastore, position: Position) -> Result<(), CopyError> {
+/// Turns the data in the directory `member` into a copy of the image that was made from it.
+pub fn adopt(member: &Path, datastore: Datastore, manifest: &ImageManifest) -> Result<(), CopyError> {
     let store = Store::open(member)?;
     let connection = store.connect()?;
-    let set = || {
-        let both = connection.unchecked_transaction()?;
-        store::set(&both, store::SEQ, position.seq)?;
-        store::set(&both, store::MARK, position.mark)?;
-        both.commit()
+    let update = || {
+        let transaction = connection.unchecked_transaction()?;
+        store_position(&transaction, manifest.position, &manifest.lineage)?;
+        store::set(&transaction, store::SILENT_CHANGES, manifest.silent_changes)?;
+        transaction.commit()
     };
-    set().map_err(|source| store.failed("write", source))?;
-    if let Some(mark) = datastore.mark() {
-        durable::write_file(&member.join(mark), b"", durable::PRIVATE_FILE)?;
-    }
-    Ok(())
-}
-
-fn mark(link: &Link) -> Result<i64, DatabaseError> {
-    let unreachable = |error: io::Error| DatabaseError::Unreachable { place: link.place(), why: error.to_string() };
-    random::<8>().map(i64::from_le_bytes).map_err(unreachable)
+    update().map_err(|source| store.failed("write", source))?;
+    Ok(mark(member, datastore)?)
 }

@@ -3,6 +3,8 @@
 //! An entry begins with the version of this format and the number of changes without a revision. Each pair follows as the number of its
 //! bucket, the length of the key and the key, the length of the value and the value. Numbers are little-endian.
 
+use bytes::Bytes;
+
 use crate::boltdb::keyspace::{self, Change};
 
 const VERSION: u8 = 1;
@@ -19,7 +21,7 @@ pub enum Bucket {
     Alarm = 3,
     /// A lease was renewed: its ID, without a value.
     Renewal = 4,
-    /// In the first entry: what this cluster is.
+    /// Notes that change no data: the cluster ID in the first entry, and the IDs of forwarded batches.
     Identity = 5,
 }
 
@@ -101,9 +103,10 @@ impl Draft {
     }
 
     /// The whole entry. `silent`: changes without a revision.
-    pub fn finish(&mut self, silent: i64) -> &[u8] {
+    #[must_use]
+    pub fn finish(mut self, silent: i64) -> Bytes {
         self.bytes[1..HEAD].copy_from_slice(&silent.to_le_bytes());
-        &self.bytes
+        self.bytes.into()
     }
 }
 
@@ -180,14 +183,13 @@ mod tests {
         let kept = draft.len();
         draft.push(Pair { bucket: Bucket::Meta, key: b"2", value: Some(b"") });
         draft.cut(kept);
-        let entry = Entry::parse(draft.finish(-3)).unwrap();
+        let bytes = draft.finish(-3);
+        let entry = Entry::parse(&bytes).unwrap();
         assert_eq!(entry.silent, -3);
         assert_eq!(
             entry.collect::<Result<Vec<_>, _>>(),
             Ok(vec![Pair { bucket: Bucket::Lease, key: b"1", value: None }])
         );
-        draft.cut(0);
-        assert!(draft.is_empty());
     }
 
     proptest! {
@@ -198,7 +200,8 @@ mod tests {
             for (bucket, key, value) in pairs.iter().map(pair) {
                 draft.push(Pair { bucket, key: &key, value: value.as_deref() });
             }
-            let read: Result<Vec<_>, _> = Entry::parse(draft.finish(7)).unwrap().collect();
+            let bytes = draft.finish(7);
+            let read: Result<Vec<_>, _> = Entry::parse(&bytes).unwrap().collect();
             let read: Vec<_> = read.unwrap().iter().map(|one| (one.bucket, one.key.to_vec(), one.value.map(<[u8]>::to_vec))).collect();
             prop_assert_eq!(read, pairs.iter().map(pair).collect::<Vec<_>>());
         }

@@ -1,6 +1,7 @@
 //! Why the database that servers share cannot be used.
 
 use crate::error::diagnostic;
+use crate::plan::command::{Invocation, service};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
@@ -24,12 +25,26 @@ pub enum DatabaseError {
     Pooled(String),
     #[error("the database at {0} is full")]
     Full(String),
-    #[error("the database at {0} does not have all tables yet: another server is about to make them")]
+    #[error("quorate's tables are missing from the database at {0}")]
     Unprepared(String),
+    /// A deadlock, a serialization failure, or another lost race. Nothing was changed.
+    #[error("a transaction in the database at {0} collided with another one")]
+    Conflict(String),
+    #[error("another session holds a lock on quorate's tables in the database at {0}")]
+    Locked(String),
+    #[error("the database at {0} does not finish commits")]
+    CommitHangs(String),
+    #[error("the database at {0} is waiting for a synchronous standby and cannot commit")]
+    NoStandby(String),
+    #[error("the database at {place} is not supported: {why}")]
+    Unsupported { place: String, why: String, remedy: String },
+    #[error("the image of the data in the database at {0} is damaged")]
+    DamagedImage(String),
     #[error("the database at {0} has a table `kine`: it is that of a k3s or RKE2")]
     OfKine(String),
     #[error(
-        "the database has entries up to {newest}, and this server knows {known}: it went back in time, or is another one"
+        "the database lacks changes that this server has: this server is at entry {known}, and the database at entry \
+        {newest}. The database was restored or emptied, a standby without these changes took over, or it is the wrong database"
     )]
     WentBack { known: i64, newest: i64 },
     #[error("the database has data that cannot be read")]
@@ -46,14 +61,39 @@ diagnostic! { DatabaseError {
     Self::Tls { next, .. } => DatabaseUnreachable("{next}"),
     Self::ReadOnly(_) => DatabaseRefused("name the primary in datastore-endpoint, or all hosts"),
     Self::Full(_) => NoSpace("free space where the database is"),
-    Self::Unprepared(_) => DatabaseMissing("see the logs of the other servers, if it lasts"),
-    Self::OfKine(_) => DatastoreUnfit("name another database in datastore-endpoint: quorate never writes next to kine"),
-    Self::WentBack { .. } => DatabaseWentBack(
-        "check datastore-endpoint; if its administrator has restored it, a newer state has to be restored"
+    Self::Unprepared(_) => DatabaseMissing(
+        "if a dump is being loaded, wait for it. If the tables were dropped, restart this server to see the ways to \
+        bring them back: systemctl restart quorate-server"
     ),
+    Self::Conflict(_) => DatabaseUnreachable("try again"),
+    Self::Locked(_) => DatabaseUnreachable(
+        "find the session and end it: see pg_locks in PostgreSQL, or SHOW PROCESSLIST in MySQL"
+    ),
+    Self::CommitHangs(_) => DatabaseUnreachable("check the database's disk space, locks and synchronous standbys"),
+    Self::NoStandby(_) => DatabaseUnreachable("start the standby, or remove it from the database's list of synchronous standbys"),
+    Self::Unsupported { remedy, .. } => DatastoreUnfit("{remedy}"),
+    Self::DamagedImage(_) => DatabaseDamaged(
+        "start any server that still has its copy, which then stores a new image. If there is none, restore a \
+        snapshot: quorate server --cluster-reset --cluster-reset-restore-path=latest"
+    ),
+    Self::OfKine(_) => DatastoreUnfit("name another database in datastore-endpoint: quorate never writes next to kine"),
+    Self::WentBack { .. } => DatabaseWentBack(ways_out(&Invocation::default())),
     Self::Malformed(_) => DataUnreadable("run the quorate that wrote it"),
     Self::Trimmed(_) => DatabaseMissing("start the server again: it takes a new copy"),
 }}
+
+/// What an operator can do when the database lacks changes that this server has.
+#[must_use]
+pub fn ways_out(invocation: &Invocation) -> String {
+    let start = service("start");
+    format!(
+        "check datastore-endpoint. If it is right, choose which data to keep. To keep the servers' data, run this on \
+        the server that reports the highest entry: {} && {start}. To accept the database's data, run this on each \
+        server that has stopped: {} && {start}",
+        invocation.server("--cluster-reset"),
+        invocation.server("--rejoin"),
+    )
+}
 
 impl DatabaseError {
     /// The next try may succeed.
@@ -68,6 +108,11 @@ impl DatabaseError {
                 | Self::ReadOnly(_)
                 | Self::Full(_)
                 | Self::Unprepared(_)
+                | Self::Conflict(_)
+                | Self::Locked(_)
+                | Self::CommitHangs(_)
+                | Self::NoStandby(_)
+                | Self::DamagedImage(_)
         )
     }
 
@@ -75,7 +120,7 @@ impl DatabaseError {
     /// PostgreSQL, those of new connections have no code of their own.
     #[must_use]
     pub const fn ends_copy(&self) -> bool {
-        self.is_final() || matches!(self, Self::Trimmed(_))
+        matches!(self, Self::WentBack { .. } | Self::Malformed(_) | Self::Trimmed(_))
     }
 
     /// The database has answered, so nothing was done.
@@ -89,13 +134,17 @@ impl DatabaseError {
                 | Self::Full(_)
                 | Self::Pooled(_)
                 | Self::Unprepared(_)
+                | Self::Conflict(_)
+                | Self::Locked(_)
+                | Self::CommitHangs(_)
+                | Self::NoStandby(_)
         )
     }
 
     /// Another start would find the same, until a person has done something.
     #[must_use]
     pub const fn is_final(&self) -> bool {
-        matches!(self, Self::OfKine(_) | Self::WentBack { .. } | Self::Malformed(_))
+        matches!(self, Self::OfKine(_) | Self::Unsupported { .. } | Self::WentBack { .. } | Self::Malformed(_))
     }
 }
 
@@ -125,14 +174,16 @@ pub(super) fn of_statement(place: &str, source: &sqlx::Error) -> DatabaseError {
         ("42P01", _) | (_, Some(1146)) => DatabaseError::Unprepared(place),
         // invalid_sql_statement_name, duplicate_prepared_statement.
         ("26000" | "42P05", None) => DatabaseError::Pooled(place),
-        // Connection exceptions, too many connections, shut down or starting, deadlocks and lost certification.
-        (code, None) if ["08", "53", "57", "40"].iter().any(|class| code.starts_with(class)) => {
+        // serialization_failure, deadlock_detected; ER_LOCK_DEADLOCK (also Galera), ER_TRANSACTION_ROLLBACK_DURING_COMMIT.
+        ("40001" | "40P01", None) | (_, Some(1213 | 3101)) => DatabaseError::Conflict(place),
+        // lock_not_available; ER_LOCK_WAIT_TIMEOUT.
+        ("55P03", None) | (_, Some(1205)) => DatabaseError::Locked(place),
+        // Connection exceptions, too many connections, shutting down or starting, and a transaction that was idle too long.
+        (code, None) if ["08", "53", "57", "40", "25P03"].iter().any(|class| code.starts_with(class)) => {
             DatabaseError::Unreachable { place, why }
         }
-        // Too many connections, shutdown, lock wait, deadlock (also Galera's certification), a limit of the user, not ready (Galera).
-        (_, Some(1040 | 1053 | 1203 | 1205 | 1213 | 1226 | 1047 | 1927 | 4031)) => {
-            DatabaseError::Unreachable { place, why }
-        }
+        // Too many connections, shutdown, a limit of the user, Galera not ready, and a session that was killed or timed out.
+        (_, Some(1040 | 1053 | 1203 | 1226 | 1047 | 1317 | 1927 | 4031)) => DatabaseError::Unreachable { place, why },
         _ => DatabaseError::Refused { place, why },
     }
 }

@@ -1,16 +1,24 @@
 //! A PostgreSQL or MySQL database that several servers share.
 //!
-//! It has a `journal`: what each batch of a server has changed, one `entry` after the other. Every server keeps a copy of the state in an
-//! SQLite file, from which it answers. It writes by adding the next entry; if another server was faster, the number is taken, and it catches
-//! up and evaluates its requests again. So nothing is locked, no state of a session is needed, and a server that has slept can change nothing.
+//! The database holds a journal of changes and an image of the whole state, and it is the source of truth. Each server
+//! serves reads from a local SQLite copy, which is only a cache. A server commits by appending the entry that follows
+//! its own last one. That fails if another server was faster or if the database no longer has that entry, so a server
+//! that is out of date can never change anything.
 //!
-//! `copy` makes the file, from the last image of the whole state and the entries after it. `servers` has who is alive.
+//! Start with `tables`, which lists the operations on the database, then read `journal` and `copy`.
 
+mod abandoned;
 mod connection;
 pub mod copy;
 pub mod entry;
 pub mod error;
+pub mod image;
 pub mod journal;
-pub mod link;
+pub mod lineage;
+mod link;
 pub mod pool;
 pub mod servers;
+mod session;
+pub mod set_aside;
+mod statements;
+pub mod tables;

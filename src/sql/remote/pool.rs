@@ -1,28 +1,63 @@
-//! The connections that one server shares between what it does in the database: no more at the same time than its configuration allows.
+//! The connections of one server. The pool enforces the connection limit and finds the host that accepts writes.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sqlx::Connection as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::connection::Open;
-use crate::config::datastore::Endpoint;
+use super::abandoned::AbandonedSessions;
+use super::connection::{CONNECT_TIMEOUT, Open, connect};
+use super::error::DatabaseError;
+use super::link::Link;
+use super::session::{self, SessionSettings};
+use super::tables::{Outcome, SharedDatabase, Tables};
+use crate::clock;
+use crate::config::datastore::{Endpoint, Place};
+use crate::datadir::Datastore;
+use crate::random::random;
+use crate::sql::log::{Level, log};
 
-/// Entries, reads, what the others do, and images: each has one statement at a time.
-pub const MOST_CONNECTIONS: usize = 4;
+/// One each for writes, reads, heartbeats and images.
+const MAX_CONNECTIONS: usize = 4;
+/// A connection that was idle for longer is closed, because a proxy or the database may have dropped it silently.
+/// The poll for new entries keeps one connection in use.
+const IDLE_TTL: Duration = Duration::from_secs(2);
+/// How long a statement waits for one of the connections to become free.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Pool {
     pub(super) endpoint: Arc<Endpoint>,
-    /// A pooler gives each transaction another connection (PgBouncer, `pool_mode=transaction`), so that a prepared statement is there within
-    /// one alone.
+    /// A pooler such as PgBouncer gives each transaction a different session, so nothing outlasts a transaction.
     pub(super) is_pooled: AtomicBool,
+    pub(super) abandoned: AbandonedSessions,
     free: Arc<Semaphore>,
-    idle: Mutex<Vec<Idle>>,
+    idle: Mutex<Vec<Connection>>,
+    /// The index of the host to try first.
+    preferred: AtomicUsize,
+    /// The warnings about the database's settings that were already logged.
+    warned: Mutex<Vec<String>>,
 }
 
-/// A connection, and the number of its place in the endpoint.
-pub(super) type Idle = (Open, usize);
+pub(super) struct Connection {
+    pub(super) open: Open,
+    pub(super) settings: SessionSettings,
+    /// The comment that starts each statement. It identifies the session in the database's list of sessions.
+    pub(super) tag: String,
+    /// The index of its host in the endpoint.
+    pub(super) host: usize,
+    /// When it was last returned to the pool. `None` for a new connection.
+    pub(super) idle_since: Option<Instant>,
+}
+
+/// A connection that is in use, with its share of the connection limit.
+pub(super) struct Checkout {
+    pub(super) connection: Connection,
+    pub(super) permit: OwnedSemaphorePermit,
+}
 
 impl std::fmt::Debug for Pool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -30,30 +65,115 @@ impl std::fmt::Debug for Pool {
     }
 }
 
+impl SharedDatabase for Pool {
+    fn tables(self: Arc<Self>) -> Box<dyn Tables> {
+        Box::new(Link::new(self))
+    }
+
+    fn datastore(&self) -> Datastore {
+        self.endpoint.kind.datastore()
+    }
+
+    fn place(&self) -> String {
+        self.place_of(self.preferred.load(Ordering::Relaxed))
+    }
+}
+
 impl Pool {
-    /// With up to `most` connections; 0 is no limit, as kine has it.
+    /// Creates a pool of at most `limit` connections. As in kine, 0 means no limit.
     #[must_use]
-    pub fn new(endpoint: Arc<Endpoint>, most: usize) -> Arc<Self> {
-        let most = if most == 0 { MOST_CONNECTIONS } else { most.min(MOST_CONNECTIONS) };
-        let free = Arc::new(Semaphore::new(most));
-        Arc::new(Self { endpoint, is_pooled: AtomicBool::new(false), free, idle: Mutex::default() })
+    pub fn new(endpoint: Arc<Endpoint>, limit: usize) -> Arc<Self> {
+        let limit = if limit == 0 { MAX_CONNECTIONS } else { limit.min(MAX_CONNECTIONS) };
+        Arc::new(Self {
+            endpoint,
+            is_pooled: AtomicBool::new(false),
+            abandoned: AbandonedSessions::new(limit),
+            free: Arc::new(Semaphore::new(limit)),
+            idle: Mutex::default(),
+            preferred: AtomicUsize::new(0),
+            warned: Mutex::default(),
+        })
     }
 
-    /// Waits until a connection may be used: one that is idle, or a new one.
-    pub(super) async fn take(&self) -> (Option<OwnedSemaphorePermit>, Option<Idle>) {
-        // There is always one: nothing closes the semaphore.
-        let permit = self.free.clone().acquire_owned().await.ok();
-        (permit, self.idle.lock().pop())
+    pub(super) fn place_of(&self, host: usize) -> String {
+        match self.endpoint.places.get(host) {
+            Some(Place::Host(host, port)) if host.contains(':') => format!("[{host}]:{port}"),
+            Some(Place::Host(host, port)) => format!("{host}:{port}"),
+            Some(Place::Socket(path)) => path.display().to_string(),
+            None => String::new(),
+        }
     }
 
-    /// To be called before its permit is given back.
-    pub(super) fn put(&self, idle: Idle) {
-        self.idle.lock().push(idle);
+    /// Waits for a free connection, and opens a new one if none is idle.
+    pub(super) async fn take(&self) -> Outcome<Checkout> {
+        let permit = tokio::time::timeout(ACQUIRE_TIMEOUT, self.free.clone().acquire_owned()).await;
+        let permit = permit.ok().and_then(Result::ok).ok_or_else(|| DatabaseError::Silent(self.place()))?;
+        let connection = match self.take_idle() {
+            Some(connection) => connection,
+            None => self.connect_to_any().await?,
+        };
+        Ok(Checkout { connection, permit })
     }
 
-    /// After a failure: what has ended one connection has ended the others, too, and each would fail a request.
+    fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        let is_stale = |connection: &mut Connection| connection.idle_since.is_some_and(|at| at.elapsed() > IDLE_TTL);
+        for stale in idle.extract_if(.., is_stale) {
+            // A polite goodbye keeps "aborted connection" out of the database's log.
+            tokio::spawn(tokio::time::timeout(CLOSE_TIMEOUT, async move {
+                match stale.open {
+                    Open::Postgres(open) => open.close().await,
+                    Open::Mysql(open) => open.close().await,
+                }
+            }));
+        }
+        idle.pop()
+    }
+
+    pub(super) fn put(&self, Checkout { connection, permit }: Checkout) {
+        self.idle.lock().push(Connection { idle_since: Some(clock::monotonic()), ..connection });
+        drop(permit);
+    }
+
+    /// Drops the idle connections after a failure, because whatever broke one connection probably broke them all.
     pub(super) fn clear(&self) {
-        let ended = std::mem::take(&mut *self.idle.lock());
-        drop(ended);
+        self.idle.lock().clear();
+    }
+
+    /// Connects to the first host that accepts writes, starting with the last one that did.
+    async fn connect_to_any(&self) -> Outcome<Connection> {
+        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.endpoint.places.len());
+        let mut failures = Vec::new();
+        for host in (first..first + count).map(|host| host % count) {
+            // If the caller gives up on a silent host, the next attempt starts with another one.
+            self.preferred.store((host + 1) % count, Ordering::Relaxed);
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(host)).await;
+            match connected.unwrap_or_else(|_| Err(DatabaseError::Silent(self.place_of(host)))) {
+                Ok(connection) => {
+                    self.preferred.store(host, Ordering::Relaxed);
+                    return Ok(connection);
+                }
+                Err(failure) => failures.push(failure),
+            }
+        }
+        // A standby is expected to be read-only, so the primary's failure is the one to report.
+        let failure = failures.into_iter().min_by_key(|failure| matches!(failure, DatabaseError::ReadOnly(_)));
+        Err(failure.unwrap_or_else(|| DatabaseError::Silent(self.place())))
+    }
+
+    async fn connect_to(&self, host: usize) -> Outcome<Connection> {
+        let place = self.place_of(host);
+        let (mut open, is_pooled) = connect(&self.endpoint, host, place.clone()).await?;
+        let is_pooled = self.is_pooled.fetch_or(is_pooled, Ordering::Relaxed) || is_pooled;
+        let (settings, warnings) = session::configure(&mut open, is_pooled, &place).await?;
+        for warning in warnings {
+            let mut warned = self.warned.lock();
+            if !warned.contains(&warning) {
+                log(Level::Warn, &warning, &[("database", &place)]);
+                warned.push(warning);
+            }
+        }
+        let id = random::<8>().map_err(|error| DatabaseError::Unreachable { place, why: error.to_string() })?;
+        Ok(Connection { open, settings, tag: format!("/* quorate {} */", hex::encode(id)), host, idle_since: None })
     }
 }

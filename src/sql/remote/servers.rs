@@ -1,28 +1,42 @@
-//! Who serves the same database. Each server counts up a number in its row every few seconds; the others see whether it moves, by their own
-//! clocks.
+//! Tracks which servers use the database. Each server increments a counter in its row every few seconds, and the others
+//! time its changes with their own clocks.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// How often a server shows that it is alive, and how long without it until it counts as gone.
-pub const BEAT: Duration = Duration::from_secs(5);
-const GONE_AFTER: Duration = Duration::from_secs(12);
-/// The row of one that is gone is removed after this time.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+use super::tables::{Outcome, ServerRow, Tables};
 
-/// What a server publishes about it.
+/// A server whose counter has not changed for this long is no longer live.
+const LIVE_TTL: Duration = Duration::from_secs(12);
+/// After this long, its row is deleted.
+const ROW_TTL: Duration = Duration::from_secs(600);
+
+/// What a server publishes about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
-    /// The newest entry when it started: the server that runs longest is the leader.
+    /// The newest entry when it started. The server that has run the longest is the leader.
     pub since: i64,
-    /// After a restore, the members from before it are no servers any more. 0 if an earlier version wrote it.
+    /// A restore changes the cluster ID, which retires all earlier rows. It is 0 in rows of early versions.
     pub cluster: u64,
+    /// The secret that other servers send with forwarded writes. It is empty if the server does not accept them.
+    pub forward_key: String,
+    pub hash: Option<PublishedHash>,
+    /// Keeps two servers comparable while one of them has already moved on to the next hash.
+    pub previous_hash: Option<PublishedHash>,
+}
+
+/// The HashKV of a server's copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishedHash {
+    pub revision: i64,
+    pub compacted: i64,
+    pub hash: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,50 +45,105 @@ pub struct Server {
     pub facts: Facts,
 }
 
-/// A row as it was seen.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct LastBeat {
     beat: i64,
-    moved: Instant,
+    at: Instant,
 }
 
 #[derive(Debug, Default)]
 pub struct Observer {
-    seen: HashMap<u64, Seen>,
+    beats: HashMap<u64, LastBeat>,
+    has_looked: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// Including this server, ordered by ID.
+    pub live: Vec<Server>,
+    /// The servers whose rows should be deleted.
+    pub forgotten: Vec<u64>,
 }
 
 impl Observer {
-    /// The servers that are alive, and those whose rows are to be removed. `rows`: ID, beat, facts.
-    pub fn look(&mut self, own: &Server, rows: Vec<(i64, i64, Vec<u8>)>, now: Instant) -> (Vec<Server>, Vec<i64>) {
-        let (mut live, mut gone) = (vec![own.clone()], Vec::new());
-        for (id, beat, facts) in rows {
-            let id = id.cast_unsigned();
-            if id == own.id {
-                continue;
+    #[must_use]
+    pub fn has_looked(&self) -> bool {
+        self.has_looked
+    }
+
+    pub fn look(&mut self, own: &Server, rows: Vec<ServerRow>, now: Instant) -> Observation {
+        let (mut live, mut forgotten) = (vec![own.clone()], Vec::new());
+        self.has_looked = true;
+        self.beats.retain(|id, _| rows.iter().any(|row| row.id == *id));
+        for ServerRow { id, beat, facts } in rows.into_iter().filter(|row| row.id != own.id) {
+            let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now });
+            if last.beat != beat {
+                *last = LastBeat { beat, at: now };
             }
-            let seen = self.seen.entry(id).or_insert(Seen { beat, moved: now });
-            if seen.beat != beat {
-                *seen = Seen { beat, moved: now };
-            }
-            let silent = now.duration_since(seen.moved);
+            let silence = now.duration_since(last.at);
             let facts: Facts = serde_json::from_slice(&facts).unwrap_or_default();
             let is_former = facts.cluster != own.facts.cluster && facts.cluster != 0;
-            if silent < GONE_AFTER && !is_former {
+            if silence < LIVE_TTL && !is_former {
                 live.push(Server { id, facts });
-            } else if silent >= FORGOTTEN_AFTER {
-                gone.push(id.cast_signed());
+            } else if silence >= ROW_TTL {
+                forgotten.push(id);
             }
         }
-        self.seen.retain(|id, _| !gone.contains(&id.cast_signed()));
         live.sort_by_key(|server| server.id);
-        (live, gone)
+        Observation { live, forgotten }
     }
 }
 
-/// The server that does what one has to do: expiry, compaction.
+fn seniority(server: &Server) -> (i64, u64) {
+    (server.facts.since, server.id)
+}
+
+/// Returns the leader, which expires leases, runs compaction and stores images.
 #[must_use]
 pub fn leader(live: &[Server]) -> u64 {
-    live.iter().min_by_key(|server| (server.facts.since, server.id)).map_or(0, |server| server.id)
+    live.iter().min_by_key(|server| seniority(server)).map_or(0, |server| server.id)
+}
+
+/// The servers that `own` may forward writes to, best first. Only more senior servers qualify, so there is no cycle.
+#[must_use]
+pub fn forwarding_targets(live: &[Server], own: u64) -> Vec<Server> {
+    let mut servers = live.to_vec();
+    servers.sort_by_key(seniority);
+    let senior = servers.into_iter().take_while(|server| server.id != own);
+    senior.filter(|server| !server.facts.forward_key.is_empty()).collect()
+}
+
+/// The names of the servers whose latest comparable hash differs from the hash of `own`.
+#[must_use]
+pub fn differing(live: &[Server], own: u64) -> Vec<String> {
+    let hashes = |server: &Server| [server.facts.hash, server.facts.previous_hash].into_iter().flatten();
+    let Some(own) = live.iter().find(|server| server.id == own) else { return Vec::new() };
+    let differs = |other: &&Server| {
+        let mut pairs = hashes(own).flat_map(|ours| hashes(other).map(move |theirs| (ours, theirs)));
+        let comparable =
+            pairs.find(|(ours, theirs)| (ours.revision, ours.compacted) == (theirs.revision, theirs.compacted));
+        comparable.is_some_and(|(ours, theirs)| ours.hash != theirs.hash)
+    };
+    live.iter().filter(differs).map(|server| server.facts.name.clone()).collect()
+}
+
+/// Watches the heartbeats for a few seconds, and returns the names of the other servers that are running.
+pub async fn running_besides(tables: &mut dyn Tables, name: &str) -> Outcome<Vec<String>> {
+    /// Earlier versions send a heartbeat every five seconds.
+    const CHECKS: u32 = 13;
+    const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+    let name_of = |row: &ServerRow| serde_json::from_slice::<Facts>(&row.facts).unwrap_or_default().name;
+    let before = tables.servers().await?;
+    let others = before.iter().filter(|row| name_of(row) != name).count();
+    let mut running = Vec::new();
+    for _ in 0..CHECKS {
+        if running.len() >= others {
+            break;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        running = tables.servers().await?.iter().filter(|row| !before.contains(row)).map(name_of).collect();
+    }
+    Ok(running)
 }
 
 #[cfg(test)]
@@ -83,11 +152,11 @@ mod tests {
     use crate::clock;
 
     fn server(id: u64, since: i64) -> Server {
-        Server { id, facts: Facts { since, ..Facts::default() } }
+        Server { id, facts: Facts { since, name: format!("n{id}"), ..Facts::default() } }
     }
 
-    fn row(server: &Server, beat: i64) -> (i64, i64, Vec<u8>) {
-        (server.id.cast_signed(), beat, serde_json::to_vec(&server.facts).unwrap())
+    fn row(server: &Server, beat: i64) -> ServerRow {
+        ServerRow { id: server.id, beat, facts: serde_json::to_vec(&server.facts).unwrap() }
     }
 
     #[test]
@@ -96,17 +165,46 @@ mod tests {
         let (begun, mut observer) = (clock::monotonic(), Observer::default());
         let after = |seconds| begun + Duration::from_secs(seconds);
         let mut look = |beat, seconds| observer.look(&own, vec![row(&own, 0), row(&other, beat)], after(seconds));
-        assert_eq!(look(1, 0), (vec![own.clone(), other.clone()], vec![]));
-        assert_eq!(leader(&look(2, 11).0), u64::MAX);
-        assert_eq!(look(2, 22).0.len(), 2);
-        assert_eq!(look(2, 23), (vec![own.clone()], vec![]));
+        assert_eq!(look(1, 0), Observation { live: vec![own.clone(), other.clone()], forgotten: vec![] });
+        assert_eq!(leader(&look(2, 11).live), u64::MAX);
+        assert_eq!(look(2, 22).live.len(), 2);
+        assert_eq!(look(2, 23), Observation { live: vec![own.clone()], forgotten: vec![] });
         // It belongs to the data from before a restore.
         let former = Server { facts: Facts { cluster: 1, ..Facts::default() }, ..other.clone() };
         let of_now = Server { facts: Facts { cluster: 2, ..Facts::default() }, ..own.clone() };
-        assert_eq!(Observer::default().look(&of_now, vec![row(&former, 0), row(&own, 0)], begun).0, [of_now]);
+        assert_eq!(Observer::default().look(&of_now, vec![row(&former, 0), row(&own, 0)], begun).live, [of_now]);
         // It was stopped for a while.
-        assert_eq!(look(3, 100).0.len(), 2);
-        assert_eq!(look(3, 700).1, [-1]);
+        assert_eq!(look(3, 100).live.len(), 2);
+        assert_eq!(look(3, 700).forgotten, [u64::MAX]);
         assert_eq!(leader(std::slice::from_ref(&own)), 7);
+    }
+
+    #[test]
+    fn writes_are_forwarded_only_to_senior_servers_that_accept_them() {
+        let mut live = [server(1, 30), server(2, 10), server(3, 20), server(4, 5)];
+        // The fourth runs an earlier version.
+        live[..3].iter_mut().for_each(|server| server.facts.forward_key = "key".into());
+        let targets = |own| forwarding_targets(&live, own).iter().map(|server| server.id).collect::<Vec<_>>();
+        assert_eq!([targets(1), targets(3), targets(2)], [vec![2, 3], vec![2], vec![]]);
+    }
+
+    #[test]
+    fn hashes_are_compared_only_at_the_same_revision_and_compaction() {
+        let hash = |revision, compacted, hash| Some(PublishedHash { revision, compacted, hash });
+        let own = [hash(9, 2, 100), hash(5, 2, 50)];
+        for (theirs, differs) in [
+            ([hash(9, 2, 100), None], false),
+            ([hash(9, 2, 101), None], true),
+            ([hash(9, 3, 101), None], false),
+            ([hash(5, 2, 51), None], true),
+            ([hash(9, 2, 100), hash(5, 2, 51)], false),
+            ([None, None], false),
+        ] {
+            let mut live = [server(1, 0), server(2, 0)];
+            for (server, [hash, previous_hash]) in live.iter_mut().zip([own, theirs]) {
+                (server.facts.hash, server.facts.previous_hash) = (hash, previous_hash);
+            }
+            assert_eq!(differing(&live, 1), if differs { vec!["n2"] } else { vec![] }, "{theirs:?}");
+        }
     }
 }

@@ -25,8 +25,6 @@ pub(super) async fn open(target: &Target<'_>) -> Result<MySqlConnection, Databas
     for (name, value) in &target.endpoint.settings {
         set_variable(target, &mut connection, name, value).await?;
     }
-    // After the endpoint's variables, because a single statement must commit whatever they say.
-    set_variable(target, &mut connection, "autocommit", "1").await?;
     let row = sqlx::query("SELECT CAST(@@global.read_only AS SIGNED)").fetch_one(&mut connection).await;
     match row.and_then(|row| row.try_get::<i64, _>(0)) {
         Ok(0) => Ok(connection),

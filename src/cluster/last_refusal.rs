@@ -1,0 +1,22 @@
+//! `server/last-refusal.json`: why the server stopped and needs an operator, for `status` and `doctor` while it is down.
+
+use crate::datadir::DataDir;
+use crate::durable::{self, WriteError};
+use crate::error::ErrorReport;
+use crate::host::files::read_small;
+
+const NAME: &str = "last-refusal.json";
+
+pub fn write(data: &DataDir, refusal: &ErrorReport) -> Result<(), WriteError> {
+    let text = serde_json::to_vec(refusal).unwrap_or_default();
+    durable::write_file(&data.server().join(NAME), &text, durable::PRIVATE_FILE)
+}
+
+#[must_use]
+pub fn read(data: &DataDir) -> Option<ErrorReport> {
+    serde_json::from_slice(&read_small(&data.server().join(NAME)).ok()?).ok()
+}
+
+pub fn clear(data: &DataDir) -> Result<(), WriteError> {
+    if data.server().join(NAME).exists() { durable::remove_file(&data.server().join(NAME)).map(drop) } else { Ok(()) }
+}

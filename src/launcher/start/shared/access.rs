@@ -1,0 +1,185 @@
+//! The launcher's access to a shared database and to the local copy of it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::config::datastore::SharedConfig;
+use crate::datadir::{DataDir, DataDirError};
+use crate::durable::DirError;
+use crate::error::{AppError, ErrorReport, diagnostic, system_error};
+use crate::etcd::settings::Addresses;
+use crate::host::files::read_small;
+use crate::job::blocking;
+use crate::launcher::start::machine::Waiting;
+use crate::launcher::systemd;
+use crate::recovery::set_aside;
+use crate::sql::engine::handle::Engine;
+use crate::sql::engine::refusal::Refusal;
+use crate::sql::engine::shared::Settings;
+use crate::sql::remote::copy::{self, CopyError, CopySpec};
+use crate::sql::remote::error::DatabaseError;
+use crate::sql::remote::image::ImageError;
+use crate::sql::remote::pool::Pool;
+use crate::sql::remote::servers::Facts;
+use crate::sql::remote::tables::SharedDatabase;
+use crate::sql::store::StoreError;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// For a copy that serves no client.
+const OFFLINE: Settings = Settings { quota: None, shortest_lease: 1, election_timeout: Duration::ZERO };
+
+pub(super) type Database = Arc<dyn SharedDatabase>;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SharedError {
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error("cannot bring the local copy of the database up to date")]
+    Read(#[source] Refusal),
+    #[error(transparent)]
+    Place(#[from] DataDirError),
+    #[error("the token is not that of the cluster in the database")]
+    WrongToken,
+    #[error("datastore-endpoint is not the address of a database")]
+    NoAddress,
+    #[error("the database has the data of a cluster already")]
+    Occupied,
+    #[error("the data of this server cannot be read: {0}")]
+    Unreadable(ErrorReport),
+    #[error("the database has no certificates of its cluster")]
+    NoSeal,
+}
+
+diagnostic! { SharedError [Copy, Place] {
+    Self::Read(_) => DataUnreadable,
+    Self::WrongToken => WrongToken("set token-file (or token) to the content of server/token of another server of it"),
+    Self::NoAddress => DatastoreUnfit("set datastore-endpoint to postgres://… or mysql://…"),
+    Self::Occupied => DatastoreUnfit("name another database; or start a server without data, which takes over what is there"),
+    Self::Unreadable(_) => DataUnreadable,
+    Self::NoSeal => DatastoreUnfit("name another database in datastore-endpoint"),
+}}
+
+macro_rules! from_copy_error {
+    ($($error:ty),+) => {$(
+        impl From<$error> for SharedError {
+            fn from(error: $error) -> Self {
+                Self::Copy(error.into())
+            }
+        }
+    )+};
+}
+from_copy_error!(DatabaseError, ImageError, StoreError, crate::durable::WriteError);
+
+impl From<DirError> for SharedError {
+    fn from(error: DirError) -> Self {
+        Self::Place(error.into())
+    }
+}
+
+impl From<Refusal> for SharedError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Database(error) => {
+                Arc::try_unwrap(error).map_or_else(|error| Self::Read(Refusal::Database(error)), Self::from)
+            }
+            other => Self::Read(other),
+        }
+    }
+}
+
+impl SharedError {
+    pub(super) fn of_database(&self) -> Option<&DatabaseError> {
+        match self {
+            Self::Copy(CopyError::Database(error)) => Some(error),
+            Self::Read(Refusal::Database(error)) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Whether another attempt may succeed. It fetches a new copy if the journal was trimmed meanwhile.
+    pub(super) fn may_pass(&self) -> bool {
+        self.of_database().is_some_and(|error| error.may_pass() || matches!(error, DatabaseError::Trimmed(_)))
+    }
+}
+
+/// The configured database. It allows two connections, so that one can read while the other holds a lock.
+pub(super) fn database(config: &Config) -> Result<Database, AppError> {
+    connect(config.shared.as_ref().ok_or(SharedError::NoAddress)?)
+}
+
+/// The configured database, or else the one that this server used last.
+pub(super) fn last_used_database(config: &Config, data: &DataDir) -> Result<Database, AppError> {
+    if config.shared.is_some() {
+        return database(config);
+    }
+    let stored = read_small(&data.shared()).ok().and_then(|text| SharedConfig::of_json(&text));
+    connect(&stored.ok_or(SharedError::NoAddress)?)
+}
+
+fn connect(shared: &SharedConfig) -> Result<Database, AppError> {
+    let wrong = |why| system_error("read datastore-endpoint")(std::io::Error::other(why));
+    Ok(Pool::new(Arc::new(shared.endpoint().map_err(wrong)?), 2))
+}
+
+/// The ID of the cluster in the database, if there is one. Creates the tables if they are missing.
+pub(super) async fn cluster_in(database: &Database) -> Result<Option<u64>, SharedError> {
+    let tables = &mut *database.clone().tables();
+    tables.prepare().await?;
+    Ok(copy::cluster(tables).await?)
+}
+
+/// Logs what the launcher is waiting for, and pauses before the next attempt.
+pub(super) async fn wait_for(failure: &SharedError, waiting: &mut Waiting) {
+    let report = ErrorReport::of(failure);
+    if waiting.is_due(report.code.name()) {
+        let why = report.because_line().map_or(report.message.clone(), |why| format!("{}: {why}", report.message));
+        tracing::warn!(event = "database-waiting", next = report.next, "waiting for the database: {why}");
+        systemd::waiting_for(&format!("waiting for the database: {why}"), report.next.as_deref());
+    }
+    tokio::time::sleep(RETRY_INTERVAL).await;
+}
+
+/// Runs `work`, which changes the local copy, and leaves all files to `etcd-user` afterwards.
+pub(super) async fn on_copy<T>(
+    data: &DataDir,
+    work: impl Future<Output = Result<T, SharedError>>,
+) -> Result<T, SharedError> {
+    data.prepare_etcd()?;
+    data.borrow_etcd_dir()?;
+    let done = work.await;
+    data.prepare_etcd()?;
+    set_aside::collect(data)?;
+    done
+}
+
+/// Opens the copy in `member`, and applies all entries that it lacks.
+pub(super) async fn open_copy(member: &Path, database: &Database) -> Result<Engine, SharedError> {
+    let (member, database) = (member.to_path_buf(), database.clone());
+    let opened = blocking(move || Engine::follow_others(&member, OFFLINE, database, Facts::default())).await;
+    Ok(opened.map_err(|_| Refusal::Stopped)??)
+}
+
+/// Like [`open_copy`] for this server's copy, which is fetched first if necessary. `None` if the database is empty.
+pub(super) async fn open_own_copy(
+    config: &Config,
+    name: &str,
+    database: &Database,
+) -> Result<Option<Engine>, SharedError> {
+    let (member, peer_urls) = (config.data().etcd_member(), [Addresses::peer_url(config)]);
+    if !copy::ensure(database, CopySpec { member: &member, name, peer_urls: &peer_urls }).await? {
+        return Ok(None);
+    }
+    open_copy(&member, database).await.map(Some)
+}
+
+/// Brings this server's copy up to date.
+pub(super) async fn catch_up(config: &Config, data: &DataDir, database: &Database) -> Result<(), SharedError> {
+    let recorded = || crate::cluster::file::load(data).ok().flatten().map(|record| record.member_name);
+    let name = data.member_name().or_else(recorded).unwrap_or_else(|| config.node_name.clone());
+    if let Some(engine) = open_own_copy(config, &name, database).await? {
+        engine.stop().await;
+    }
+    Ok(())
+}

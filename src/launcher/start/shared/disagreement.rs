@@ -1,0 +1,152 @@
+//! The operator's choices when this server's copy and the shared database disagree, and the checks that keep a reset
+//! or a migration from dropping what other servers have written.
+
+use super::access::{self, SharedError, catch_up, cluster_in, on_copy};
+use crate::config::Config;
+use crate::datadir::{DataDir, SQLITE_FILE};
+use crate::durable;
+use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::log_failure;
+use crate::plan::command::{Invocation, listed, service};
+use crate::plan::restore::lacking;
+use crate::recovery::report::{RecoveryReport, ResetOptions};
+use crate::recovery::retired;
+use crate::sql::remote::copy::{self, Standing};
+use crate::sql::remote::lineage::CopyVerdict;
+use crate::sql::remote::{servers, set_aside};
+use crate::sql::store::StoreError;
+
+#[derive(Debug, thiserror::Error)]
+enum SharedRefusal {
+    #[error("no reset is needed: the database has everything that this server has. Nothing was changed")]
+    NothingToReset(Invocation),
+    #[error(
+        "the database has writes that this server lacks, and a reset would replace them with this server's data. \
+        Nothing was changed"
+    )]
+    Diverged(Invocation),
+    #[error("the database is empty, so there is no data to accept. Nothing was changed")]
+    Empty(Invocation),
+    #[error("other servers are using the database, and would go on with different data: {}", .0)]
+    OthersRun(String),
+}
+
+diagnostic! { SharedRefusal {
+    Self::NothingToReset(invocation) => ClusterHasQuorum(
+        "start this server: {}. To go back to a snapshot on all servers: {}", service("start"), invocation.restore("NAME")
+    ),
+    Self::Diverged(invocation) => NewerDataElsewhere(
+        "check datastore-endpoint. To accept the database's data, and keep this server's writes for copying back: {}. To \
+        replace the database's data all the same: {}",
+        invocation.server("--rejoin"),
+        invocation.server("--cluster-reset --force")
+    ),
+    Self::Empty(invocation) => DatastoreUnfit(
+        "check datastore-endpoint. To fill the database with this server's data: {}", invocation.server("--cluster-reset")
+    ),
+    Self::OthersRun(_) => DatastoreUnfit(
+        "stop them first: {}. To leave them running on the database, add --force", service("stop")
+    ),
+}}
+
+/// Refuses a reset without a snapshot, unless the database is only behind this server's copy.
+pub(in crate::launcher) async fn check_reset(
+    config: &Config,
+    data: &DataDir,
+    options: &ResetOptions,
+) -> Result<(), AppError> {
+    let (database, member) = (access::database(config)?, data.etcd_member());
+    let Some(cluster) = cluster_in(&database).await?.filter(|_| !options.force) else { return Ok(()) };
+    let standing = match copy::history(&member) {
+        Ok(copy) => copy::standing(&mut *database.tables(), cluster, &copy).await.map_err(SharedError::from)?,
+        // Only a dry run gets here while the server runs, which it does only if it agrees with the database.
+        Err(StoreError::Missing(_) | StoreError::InUse(_)) => Standing::Contained,
+        Err(error) if error.is_damaged() => Standing::Contained,
+        Err(error) => return Err(error.into()),
+    };
+    match standing {
+        Standing::Ahead => Ok(()),
+        Standing::Contained => Err(SharedRefusal::NothingToReset(config.invocation.clone()).into()),
+        Standing::Diverged => Err(SharedRefusal::Diverged(config.invocation.clone()).into()),
+    }
+}
+
+/// Before a migration to another datastore: checks that no other server runs, and fetches what they have written.
+pub(in crate::launcher) async fn prepare_to_leave(
+    config: &Config,
+    data: &DataDir,
+    options: &ResetOptions,
+) -> Result<(), AppError> {
+    let prepared = async {
+        let database = access::last_used_database(config, data)?;
+        let name = data.member_name().unwrap_or_default();
+        if cluster_in(&database).await?.is_none() {
+            return Ok(());
+        }
+        if !options.force {
+            let running =
+                servers::running_besides(&mut *database.clone().tables(), &name).await.map_err(SharedError::from)?;
+            if !running.is_empty() {
+                return Err(
+                    SharedRefusal::OthersRun(listed(&running.iter().map(String::as_str).collect::<Vec<_>>())).into()
+                );
+            }
+        }
+        if !options.dry_run {
+            on_copy(data, catch_up(config, data, &database)).await?;
+        }
+        Ok::<_, AppError>(())
+    };
+    match prepared.await.map_err(|failure| failure.to_report()) {
+        Ok(()) => Ok(()),
+        Err(failure) if options.force => {
+            log_failure!(warn, failure, "migrating this server's copy, which may lack the database's last writes");
+            Ok(())
+        }
+        Err(failure) if failure.code == crate::error::Code::DatastoreUnfit => Err(failure.into()),
+        Err(failure) => {
+            let force = "To migrate this server's copy as it is, add --force";
+            let next = failure.next.as_ref().map_or(force.to_owned(), |next| format!("{next}. {force}"));
+            Err(ErrorReport { next: Some(next), ..failure }.into())
+        }
+    }
+}
+
+/// `--rejoin`: retires this server's copy, and replaces it with a copy of what the database has.
+pub(in crate::launcher) async fn accept_database(
+    config: &Config,
+    data: &DataDir,
+    is_dry_run: bool,
+) -> Result<RecoveryReport, AppError> {
+    let (database, member) = (access::database(config)?, data.etcd_member());
+    if cluster_in(&database).await?.is_none() {
+        return Err(SharedRefusal::Empty(config.invocation.clone()).into());
+    }
+    let serving = vec![format!("the cluster in the database at {}", database.place())];
+    let mut report =
+        RecoveryReport { is_rejoin: true, serving, datastore: database.datastore(), ..RecoveryReport::default() };
+    if is_dry_run || !member.join(SQLITE_FILE).exists() {
+        return Ok(report);
+    }
+    let replaced = async {
+        let old = copy::history(&member).ok();
+        // Until the two have been compared, the old copy counts as having writes of its own.
+        let kept = set_aside::keep(&member, database.datastore(), CopyVerdict::Ahead(0))?;
+        catch_up(config, data, &database).await?;
+        let new = copy::history(&member)?;
+        let verdict = old.map_or(CopyVerdict::Damaged, |old| new.judge(&old));
+        if verdict == CopyVerdict::Unrelated {
+            // The next start must use the token to get the other cluster's certificates.
+            set_aside::discard(&member)?;
+            database.datastore().mark().map(|mark| durable::remove_file(&member.join(mark))).transpose()?;
+            return Ok(CopyVerdict::Ahead(0));
+        }
+        set_aside::record_verdict(&kept, verdict)?;
+        Ok(verdict)
+    };
+    if let CopyVerdict::Ahead(writes) = on_copy(data, replaced).await? {
+        report.notes.push(format!("the data here has {} that the database does not have", lacking(writes)));
+    }
+    report.old = retired::list(data).into_iter().next().map(|old| old.path);
+    Ok(report)
+}

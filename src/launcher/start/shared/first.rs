@@ -1,0 +1,192 @@
+//! Starts a server that has no copy of the shared database. A known member simply fetches one. A new server opens the
+//! cluster's CAs with the token, or starts the cluster if the database is empty.
+
+use bytes::Bytes;
+
+use super::access::{self, Database, SharedError, cluster_in, on_copy, open_own_copy, wait_for};
+use crate::cluster::record::ClusterRecord;
+use crate::config::Config;
+use crate::config::datastore::SharedConfig;
+use crate::datadir::DataDir;
+use crate::durable;
+use crate::error::{AppError, Diagnostic as _, system_error};
+use crate::job::blocking;
+use crate::launcher::start::join::{JoinError, trust};
+use crate::launcher::start::machine::{Waiting, log_fix};
+use crate::pki::bootstrap::{BootstrapRecord, PREFIX, RecordKey};
+use crate::pki::seal::Seal;
+use crate::pki::{self, CaBundle, PkiError};
+use crate::random::random;
+use crate::sql::api::proto::RangeRequest;
+use crate::sql::remote::error::DatabaseError;
+use crate::sql::remote::{copy, set_aside};
+
+/// Where the data is for a server that has no copy, or no record of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::launcher::start) enum CopyState {
+    /// The database has the recorded cluster. The server fetches a copy when it starts.
+    Refetched,
+    /// The database has a cluster that this server must first join with the token.
+    NotJoined,
+    /// The database is empty.
+    Nowhere,
+}
+
+/// Asks the database whether it has data for this server. Waits for the database.
+pub(in crate::launcher::start) async fn find_data(
+    config: &Config,
+    data: &DataDir,
+    record: Option<&ClusterRecord>,
+) -> Result<CopyState, AppError> {
+    let database = access::database(config)?;
+    let recorded = record.filter(|record| record.was_healthy() && CaBundle::load(data).is_ok());
+    let recorded = recorded.and_then(|record| u64::from_str_radix(&record.cluster_id, 16).ok());
+    let mut waiting = Waiting::default();
+    loop {
+        let found = async {
+            let Some(cluster) = cluster_in(&database).await? else { return Ok(CopyState::Nowhere) };
+            let tables = &mut *database.clone().tables();
+            match recorded {
+                Some(recorded) if recorded == cluster || copy::descends_from(tables, recorded).await? => {}
+                _ => return Ok(CopyState::NotJoined),
+            }
+            on_copy(data, async { Ok(copy::mark(&data.etcd_member(), database.datastore())?) }).await?;
+            tracing::warn!(event = "copy-missing", "the local copy of the database is missing; fetching a new one");
+            Ok::<_, SharedError>(CopyState::Refetched)
+        };
+        match found.await {
+            Err(failure) if failure.may_pass() => wait_for(&failure, &mut waiting).await,
+            found => return Ok(found?),
+        }
+    }
+}
+
+/// Writes the address of the database for the server over it, which may run as another user.
+pub(in crate::launcher::start) fn write_address(
+    data: &DataDir,
+    shared: &SharedConfig,
+) -> Result<(), durable::WriteError> {
+    durable::write_file(&data.shared(), &shared.to_json(), data.shared_access())
+}
+
+pub(in crate::launcher::start) struct First<'a> {
+    pub(in crate::launcher::start) config: &'a Config,
+    pub(in crate::launcher::start) data: &'a DataDir,
+    /// The member name.
+    pub(in crate::launcher::start) name: &'a str,
+}
+
+/// What the database has of its cluster.
+enum Found {
+    Seals(Vec<Seal>),
+    Nothing,
+}
+
+impl First<'_> {
+    /// Gets certificates and a copy of the data, or begins a cluster with the certificates that `create` makes. Waits for the database, as long as
+    /// it takes.
+    pub(in crate::launcher::start) async fn begin<C>(&self, create: impl Fn() -> C) -> Result<(), AppError>
+    where
+        C: Future<Output = Result<(), AppError>>,
+    {
+        let database = access::database(self.config)?;
+        let mut waiting = Waiting::default();
+        loop {
+            let failure = match self.look(&database).await {
+                Ok(Found::Seals(seals)) => return self.open(seals).await.inspect_err(|_| self.discard_copy(&database)),
+                Ok(Found::Nothing) => {
+                    create().await?;
+                    match self.found(&database).await? {
+                        Ok(true) => {
+                            tracing::info!(
+                                event = "database-begun",
+                                "the database is empty: this server begins the cluster in it"
+                            );
+                            continue;
+                        }
+                        Ok(false) => {
+                            // Another server has begun it a moment ago, with its own certificates.
+                            durable::remove_dir_all(&self.data.tls())?;
+                            durable::remove_file(&self.data.token())?;
+                            self.data.prepare()?.iter().for_each(log_fix);
+                            continue;
+                        }
+                        Err(failure) => failure.into(),
+                    }
+                }
+                Err(failure) => failure,
+            };
+            if !failure.may_pass() {
+                return Err(failure.into());
+            }
+            wait_for(&failure, &mut waiting).await;
+        }
+    }
+
+    /// Makes the copy, and reads the sealed CAs in it.
+    async fn look(&self, database: &Database) -> Result<Found, SharedError> {
+        if cluster_in(database).await?.is_none() {
+            return Ok(Found::Nothing);
+        }
+        self.data.prepare_etcd()?.iter().for_each(log_fix);
+        on_copy(self.data, self.read_seals(database)).await
+    }
+
+    async fn read_seals(&self, database: &Database) -> Result<Found, SharedError> {
+        let Some(engine) = open_own_copy(self.config, self.name, database).await? else { return Ok(Found::Nothing) };
+        // The last character of the prefix is a slash: `0` follows it.
+        let end = format!("{}0", PREFIX.trim_end_matches('/'));
+        let request = RangeRequest {
+            key: Bytes::from_static(PREFIX.as_bytes()),
+            range_end: end.into(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        let found = engine.range(&request).await;
+        engine.stop().await;
+        let seals: Vec<Seal> = found?.0.kvs.iter().filter_map(|pair| BootstrapRecord::seal_in(&pair.value)).collect();
+        if seals.is_empty() { Err(SharedError::NoSeal) } else { Ok(Found::Seals(seals)) }
+    }
+
+    /// Keeps the next start from serving a copy of a cluster that has not let this server in.
+    fn discard_copy(&self, database: &Database) {
+        let member = self.data.etcd_member();
+        let mark = database.datastore().mark().unwrap_or_default();
+        if let Err(error) = set_aside::discard(&member).and_then(|()| durable::remove_file(&member.join(mark))) {
+            tracing::warn!(%error, "cannot remove the copy of the database");
+        }
+    }
+
+    /// With the token of this server, or the one that it was given.
+    async fn open(&self, seals: Vec<Seal>) -> Result<(), AppError> {
+        let given = pki::token::given_or_successor(self.data, self.config.token.as_ref())?;
+        let token = given.or_else(|| pki::token::read(self.data).ok().flatten()).ok_or(JoinError::NoToken)?;
+        for seal in seals {
+            match trust(self.config, self.data, &token, seal).await {
+                Err(failure) if failure.code() == PkiError::SealClosed.code() => {}
+                done => {
+                    done?;
+                    tracing::info!(
+                        event = "database-joined",
+                        "this server has the certificates of the cluster in the database"
+                    );
+                    return Ok(());
+                }
+            }
+        }
+        Err(SharedError::WrongToken.into())
+    }
+
+    /// Begins the cluster with the CAs of this server. False if another one was faster.
+    async fn found(&self, database: &Database) -> Result<Result<bool, DatabaseError>, AppError> {
+        let id = random::<8>().map(u64::from_be_bytes).map_err(system_error("get random numbers"))?;
+        let data = self.data.clone();
+        let record = blocking(move || {
+            let bundle = CaBundle::load(&data)?;
+            let record = BootstrapRecord::new(format!("{id:x}"), 0, Seal::of_data(&data)?, &RecordKey::of(&bundle)?)?;
+            Ok::<_, PkiError>((format!("{PREFIX}{}", record.seal.id()), record.encode()?))
+        });
+        let (key, value) = record.await??;
+        Ok(copy::found(&mut *database.clone().tables(), id, &[(key.into_bytes(), value)]).await)
+    }
+}

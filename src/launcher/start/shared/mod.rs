@@ -1,0 +1,11 @@
+//! What the launcher does for a server on a shared database while that server is not running.
+
+mod access;
+mod disagreement;
+mod first;
+mod replace;
+
+pub(in crate::launcher) use disagreement::{accept_database, check_reset, prepare_to_leave};
+pub(super) use first::{CopyState, First, find_data, write_address};
+pub(super) use replace::before_trial;
+pub(in crate::launcher) use replace::{Replacement, begin_replacing, finish_replacing};

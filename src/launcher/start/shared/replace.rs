@@ -1,0 +1,283 @@
+//! Makes the result of a reset, restore, undo or migration on this server the data of all servers.
+//!
+//! The operation works on the local data, which is then uploaded as an image that replaces everything in the database.
+//! `server/replacing` records the intention, so that the next start finishes an interrupted upload.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::access::{self, Database, SharedError, catch_up, cluster_in, on_copy, open_copy, wait_for};
+use crate::config::Config;
+use crate::datadir::{self, DataDir, Datastore, SQLITE_FILE};
+use crate::datastore;
+use crate::durable;
+use crate::error::{AppError, ErrorReport};
+use crate::host::files::read_small;
+use crate::job::blocking;
+use crate::launcher::start::machine::Waiting;
+use crate::log_failure;
+use crate::recovery::{replay, retired};
+use crate::sql::engine::handle::Engine;
+use crate::sql::engine::refusal::Refusal;
+use crate::sql::remote::copy;
+use crate::sql::remote::error::DatabaseError;
+use crate::sql::remote::image::{self, ImageManifest, UploadedImage};
+use crate::sql::remote::lineage::{CopyHistory, Lineage};
+use crate::sql::remote::tables::{JournalLock, Position, Tables};
+
+/// How often the last writes of other servers are fetched before the operation goes on without them.
+const MAX_CATCH_UP_TRIES: u32 = 3;
+
+/// What replaces the database's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::launcher) enum Replacement {
+    /// This server's present data.
+    SameData,
+    /// A snapshot, or retired data.
+    OtherData,
+    /// Data from another datastore. The database must be empty.
+    FirstData,
+}
+
+/// `server/replacing`. Its first line has the position, as in earlier versions, and the rest is JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Intent {
+    /// The last entry of the local data before the operation.
+    #[serde(skip)]
+    position: Position,
+    cluster: Option<u64>,
+    keeps_data: bool,
+    /// The image that may already have replaced the database's data.
+    sent: Option<ImageManifest>,
+}
+
+impl Intent {
+    fn read(data: &DataDir) -> Option<Self> {
+        let text = String::from_utf8(read_small(&data.replacing()).ok()?).unwrap_or_default();
+        let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
+        let (seq, mark) = first.split_once(' ').unwrap_or_default();
+        let position = Position { seq: seq.parse().unwrap_or_default(), mark: mark.parse().unwrap_or_default() };
+        Some(Self { position, ..serde_json::from_str(rest).unwrap_or_default() })
+    }
+
+    fn write(&self, data: &DataDir) -> Result<(), durable::WriteError> {
+        let Position { seq, mark } = self.position;
+        let text = format!("{seq} {mark}\n{}", serde_json::to_string(self).unwrap_or_default());
+        durable::write_file(&data.replacing(), text.as_bytes(), durable::PRIVATE_FILE)
+    }
+
+    /// Whether the operation has not begun or was rolled back.
+    fn is_unchanged(&self, present: &CopyHistory) -> bool {
+        present.position == self.position && (self.position.seq > 0 || self.cluster == Some(present.cluster))
+    }
+}
+
+/// Prepares the operation. The copy catches up first, so that revisions do not go back and an undo loses nothing.
+/// The data directory must be locked.
+pub(in crate::launcher) async fn begin_replacing(
+    config: &Config,
+    data: &DataDir,
+    replacement: Replacement,
+) -> Result<(), AppError> {
+    let database = access::database(config)?;
+    let has_data = cluster_in(&database).await?.is_some();
+    if has_data && replacement == Replacement::FirstData {
+        return Err(SharedError::Occupied.into());
+    }
+    if has_data && data.datastore().is_none_or(Datastore::is_shared) {
+        match on_copy(data, catch_up(config, data, &database)).await {
+            Err(failure) => match failure.of_database() {
+                Some(&DatabaseError::WentBack { known, newest }) => {
+                    tracing::warn!(known, newest, "the database lacks changes that this server has; they are kept");
+                }
+                Some(DatabaseError::DamagedImage(_)) => {
+                    log_failure!(warn, ErrorReport::of(&failure), "going on without the database's present data");
+                }
+                _ => return Err(failure.into()),
+            },
+            Ok(()) => {}
+        }
+    }
+    // Damaged data has no position.
+    let before = copy::history(&data.etcd_member()).ok();
+    let position = before.as_ref().map(|before| before.position).unwrap_or_default();
+    let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::SameData);
+    Ok(Intent { position, cluster, keeps_data, sent: None }.write(data)?)
+}
+
+/// Prepares a restore that was staged while this server ran. Returns why that is not possible, if it is not.
+pub(in crate::launcher::start) async fn before_trial(config: &Config, data: &DataDir) -> Option<ErrorReport> {
+    if !data.datastore().is_some_and(Datastore::is_shared) {
+        return None;
+    }
+    begin_replacing(config, data, Replacement::OtherData).await.err().map(|failure| failure.to_report())
+}
+
+/// Sends the new data to the database, after the operation or at the next start. Waits for the database.
+pub(in crate::launcher) async fn finish_replacing(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    let Some(intent) = Intent::read(data) else { return Ok(()) };
+    let member = data.etcd_member();
+    let present = match member.join(SQLITE_FILE).exists().then(|| copy::history(&member)) {
+        // Only the data from before the operation can be damaged.
+        Some(Err(error)) if error.is_damaged() => None,
+        present => present.transpose().map_err(SharedError::from)?,
+    };
+    let Some(present) = present.filter(|present| !intent.is_unchanged(present)) else {
+        durable::remove_file(&data.replacing())?;
+        return Ok(());
+    };
+    let database = access::database(config)?;
+    let mut sender = Sender { data, database: &database, intent, present, uploaded: None, tries: 0 };
+    let mut waiting = Waiting::default();
+    let manifest = loop {
+        match sender.send().await {
+            Ok(manifest) => break manifest,
+            Err(failure) if failure.may_pass() => wait_for(&failure, &mut waiting).await,
+            Err(failure) => return Err(failure.into()),
+        }
+    };
+    on_copy(data, async { Ok(copy::adopt(&member, database.datastore(), &manifest)?) }).await?;
+    durable::remove_file(&data.replacing())?;
+    tracing::info!(
+        event = "database-replaced",
+        "the database now has this server's data; the other servers take it over"
+    );
+    // If this fails, the leader removes the old images later.
+    let _ = image::trim_images(&mut *database.tables(), manifest.position.seq).await;
+    Ok(())
+}
+
+struct Sender<'a> {
+    data: &'a DataDir,
+    database: &'a Database,
+    intent: Intent,
+    /// The new data.
+    present: CopyHistory,
+    /// Kept between attempts, because the upload can take minutes.
+    uploaded: Option<UploadedImage>,
+    tries: u32,
+}
+
+impl Sender<'_> {
+    async fn send(&mut self) -> Result<ImageManifest, SharedError> {
+        self.tries += 1;
+        let tables = &mut *self.database.clone().tables();
+        tables.prepare().await?;
+        // Replacing the data a second time would drop what the other servers have written since the first.
+        if let Some(sent) = &self.intent.sent
+            && copy::has_entry(tables, sent.position).await?
+        {
+            return Ok(sent.clone());
+        }
+        let uploaded = match self.uploaded.take() {
+            Some(uploaded) => uploaded,
+            None => self.upload(tables).await?,
+        };
+        let replaced = self.replace(tables, uploaded.clone()).await;
+        tables.release().await;
+        // After a conflict, some of the uploaded rows may be missing.
+        let is_conflict = |failure: &SharedError| matches!(failure.of_database(), Some(DatabaseError::Conflict(_)));
+        self.uploaded = Some(uploaded).filter(|_| !replaced.as_ref().is_err_and(is_conflict));
+        replaced
+    }
+
+    async fn upload(&self, tables: &mut dyn Tables) -> Result<UploadedImage, SharedError> {
+        let data = self.data.clone();
+        let state = blocking(move || datastore::database_in_use(&data)).await.map_err(|_| Refusal::Stopped)?;
+        let state =
+            state.map_err(|error| SharedError::Unreadable(ErrorReport::of(&error)))?.ok_or(SharedError::NoSeal)?;
+        let data_bytes = std::fs::metadata(self.data.etcd_member().join(SQLITE_FILE)).map_or(0, |file| file.len());
+        let own = if self.present.position.seq > self.intent.position.seq {
+            self.present.position
+        } else {
+            self.intent.position
+        };
+        let position = image::position_after_everything(tables, own).await?;
+        Ok(image::upload(tables, state, ImageManifest { position, data_bytes, ..ImageManifest::default() }).await?)
+    }
+
+    async fn replace(
+        &mut self,
+        tables: &mut dyn Tables,
+        mut uploaded: UploadedImage,
+    ) -> Result<ImageManifest, SharedError> {
+        let former_cluster = match copy::cluster(tables).await {
+            Err(DatabaseError::DamagedImage(_) | DatabaseError::Malformed(_)) => None,
+            cluster => cluster?,
+        };
+        // What the other servers have written until now belongs to the previous data, which an undo brings back. A
+        // reset claims only what it keeps, so that a server with later writes sets its copy aside and reports them.
+        let previous = self.previous_copy();
+        let following = match &previous {
+            Some(member) if !self.intent.keeps_data => self.follow(member).await?,
+            _ => None,
+        };
+        let locked = tables.lock(JournalLock::Replace).await;
+        if let Some(engine) = following {
+            engine.learn(i64::MAX);
+            engine.stop().await;
+            locked?;
+            let (known, newest) = (engine.last_entry(), tables.newest().await?.seq);
+            if known < newest && self.tries < MAX_CATCH_UP_TRIES {
+                return Err(DatabaseError::Silent(tables.place()).into());
+            }
+        } else {
+            locked?;
+        }
+        let previous = previous.and_then(|member| copy::history(&member).ok());
+        let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_else(Lineage::default);
+        for cluster in former_cluster.into_iter().chain(previous.map(|previous| previous.cluster)) {
+            lineage.add_former_cluster(cluster);
+        }
+        lineage.add(uploaded.manifest.position, self.present.revision);
+        uploaded.manifest.lineage = lineage;
+        self.intent.sent = Some(uploaded.manifest.clone());
+        self.intent.write(self.data)?;
+        uploaded.replace_everything(tables, self.present.cluster).await?;
+        Ok(uploaded.manifest)
+    }
+
+    /// The `member` directory of the copy that the operation has retired, if there was one.
+    fn previous_copy(&self) -> Option<PathBuf> {
+        let newest = retired::list(self.data).into_iter().next().filter(|_| self.intent.position.seq > 0)?;
+        let member = replay::retired_member(self.data, &newest.path).ok()?;
+        datadir::datastore_of(&member).ok()??.is_shared().then(|| member.path().to_path_buf())
+    }
+
+    /// Returns `None` if the database's entries do not continue the copy.
+    async fn follow(&self, member: &std::path::Path) -> Result<Option<Engine>, SharedError> {
+        match open_copy(member, self.database).await {
+            Ok(engine) => Ok(Some(engine)),
+            Err(failure) if matches!(failure.of_database(), Some(DatabaseError::WentBack { .. })) => Ok(None),
+            Err(failure) if failure.may_pass() && self.tries < MAX_CATCH_UP_TRIES => Err(failure),
+            Err(failure) => {
+                log_failure!(
+                    warn,
+                    ErrorReport::of(&failure),
+                    "the old data here may lack the last writes of other servers"
+                );
+                Ok(None)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_of_an_earlier_version_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::new(dir.path());
+        std::fs::create_dir(data.server()).unwrap();
+        std::fs::write(data.replacing(), "12 -34").unwrap();
+        let intent = Intent::read(&data).unwrap();
+        assert_eq!((intent.position, intent.keeps_data), (Position { seq: 12, mark: -34 }, false));
+        Intent { keeps_data: true, ..intent }.write(&data).unwrap();
+        let again = Intent::read(&data).unwrap();
+        assert_eq!((again.position.mark, again.keeps_data), (-34, true));
+    }
+}

@@ -1,0 +1,58 @@
+//! Turns the copies of a shared database that the server has set aside into ordinary retired data.
+//!
+//! The server can only move a copy within its own directory (`sql::remote::set_aside`). Once the copy is among the
+//! retired data, `status` reports writes that only it has, and `etcd-snapshot diff` and `copy-back` can read it.
+
+use std::path::PathBuf;
+
+use crate::clock;
+use crate::datadir::DataDir;
+use crate::durable::{DirError, DirHandle};
+use crate::plan::restore::{RetiredReason, lacking};
+use crate::recovery::retired::{self, MissingWrites, RetiredNote};
+use crate::recovery::workspace::RecoveryDirs;
+use crate::sql::remote::lineage::CopyVerdict;
+use crate::sql::remote::set_aside::{PREFIX, VERDICT};
+
+const MAX_VERDICT_BYTES: u64 = 1024;
+
+/// Retires all copies that were set aside, and returns their new paths. The server must not be in the middle of
+/// setting one aside.
+pub fn collect(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
+    let Some(member) = data.open_member()? else { return Ok(Vec::new()) };
+    let mut paths = Vec::new();
+    for name in member.names()?.into_iter().filter(|name| name.to_string_lossy().starts_with(PREFIX)) {
+        let (Some(place), Some(dir)) = (RecoveryDirs::of(data)?, member.open_dir(&name)?) else { continue };
+        let verdict = dir.read(VERDICT, MAX_VERDICT_BYTES)?.and_then(|text| serde_json::from_slice(&text).ok());
+        let verdict = verdict.unwrap_or(CopyVerdict::Ahead(0));
+        let retired_name = place.free(clock::unix_seconds(clock::now()))?;
+        if !place.is_inside {
+            annotate(&dir, verdict)?;
+            member.rename(&name, &place.dir, &retired_name)?;
+        } else if let Some(copy) = dir.open_dir(DataDir::MEMBER_NAME)? {
+            annotate(&copy, verdict)?;
+            dir.rename(DataDir::MEMBER_NAME, &place.dir, &retired_name)?;
+            member.remove_all(&name)?;
+        } else {
+            member.remove_all(&name)?;
+            continue;
+        }
+        let path = place.path().join(retired_name);
+        let why = match verdict {
+            CopyVerdict::Ahead(writes) => format!("it has {} that the database lacks", lacking(writes)),
+            CopyVerdict::Damaged => "it is damaged".to_owned(),
+            _ => "it may have writes that the database lacks".to_owned(),
+        };
+        tracing::warn!(event = "data-set-aside", to = %path.display(), "kept the previous copy of the database, because {why}");
+        paths.push(path);
+    }
+    Ok(paths)
+}
+
+fn annotate(dir: &DirHandle, verdict: CopyVerdict) -> Result<(), DirError> {
+    let reason = if verdict == CopyVerdict::Damaged { RetiredReason::Damaged } else { RetiredReason::CopyReplaced };
+    if let CopyVerdict::Ahead(writes) = verdict {
+        retired::write_missing(dir, MissingWrites { writes })?;
+    }
+    retired::write_note(dir, &RetiredNote { reason: Some(reason), ..RetiredNote::default() })
+}

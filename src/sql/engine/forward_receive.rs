@@ -1,0 +1,101 @@
+//! The leader's side of forwarding: it evaluates another server's commands in its own next batch.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use super::batch::Batch;
+use super::command::Command;
+use super::forward_messages::{ForwardReply, ForwardRequest, WireEntry, WireResult};
+use super::forwarding::{APPLIED, BatchId, Forwarder};
+use super::handle::{Engine, Request};
+use super::refusal::Refusal;
+
+/// A batch that another server has forwarded to this one.
+struct ReceivedBatch {
+    id: BatchId,
+    commands: Vec<Command>,
+    /// `None` if the sender has cancelled the batch.
+    results: Option<Vec<WireResult>>,
+    reply: oneshot::Sender<Option<Vec<WireResult>>>,
+}
+
+impl Request for ReceivedBatch {
+    fn evaluate(&mut self, batch: &mut Batch<'_>) {
+        self.results = None;
+        if batch.shared.following.as_ref().is_none_or(|following| following.forwarding.was_cancelled(self.id)) {
+            return;
+        }
+        let before = batch.bytes();
+        let apply = |command: &Command| batch.attempt(|batch| command.apply(batch)).map(|output| output.response);
+        self.results = Some(self.commands.iter().map(apply).map(WireResult::of).collect());
+        // Commands that changed nothing can safely be evaluated again by their sender.
+        if batch.bytes() > before {
+            batch.annotate(APPLIED, &self.id.encode());
+        }
+    }
+
+    fn answer(self: Box<Self>, committed: Result<(), Refusal>) {
+        let _ = self.reply.send(self.results.filter(|_| committed.is_ok()));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.reply.is_closed()
+    }
+
+    fn is_local(&self) -> bool {
+        self.commands.is_empty()
+    }
+}
+
+impl Engine {
+    /// Commits a batch that another server has forwarded. Returns `None` unless it is known to be committed.
+    pub async fn receive_forwarded(&self, request: Bytes) -> Option<Bytes> {
+        let following = self.shared.following.as_ref().filter(|following| following.trouble().is_none())?;
+        let request = ForwardRequest::decode(request).ok()?;
+        if request.cluster != self.identity().cluster_id {
+            return None;
+        }
+        let commands = request.commands.into_iter().map(|wire| wire.command).collect::<Option<_>>()?;
+        let (reply, results) = oneshot::channel();
+        let batch = ReceivedBatch { id: BatchId::decode(&request.id)?, commands, results: None, reply };
+        let results = self.submit(Box::new(batch), results).await.ok()??;
+        let newest = Some(WireEntry::at(*following.position.borrow()));
+        let entries = request.known.map(|known| following.forwarding.entries_after(known.into_entry().position));
+        let entries = entries.into_iter().flatten().map(WireEntry::of).collect();
+        Some(ForwardReply { results, newest, entries }.encode_to_vec().into())
+    }
+
+    /// The secret that other servers must send with forwarded writes. It is empty without a shared database.
+    #[must_use]
+    pub fn forward_key(&self) -> String {
+        self.shared
+            .following
+            .as_ref()
+            .map(|following| following.own.lock().facts.forward_key.clone())
+            .unwrap_or_default()
+    }
+
+    /// A request without commands. The leader replies to it only if it could commit a batch now.
+    #[must_use]
+    pub fn forwarding_probe(&self) -> Bytes {
+        let (cluster, id) = (self.identity().cluster_id, BatchId::default().encode());
+        ForwardRequest { cluster, id, ..ForwardRequest::default() }.encode_to_vec().into()
+    }
+
+    /// Sends writes through `leader` from now on, or commits them directly if there is none.
+    pub fn set_forwarder(&self, leader: Option<Arc<dyn Forwarder>>) {
+        if let Some(following) = &self.shared.following {
+            following.forwarding.leader.send_replace(leader);
+        }
+    }
+
+    /// Waits until there is no forwarder. The writer drops it when the leader fails to reply.
+    pub async fn forwarder_dropped(&self) {
+        if let Some(following) = &self.shared.following {
+            let _ = following.forwarding.leader.subscribe().wait_for(Option::is_none).await;
+        }
+    }
+}

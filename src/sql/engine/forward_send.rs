@@ -1,0 +1,109 @@
+//! The sending side of forwarding: the writer hands its waiting requests to the leader, and commits them itself if the
+//! leader does not reply in time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::forward_messages::{ForwardReply, ForwardRequest, WireCommand, WireEntry, WireResult};
+use super::handle::{REQUEST_TIMEOUT, Request};
+use super::refusal::Refusal;
+use super::writer::{MAX_BYTES, MAX_REQUESTS, Remote, Requests, Writer, answer_all};
+use crate::sql::log::{Level, log};
+use crate::sql::remote::lineage::CopyHistory;
+
+/// Giving up early is safe, so this is short enough for a lease of two seconds to survive a frozen leader.
+pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Writer {
+    /// Gets `first` and the other waiting requests committed, by the leader if possible.
+    pub(super) fn forward_or_commit(&mut self, remote: &mut Remote, first: Box<dyn Request>) -> Result<(), Refusal> {
+        let shared = self.shared.clone();
+        let Some(following) = &shared.following else { return Ok(()) };
+        let leader = following.forwarding.leader.borrow().clone();
+        let Some(leader) = leader.filter(|_| first.forwardable().is_some() && following.trouble().is_none()) else {
+            return self.commit_shared(remote, vec![first], None).map(drop);
+        };
+        let (requests, commands) = self.collect(first);
+        remote.last_forwarded.number += 1;
+        let (id, member_id) = (remote.last_forwarded, shared.identity.member_id);
+        let known = Some(WireEntry::at(remote.journal.position()));
+        let request = ForwardRequest { cluster: shared.identity.cluster_id, id: id.encode(), known, commands };
+        let mut pending = leader.send(request.encode_to_vec().into());
+        let count = requests.len();
+        let decode =
+            move |reply: Option<Bytes>| ForwardReply::decode(reply?).ok().filter(|reply| reply.results.len() == count);
+        let waited = remote.runtime.block_on(async { tokio::time::timeout(FORWARD_TIMEOUT, &mut pending).await });
+        let may_still_reply = waited.is_err();
+        if let Some(mut reply) = waited.ok().and_then(decode) {
+            let results = std::mem::take(&mut reply.results);
+            return match self.reach(remote, reply) {
+                Ok(true) => {
+                    deliver(requests, results, member_id);
+                    Ok(())
+                }
+                Ok(false) => {
+                    // The database has lost what the leader committed, or the two use different databases.
+                    following.forwarding.leader.send_replace(None);
+                    let _ = answer_all(requests, Err(Refusal::TimedOut));
+                    Ok(())
+                }
+                Err(refusal) => answer_all(requests, Err(refusal)),
+            };
+        }
+        log(Level::Info, "the leader did not commit the forwarded writes in time; committing them directly", &[]);
+        following.forwarding.leader.send_replace(None);
+        if let Some(requests) = self.commit_shared(remote, requests, Some(id))? {
+            // They were applied, and this copy has their entry. Only the leader knows the responses.
+            remote.runtime.spawn(async move {
+                let late =
+                    if may_still_reply { tokio::time::timeout(REQUEST_TIMEOUT, pending).await.ok() } else { None };
+                match late.and_then(decode) {
+                    Some(reply) => deliver(requests, reply.results, member_id),
+                    None => drop(answer_all(requests, Err(Refusal::TimedOut))),
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Takes the waiting requests that can be forwarded together with `first`.
+    fn collect(&mut self, first: Box<dyn Request>) -> (Requests, Vec<WireCommand>) {
+        let (mut requests, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut next = Some(first);
+        while let Some(request) = next.take() {
+            let command = WireCommand { command: request.forwardable().cloned() };
+            bytes += command.encoded_len();
+            commands.push(command);
+            requests.push(request);
+            if requests.len() < MAX_REQUESTS && bytes < MAX_BYTES {
+                next = self.queue.next_request(|request| request.forwardable().is_some());
+            }
+        }
+        (requests, commands)
+    }
+
+    /// Brings the copy up to the leader's commit, so that a client can read its own write. Returns false if that
+    /// commit is not part of this copy's history.
+    fn reach(&mut self, remote: &mut Remote, reply: ForwardReply) -> Result<bool, Refusal> {
+        let Some(newest) = reply.newest.map(|newest| newest.into_entry().position) else { return Ok(false) };
+        let entries: Vec<_> = reply.entries.into_iter().map(WireEntry::into_entry).collect();
+        let is_included = remote.journal.position() == newest || entries.iter().any(|entry| entry.position == newest);
+        self.apply(remote, entries)?;
+        if is_included {
+            return Ok(true);
+        }
+        self.catch_up(remote)?;
+        let history = CopyHistory::read(&self.connection).map_err(|source| self.shared.store.failed("read", source))?;
+        Ok(history.lineage.contains(newest) == Some(true))
+    }
+}
+
+fn deliver(requests: Requests, results: Vec<WireResult>, member_id: u64) {
+    for (request, result) in requests.into_iter().zip(results) {
+        let mut result = result.into_result();
+        result.iter_mut().for_each(|response| response.set_member(member_id));
+        request.answer_from_leader(result);
+    }
+}

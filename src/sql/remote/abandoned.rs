@@ -1,0 +1,128 @@
+//! Ends the database sessions that this server has given up on.
+//!
+//! Closing a connection does not stop its statement, so every timeout would otherwise leave one more session behind.
+//! A session that cannot be ended counts against the connection limit, and no new write is sent until it is gone.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sqlx::{AssertSqlSafe, Executor as _, Row as _};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::connection::Open;
+use super::pool::Connection;
+
+/// A session that was told to end usually needs a moment.
+const CHECKS: u32 = 4;
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_SESSIONS: usize = 16;
+
+/// What an abandoned session is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SessionState {
+    Gone,
+    Running,
+    /// Its commit waits for a synchronous standby. Ending the session would make that commit visible although no
+    /// standby has it, so it is left alone.
+    WaitingForStandby,
+}
+
+struct AbandonedSession {
+    tag: String,
+    host: usize,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+pub(super) struct AbandonedSessions {
+    sessions: Mutex<Vec<AbandonedSession>>,
+    connection_limit: usize,
+}
+
+impl AbandonedSessions {
+    pub(super) fn new(connection_limit: usize) -> Self {
+        Self { sessions: Mutex::default(), connection_limit }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.sessions.lock().is_empty()
+    }
+
+    pub(super) fn add(&self, connection: Connection, permit: OwnedSemaphorePermit) {
+        let mut sessions = self.sessions.lock();
+        if sessions.len() == MAX_SESSIONS {
+            sessions.remove(0);
+        }
+        // One connection must stay available to end the others.
+        let held = sessions.iter().filter(|session| session.permit.is_some()).count();
+        let permit = Some(permit).filter(|_| held + 1 < self.connection_limit);
+        sessions.push(AbandonedSession { tag: connection.tag, host: connection.host, permit });
+    }
+
+    /// Ends the abandoned sessions through `connection`, and returns the state of the most stubborn one.
+    pub(super) async fn end(&self, connection: &mut Connection, is_pooled: bool) -> sqlx::Result<SessionState> {
+        // Sessions on a former primary no longer matter.
+        self.sessions.lock().retain(|session| session.host == connection.host);
+        let mut worst = SessionState::Gone;
+        for _ in 0..CHECKS {
+            worst = SessionState::Gone;
+            let tags: Vec<String> = self.sessions.lock().iter().map(|session| session.tag.clone()).collect();
+            for tag in tags {
+                let state = match end_session(&mut connection.open, &tag, is_pooled).await {
+                    // This user may not list or end sessions. The database's own timeouts still apply.
+                    Err(sqlx::Error::Database(_)) => SessionState::Gone,
+                    state => state?,
+                };
+                if state == SessionState::Gone {
+                    self.sessions.lock().retain(|session| session.tag != tag);
+                }
+                worst = worst.max(state);
+            }
+            if worst != SessionState::Running {
+                break;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        Ok(worst)
+    }
+}
+
+/// Tells the session whose statements start with `tag` to end, and returns what it was doing.
+async fn end_session(open: &mut Open, tag: &str, is_pooled: bool) -> sqlx::Result<SessionState> {
+    let raw = |text: String| sqlx::raw_sql(AssertSqlSafe(text));
+    match open {
+        Open::Postgres(connection) => {
+            // An idle session behind a pooler belongs to the pooler.
+            let query = format!(
+                "SELECT state = 'idle', CASE WHEN wait_event = 'SyncRep' THEN NULL \
+                 WHEN state = 'idle' AND {is_pooled} THEN false ELSE pg_terminate_backend(pid) END IS NULL \
+                 FROM pg_stat_activity WHERE query LIKE '{tag}%'"
+            );
+            let mut worst = SessionState::Gone;
+            for row in (&mut **connection).fetch_all(raw(query)).await? {
+                let (is_idle, waits_for_standby): (Option<bool>, bool) = (row.try_get(0)?, row.try_get(1)?);
+                if waits_for_standby {
+                    worst = SessionState::WaitingForStandby;
+                } else if is_idle != Some(true) {
+                    worst = worst.max(SessionState::Running);
+                }
+            }
+            Ok(worst)
+        }
+        // An idle session has no statement to find it by, but `wait_timeout` ends it.
+        Open::Mysql(connection) => {
+            let query = format!(
+                "SELECT CAST(id AS SIGNED), CAST(coalesce(state, '') LIKE '%semi-sync%' AS SIGNED) \
+                 FROM information_schema.processlist WHERE info LIKE '{tag}%'"
+            );
+            let Some(row) = (&mut **connection).fetch_all(raw(query)).await?.pop() else {
+                return Ok(SessionState::Gone);
+            };
+            let (id, waits_for_standby): (i64, i64) = (row.try_get(0)?, row.try_get(1)?);
+            if waits_for_standby != 0 {
+                return Ok(SessionState::WaitingForStandby);
+            }
+            (&mut **connection).execute(raw(format!("KILL {id}"))).await?;
+            Ok(SessionState::Running)
+        }
+    }
+}
