@@ -52,8 +52,11 @@ fn may_change(name: &str, wanted: Option<&Parameter>, kept: Option<&Parameter>) 
             ["search_path", "search-path", "role="].iter().any(|word| options.keyword().contains(word))
         })
     };
+    let plain = |parameter: Option<&Parameter>| parameter.map(|parameter| parameter.keyword().replace('+', " "));
     match name {
         "dbname" => false,
+        // `etcd-user` can write to `datastore.json`, so that file must not be able to choose which files the launcher reads.
+        _ if CASE_SENSITIVE.contains(&name) => plain(wanted) != plain(kept),
         "options" if !selects_schema(wanted) && !selects_schema(kept) => true,
         _ => is_inherited(wanted) && is_inherited(kept),
     }
@@ -76,7 +79,7 @@ fn warning(name: &str, wanted: Option<&Parameter>, kept: Option<&Parameter>) -> 
         (None, wanted) => format!("ignores {}", wanted.unwrap_or_default()),
     };
     format!(
-        "this server already has data, so it {decision}; write the value that you want in the endpoint, so that new servers use the same \
-         database"
+        "this server already has data, so it {decision}. Only a change of the endpoint moves it. Make sure that the endpoint names the \
+         database in use before you add a server"
     )
 }

@@ -230,6 +230,15 @@ mod tests {
     }
 
     #[test]
+    fn the_previous_start_cannot_choose_another_file() {
+        let address = "u@db/k?sslcert=/a.crt&sslkey=/a.key";
+        let recorded = String::from_utf8(start(address, &[], None).config.to_json()).unwrap();
+        let edited = SharedConfig::of_json(recorded.replace("\"/a.key\"", "\"/other.key\"").as_bytes()).unwrap();
+        assert_eq!(edited.endpoint().unwrap().key_file, Some("/other.key".into()));
+        assert_eq!(start(address, &[], Some(&edited)).endpoint.key_file, Some("/a.key".into()));
+    }
+
+    #[test]
     fn a_host_follows_its_variable_but_the_database_does_not() {
         let first = start("u@", &[("PGHOST", "a"), ("PGDATABASE", "k")], None);
         let moved = start("u@", &[("PGHOST", "b"), ("PGDATABASE", "other")], Some(&first.config));
