@@ -109,12 +109,11 @@ mod tests {
     async fn the_socket_is_closed_although_the_server_does_not_read() {
         let listener = Listener::bind("").unwrap();
         let mut driver = UnixStream::connect(listener.prefix()).await.unwrap();
-        let (near, far) = UnixStream::pair().unwrap();
+        let (near, mut far) = UnixStream::pair().unwrap();
         spawn(listener.accept().await.unwrap(), Box::new(near));
         let blocked = tokio::time::timeout(Duration::from_millis(200), driver.write_all(&vec![0; 64 << 20])).await;
         assert!(blocked.is_err());
         drop(driver);
-        let ended = tokio::time::timeout(Duration::from_secs(60), far.ready(Interest::READABLE)).await;
-        assert!(ended.unwrap().unwrap().is_read_closed());
+        tokio::time::timeout(Duration::from_secs(60), closed(&far.split().0)).await.unwrap();
     }
 }
