@@ -46,16 +46,17 @@ impl Engine {
 
 fn read(shared: &Arc<Shared>, behind: &Behind, newest: i64) -> Result<Past, Refusal> {
     let (mut changes, mut next): (Vec<Change>, i64) = (Vec::new(), newest + 1);
-    let (mut bytes, mut rows) = (0, 0);
+    let (mut bytes, mut rows, mut last_revision) = (0, 0, None);
     let range = &behind.wanted.range;
     shared.values.with_connection(&shared.store, |connection| {
         let first = store::first_from(connection, behind.next)?;
         store::scan(connection, first, |one| {
             let revision = one.revision;
-            let is_new = changes.last().is_none_or(|last| last.revision != revision);
+            // The scan may only stop between two revisions. The next scan starts at a revision, so it would otherwise never advance.
+            let starts_revision = last_revision.replace(revision) != Some(revision);
             rows += 1;
             let is_enough = changes.len() >= MOST_REVISIONS || bytes >= MOST_BYTES || rows > MOST_ROWS;
-            if revision > newest || (is_new && is_enough) {
+            if revision > newest || (starts_revision && is_enough) {
                 next = revision.min(newest + 1);
                 return Ok(false);
             }
@@ -68,7 +69,7 @@ fn read(shared: &Arc<Shared>, behind: &Behind, newest: i64) -> Result<Past, Refu
             bytes += key.len() + value.len();
             bytes += previous.filter(|_| behind.wanted.previous).map_or(0, |previous| previous.size as usize);
             let event = Event { key, version, value, previous };
-            match changes.last_mut().filter(|_| !is_new) {
+            match changes.last_mut().filter(|last| last.revision == revision) {
                 Some(last) => last.events.push(event),
                 None => changes.push(Change { revision, events: vec![event] }),
             }
