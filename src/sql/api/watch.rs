@@ -169,9 +169,11 @@ impl Session {
                 WatchResponse { canceled: true, compact_revision: compacted, ..answer(id, 0) }
             }
             Item::Progress { id, revision } => answer(id, revision),
-            Item::Change { id, wanted, change } => {
-                let events = wanted.of(&change).collect();
-                let answer = self.events(id, &wanted, events, change.revision).await?;
+            Item::Change { id, wanted, change, is_backlog } => {
+                let rest = if is_backlog { self.watches.rest_of_backlog(id, &wanted, &change) } else { Vec::new() };
+                let revision = rest.last().unwrap_or(&change).revision;
+                let events = std::iter::once(&change).chain(&rest).flat_map(|change| wanted.of(change)).collect();
+                let answer = self.events(id, &wanted, events, revision).await?;
                 self.send(answer, wanted.fragments);
                 return Ok(());
             }

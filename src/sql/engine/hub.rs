@@ -4,7 +4,7 @@
 //! *behind*: its stream reads the history for it, until it has caught up. Everything about a stream passes through its one queue, so a
 //! progress notification cannot overtake an event. Rules: etcd `server/storage/mvcc/watchable_store.go`, `watcher.go`.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -22,6 +22,12 @@ const MOST_WAITING_BYTES: usize = 8 << 20;
 /// Recent revisions that are kept for those behind.
 const MOST_RECENT: usize = 4096;
 const MOST_RECENT_BYTES: usize = 16 << 20;
+/// Watches across all streams. A kube-apiserver needs about one per resource type.
+const MAX_WATCHES: usize = if cfg!(test) { 100 } else { 250_000 };
+/// The total size of their keys and range ends.
+const MAX_WATCH_KEY_BYTES: usize = 64 << 20;
+/// The size up to which past changes are combined into one response. Many gRPC clients accept at most 4 MiB.
+const MAX_BACKLOG_RESPONSE_BYTES: usize = 1 << 20;
 
 /// What a client has asked for.
 #[derive(Clone, Debug)]
@@ -38,6 +44,21 @@ pub struct Wanted {
 }
 
 impl Wanted {
+    fn key_bytes(&self) -> usize {
+        self.range.start.len() + if let End::Before(end) = &self.range.end { end.len() } else { 0 }
+    }
+
+    /// Returns roughly how much a change adds to a response of this watch.
+    fn response_bytes(&self, change: &Change) -> usize {
+        const EVENT_OVERHEAD: usize = 100;
+        let bytes = |event: &super::change::Event| {
+            let previous = event.previous.filter(|_| self.previous);
+            let previous = previous.map_or(0, |previous| event.key.len() + previous.size as usize);
+            EVENT_OVERHEAD + event.key.len() + event.value.len() + previous
+        };
+        self.of(change).map(bytes).sum()
+    }
+
     /// The events that this watch gets of a change.
     pub fn of<'c>(&'c self, change: &'c Change) -> impl Iterator<Item = &'c super::change::Event> {
         change.events.iter().filter(|event| {
@@ -72,6 +93,8 @@ pub enum Item {
         id: i64,
         wanted: Arc<Wanted>,
         change: SharedChange,
+        /// True if the watch is catching up. See [`WatchStream::rest_of_backlog`].
+        is_backlog: bool,
     },
     /// Everything up to this revision was sent; -1 for all watches of the stream.
     Progress {
@@ -116,8 +139,10 @@ struct State {
     streams: HashMap<u64, Stream>,
     next_stream: u64,
     /// The watches of single keys, and those of ranges, as stream and ID.
-    single: HashMap<Bytes, Vec<(u64, i64)>>,
-    ranges: Vec<(u64, i64, Arc<Wanted>)>,
+    single: HashMap<Bytes, BTreeSet<(u64, i64)>>,
+    ranges: BTreeMap<(u64, i64), Arc<Wanted>>,
+    watch_count: usize,
+    watch_key_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -171,7 +196,7 @@ impl Hub {
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         let state = self.state.lock();
-        (state.streams.values().map(|stream| stream.watchers.len()).sum(), state.streams.len())
+        (state.watch_count, state.streams.len())
     }
 }
 
@@ -183,8 +208,7 @@ impl State {
             interested.extend(self.single.get(&event.key).into_iter().flatten());
         }
         let matches = |wanted: &Wanted| change.events.iter().any(|event| wanted.range.contains(&event.key));
-        interested
-            .extend(self.ranges.iter().filter(|(.., wanted)| matches(wanted)).map(|(stream, id, _)| (*stream, *id)));
+        interested.extend(self.ranges.iter().filter(|(_, wanted)| matches(wanted)).map(|(watch, _)| *watch));
         if change.events.len() > 1 {
             interested.sort_unstable();
             interested.dedup();
@@ -227,6 +251,15 @@ impl Stream {
         self.wake.notify_one();
     }
 
+    fn pop(&mut self) -> Option<Item> {
+        let item = self.queue.pop_front()?;
+        if let Item::Change { change, .. } = &item {
+            self.waiting -= 1;
+            self.waiting_bytes -= change.bytes();
+        }
+        Some(item)
+    }
+
     /// A new change that touches the range of a watch.
     fn offer(&mut self, id: i64, change: &SharedChange) {
         let (is_full, is_behind) = (self.is_full(), self.behind.contains(&id));
@@ -244,7 +277,7 @@ impl Stream {
         if watcher.wanted.of(change).next().is_some() {
             watcher.is_idle = false;
             let wanted = watcher.wanted.clone();
-            self.push(Item::Change { id, wanted, change: change.clone() });
+            self.push(Item::Change { id, wanted, change: change.clone(), is_backlog: false });
         }
     }
 
@@ -291,6 +324,11 @@ impl WatchStream {
         if id != 0 && stream.watchers.contains_key(&id) {
             return stream.push(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
+        if state.watch_count >= MAX_WATCHES || state.watch_key_bytes + wanted.key_bytes() > MAX_WATCH_KEY_BYTES {
+            return stream.push(refused("etcdserver: too many requests"));
+        }
+        state.watch_count += 1;
+        state.watch_key_bytes += wanted.key_bytes();
         let id = if id == 0 {
             while stream.watchers.contains_key(&stream.next_id) {
                 stream.next_id += 1;
@@ -308,9 +346,9 @@ impl WatchStream {
         stream.watchers.insert(id, Watcher { wanted: wanted.clone(), next, is_over: false, is_idle: true });
         stream.push(Item::Created { id, revision });
         if wanted.range.end == End::Single {
-            state.single.entry(wanted.range.start.clone()).or_default().push((self.number, id));
+            state.single.entry(wanted.range.start.clone()).or_default().insert((self.number, id));
         } else {
-            state.ranges.push((self.number, id, wanted));
+            state.ranges.insert((self.number, id), wanted);
         }
     }
 
@@ -353,13 +391,24 @@ impl WatchStream {
 
     /// The next item to send, without waiting.
     pub fn next(&self) -> Option<Item> {
+        self.with(|stream, _| stream.pop())
+    }
+
+    /// Takes the past changes that directly follow `first` in the queue and fit into the same response. Like etcd, the server sends a watch
+    /// that is catching up many revisions per response.
+    pub fn rest_of_backlog(&self, watch_id: i64, wanted: &Wanted, first: &Change) -> Vec<SharedChange> {
+        let mut bytes = wanted.response_bytes(first);
         self.with(|stream, _| {
-            let item = stream.queue.pop_front()?;
-            if let Item::Change { change, .. } = &item {
-                stream.waiting -= 1;
-                stream.waiting_bytes -= change.bytes();
+            let mut changes = Vec::new();
+            while let Some(Item::Change { id, change, is_backlog: true, .. }) = stream.queue.front() {
+                bytes += wanted.response_bytes(change);
+                if *id != watch_id || bytes > MAX_BACKLOG_RESPONSE_BYTES {
+                    break;
+                }
+                changes.push(change.clone());
+                stream.pop();
             }
-            Some(item)
+            changes
         })
     }
 
@@ -399,7 +448,7 @@ impl WatchStream {
                 watcher.is_idle &= !is_wanted;
             }
             if is_wanted {
-                stream.push(Item::Change { id, wanted: wanted.clone(), change });
+                stream.push(Item::Change { id, wanted: wanted.clone(), change, is_backlog: true });
             }
         }
         if stream.watchers.get(&id).is_none_or(|watcher| watcher.next > revision) {
@@ -438,15 +487,17 @@ impl WatchStream {
 
 impl State {
     fn forget(&mut self, number: u64, id: i64, wanted: &Wanted) {
+        self.watch_count -= 1;
+        self.watch_key_bytes -= wanted.key_bytes();
         if wanted.range.end == End::Single {
             if let Some(watchers) = self.single.get_mut(&wanted.range.start) {
-                watchers.retain(|watcher| *watcher != (number, id));
+                watchers.remove(&(number, id));
                 if watchers.is_empty() {
                     self.single.remove(&wanted.range.start);
                 }
             }
         } else {
-            self.ranges.retain(|(stream, watcher, _)| (*stream, *watcher) != (number, id));
+            self.ranges.remove(&(number, id));
         }
     }
 }
@@ -523,6 +574,25 @@ mod tests {
         assert!(!stream.caught_up(&old, 11));
         stream.end_compacted(&old, 3);
         assert_eq!(stream.behind().map(|new| (new.id, new.next)), Some((7, 5)));
+    }
+
+    #[test]
+    fn watches_beyond_the_limits_are_rejected_until_others_end() {
+        let hub = Arc::new(Hub::default());
+        let is_created = |stream: &WatchStream, wanted| {
+            stream.create(0, wanted);
+            matches!(stream.next(), Some(Item::Created { .. }))
+        };
+        let (full, other) = (hub.open(), hub.open());
+        assert!((0..MAX_WATCHES).all(|_| is_created(&full, watch(b'a', 0))));
+        assert!(!is_created(&other, watch(b'a', 0)));
+        full.cancel(1);
+        assert!(is_created(&other, watch(b'a', 0)));
+        drop(full);
+        let range = KeyRange::of(&vec![b'k'; MAX_WATCH_KEY_BYTES / 2].into(), &Bytes::new());
+        let long = Wanted { range, ..watch(b'a', 0) };
+        assert!(is_created(&other, long.clone()) && !is_created(&other, long));
+        assert_eq!(hub.counts(), (2, 1));
     }
 
     proptest! {
