@@ -14,22 +14,26 @@ use super::proto::{
 /// The space that a lease needs, as etcd counts it (`leaseOverhead`).
 const LEASE_BYTES: u64 = 64;
 
+/// The renewals of one stream that are in flight together. A shared database commits them in one batch.
+const MAX_CONCURRENT_RENEWALS: usize = 512;
+
 pub type KeepAlives = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
 
 impl Api {
-    /// Renews one lease after the other. An unknown one has the time to live 0, and the stream goes on.
+    /// Renews leases concurrently, and responds in the order of the requests. An unknown lease gets a TTL of 0, and the stream continues.
     pub fn keep_alive(
         &self,
         requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + 'static,
     ) -> KeepAlives {
         let api = self.clone();
-        Box::pin(requests.then(move |request| {
+        let renewals = requests.map(move |request| {
             let api = api.clone();
             async move {
                 let (id, header) = (request?.id, api.header());
                 Ok(LeaseKeepAliveResponse { header, id, ttl: api.engine.keep_alive(id).await? })
             }
-        }))
+        });
+        Box::pin(renewals.buffered(MAX_CONCURRENT_RENEWALS))
     }
 }
 
