@@ -14,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::VERSION;
-use super::api::serve::serve;
+use super::api::listener::serve;
 use super::api::{Api, Limits, Member, peers};
 use super::engine::handle::Engine;
 use super::engine::refusal::Refusal;
@@ -207,11 +207,11 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
     let one =
         Member { name: flags.name.clone(), peer_urls: flags.peer_urls.clone(), client_urls: flags.client_urls.clone() };
     let api = Api::new(engine.clone(), limits, one, is_stopping);
-    let monitoring = api.plain_routes().merge(peers::status_route(&engine));
-    for (listeners, router) in [(&flags.client_listeners, api.router()), (&flags.metrics_listeners, monitoring)] {
+    let (client_port, metrics_port) = (api.client_port(flags.concurrent_streams), api.metrics_port());
+    for (listeners, port) in [(&flags.client_listeners, client_port), (&flags.metrics_listeners, metrics_port)] {
         for (is_secure, address) in listeners {
             let listener = TcpListener::bind(address).await.map_err(|source| ChildError::Listen(*address, source))?;
-            tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), router.clone()));
+            tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), port.clone()));
         }
     }
     // The launcher looks for this line: etcd serves.

@@ -45,6 +45,7 @@ const FLAGS: &[(&str, Use)] = &[
     ("auto-compaction-retention", Used),
     ("max-txn-ops", Used),
     ("max-request-bytes", Used),
+    ("max-concurrent-streams", Used),
     ("watch-progress-notify-interval", Used),
     (SHARED, Used),
     ("log-level", Used),
@@ -72,7 +73,6 @@ const FLAGS: &[(&str, Use)] = &[
     ("grpc-keepalive-min-time", Ignored),
     ("grpc-keepalive-timeout", Ignored),
     ("initial-election-tick-advance", Ignored),
-    ("max-concurrent-streams", Ignored),
     ("max-learners", Ignored),
     ("max-snapshots", Ignored),
     ("max-wals", Ignored),
@@ -83,6 +83,9 @@ const FLAGS: &[(&str, Use)] = &[
     ("warning-apply-duration", Ignored),
     ("warning-unary-request-duration", Ignored),
 ];
+
+/// etcd has no limit by default. A kube-apiserver has at most 600 requests in flight, spread over many connections.
+const DEFAULT_CONCURRENT_STREAMS: u32 = 10_000;
 
 /// No flag of an etcd: the file that has the address of the database that this server shares with others.
 pub const SHARED: &str = "shared-datastore-file";
@@ -124,6 +127,8 @@ pub struct Flags {
     pub compaction: Compaction,
     pub txn_operations: usize,
     pub request_bytes: usize,
+    /// The limit on HTTP/2 streams per connection.
+    pub concurrent_streams: u32,
     pub progress_interval: Duration,
     pub shared: Option<PathBuf>,
     /// Entries of a shared database until the next image of it.
@@ -226,6 +231,11 @@ impl Flags {
             compaction: compaction(&given)?,
             txn_operations: given.parsed("max-txn-ops", 128)?,
             request_bytes: given.parsed("max-request-bytes", 1_572_864)?,
+            concurrent_streams: match given.parsed("max-concurrent-streams", DEFAULT_CONCURRENT_STREAMS)? {
+                // gRPC in Go treats 0 as unlimited.
+                0 => u32::MAX,
+                limit => limit,
+            },
             progress_interval: given
                 .duration("watch-progress-notify-interval", Duration::from_secs(600))?
                 .max(Duration::from_millis(100)),
@@ -322,6 +332,11 @@ mod tests {
             (Some(2 << 30), 2, &["max-wals".to_owned()][..])
         );
         assert_eq!(parse("--quota-backend-bytes=-1").unwrap().quota, None);
+        for (text, expected) in
+            [("", 10_000), ("--max-concurrent-streams=7", 7), ("--max-concurrent-streams=0", u32::MAX)]
+        {
+            assert_eq!(parse(text).unwrap().concurrent_streams, expected, "{text}");
+        }
         // As the launcher sets it for a single member.
         assert_eq!(parse("--heartbeat-interval=20 --election-timeout=100").unwrap().shortest_lease(), 1);
         for (text, expected) in [

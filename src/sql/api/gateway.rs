@@ -3,23 +3,32 @@
 
 use std::sync::OnceLock;
 
-use axum::body::{Body, Bytes};
+use axum::Extension;
+use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::DefaultBodyLimit;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, post};
+use bytes::BytesMut;
 use futures_util::{Stream, StreamExt as _, stream};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use tonic::{Code, Request, Status};
 
 use super::Api;
+use super::budget::Reservation;
 use super::proto::auth_server::Auth;
 use super::proto::cluster_server::Cluster;
 use super::proto::kv_server::Kv;
 use super::proto::lease_server::Lease;
 use super::proto::maintenance_server::Maintenance;
 use super::proto::{self, DESCRIPTORS};
+use super::shape::{ElementCounter, ObjectSplitter};
+
+/// A message in JSON may be this many times as long as in protobuf, because base64 and field names need more space.
+const JSON_SIZE_FACTOR: usize = 2;
+/// A request in JSON needs memory for its text and for the decoded message.
+const JSON_MEMORY_FACTOR: usize = 2;
 
 fn pool() -> Option<&'static DescriptorPool> {
     static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();
@@ -35,23 +44,58 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// The message that a JSON value means.
-fn message<T: Message + Default>(name: &str, value: &serde_json::Value) -> Result<T, Status> {
-    if value.is_null() {
-        return Ok(T::default());
-    }
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let read = DynamicMessage::deserialize_with_options(descriptor(name)?, value, &options).map_err(unreadable)?;
-    T::decode(read.encode_to_vec().as_slice()).map_err(unreadable)
+/// The error that etcd's clients get for an oversized message. Some of them recognise it by its text.
+pub fn too_large(length: usize, limit: usize) -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {limit})"))
 }
 
-/// A message as JSON.
-fn json(name: &str, message: &impl Message) -> Result<serde_json::Value, Status> {
+/// Reserves the memory for a JSON message of which `length` bytes have arrived.
+pub fn reserve(length: usize, max_message_bytes: usize, reservation: &Reservation) -> Result<(), Status> {
+    let limit = max_message_bytes.saturating_mul(JSON_SIZE_FACTOR);
+    if length > limit {
+        return Err(too_large(length, limit));
+    }
+    Ok(reservation.grow_to(length * JSON_MEMORY_FACTOR)?)
+}
+
+/// Decodes the requests of one call within the server's limits.
+struct RequestDecoder {
+    /// The name of the message in `etcd.proto`.
+    name: &'static str,
+    max_txn_ops: usize,
+    reservation: Reservation,
+}
+
+impl RequestDecoder {
+    fn new(api: &Api, name: &'static str, reservation: Reservation) -> Self {
+        Self { name, max_txn_ops: api.limits.txn_operations, reservation }
+    }
+
+    fn decode<T: Message + Default>(&self, text: &[u8]) -> Result<T, Status> {
+        if matches!(text.trim_ascii(), b"" | b"null") {
+            return Ok(T::default());
+        }
+        let descriptor = descriptor(self.name)?;
+        let element_bytes = ElementCounter::new(self.max_txn_ops).measure_json(descriptor.clone(), text)?;
+        self.reservation.grow_to(text.len() * JSON_MEMORY_FACTOR + element_bytes)?;
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let mut parser = serde_json::Deserializer::from_slice(text);
+        let encoded = DynamicMessage::deserialize_with_options(descriptor, &mut parser, &options)
+            .map_err(unreadable)?
+            .encode_to_vec();
+        parser.end().map_err(unreadable)?;
+        T::decode(Bytes::from(encoded)).map_err(unreadable)
+    }
+}
+
+/// Appends a message to `text` as JSON.
+fn write_json(text: &mut Vec<u8>, name: &str, message: impl Message) -> Result<(), Status> {
     let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let read = DynamicMessage::decode(descriptor(name)?, message.encode_to_vec().as_slice())
-        .map_err(|error| internal(&error))?;
+    let encoded = Bytes::from(message.encode_to_vec());
+    drop(message);
+    let read = DynamicMessage::decode(descriptor(name)?, encoded).map_err(|error| internal(&error))?;
     let options = SerializeOptions::new().use_proto_field_name(true);
-    read.serialize_with_options(serde_json::value::Serializer, &options).map_err(|error| internal(&error))
+    read.serialize_with_options(&mut serde_json::Serializer::new(text), &options).map_err(|error| internal(&error))
 }
 
 fn error(status: &Status) -> (StatusCode, serde_json::Value) {
@@ -87,26 +131,44 @@ pub fn not_found() -> Response {
     failure(&Status::not_found("Not Found"))
 }
 
-async fn wrong_method() -> Response {
-    failure(&Status::unimplemented("Method Not Allowed"))
+/// Returns the line that ends a stream with an error.
+pub fn error_line(status: &Status) -> String {
+    serde_json::json!({ "error": error(status).1 }).to_string() + "\n"
+}
+
+/// Returns the response of a stream that fails before its first message.
+pub fn stream_failure(status: &Status) -> Response {
+    answer(error(status).0, error_line(status))
+}
+
+async fn wrong_method(headers: HeaderMap) -> Response {
+    let is_websocket = headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    failure(&Status::unimplemented(if is_websocket {
+        "quorate: this datastore does not support WebSocket connections; send a POST request to the same path, or migrate to etcd: \
+         quorate datastore migrate --to etcd"
+    } else {
+        "Method Not Allowed"
+    }))
 }
 
 /// One message in, one out.
 async fn unary<Q: Message + Default, A: Message>(
-    names: (&str, &str),
+    decoder: RequestDecoder,
+    response_name: &str,
     body: Bytes,
     act: impl AsyncFnOnce(Request<Q>) -> Result<tonic::Response<A>, Status>,
 ) -> Response {
     let done = async {
-        let is_empty = body.iter().all(u8::is_ascii_whitespace);
-        let value =
-            if is_empty { serde_json::Value::Null } else { serde_json::from_slice(&body).map_err(unreadable)? };
-        let (_, message, extensions) = act(Request::new(message(names.0, &value)?)).await?.into_parts();
-        Ok((json(names.1, &message)?, extensions))
+        let request = decoder.decode(&body)?;
+        drop(body);
+        let (_, message, extensions) = act(Request::new(request)).await?.into_parts();
+        let mut text = Vec::new();
+        write_json(&mut text, response_name, message)?;
+        Ok((text, extensions))
     };
     match done.await {
-        Ok((body, extensions)) => {
-            let mut response = answer(StatusCode::OK, body.to_string());
+        Ok((text, extensions)) => {
+            let mut response = answer(StatusCode::OK, text);
             response.extensions_mut().extend(extensions);
             response
         }
@@ -114,37 +176,38 @@ async fn unary<Q: Message + Default, A: Message>(
     }
 }
 
-/// The messages in a body, which may have several and may stay open.
-fn messages<Q: Message + Default>(
-    name: &'static str,
-    body: Body,
-    most: usize,
-) -> impl Stream<Item = Result<Q, Status>> + Send {
-    let parts = body.into_data_stream();
-    stream::unfold((parts, Vec::new(), false), move |(mut parts, mut buffer, is_over)| async move {
-        if is_over {
-            return None;
-        }
+/// Reads the messages of a body that may contain several and may stay open.
+struct MessageReader {
+    decoder: RequestDecoder,
+    max_message_bytes: usize,
+    chunks: BodyDataStream,
+    buffer: BytesMut,
+    splitter: ObjectSplitter,
+}
+
+impl MessageReader {
+    async fn next<Q: Message + Default>(&mut self) -> Result<Option<Q>, Status> {
         loop {
-            let mut values = serde_json::Deserializer::from_slice(&buffer).into_iter::<serde_json::Value>();
-            match values.next() {
-                Some(Ok(value)) => {
-                    let used = values.byte_offset();
-                    buffer.drain(..used);
-                    return Some((message(name, &value), (parts, buffer, false)));
-                }
-                Some(Err(error)) if !error.is_eof() => return Some((Err(unreadable(error)), (parts, buffer, true))),
-                _ => {}
+            let end = self.splitter.next_end(&self.buffer)?;
+            reserve(end.unwrap_or(self.buffer.len()), self.max_message_bytes, &self.decoder.reservation)?;
+            if let Some(end) = end {
+                return self.decoder.decode(&self.buffer.split_to(end)).map(Some);
             }
-            if buffer.len() > most {
-                return Some((Err(Status::resource_exhausted("the message is too large")), (parts, buffer, true)));
-            }
-            match parts.next().await {
-                Some(Ok(part)) => buffer.extend_from_slice(&part),
-                _ => return None,
-            }
+            let Some(Ok(chunk)) = self.chunks.next().await else { return Ok(None) };
+            self.buffer.extend_from_slice(&chunk);
         }
-    })
+    }
+}
+
+/// The stream ends after its first error.
+fn messages<Q: Message + Default>(
+    decoder: RequestDecoder,
+    body: Body,
+    max_message_bytes: usize,
+) -> impl Stream<Item = Result<Q, Status>> + Send {
+    let (chunks, buffer, splitter) = (body.into_data_stream(), BytesMut::new(), ObjectSplitter::default());
+    let reader = MessageReader { decoder, max_message_bytes, chunks, buffer, splitter };
+    stream::try_unfold(reader, |mut reader| async move { Ok(reader.next().await?.map(|message| (message, reader))) })
 }
 
 /// Answers one after the other, each a line `{"result":…}`. An error is the HTTP status only if it comes first.
@@ -152,43 +215,45 @@ async fn streamed<A: Message + 'static>(
     name: &'static str,
     answers: impl Stream<Item = Result<A, Status>> + Send + 'static,
 ) -> Response {
-    let mut lines = Box::pin(answers.map(move |answer| match answer.and_then(|answer| json(name, &answer)) {
-        Ok(value) => Ok(serde_json::json!({ "result": value }).to_string() + "\n"),
-        Err(status) => Err(status),
+    let mut lines = Box::pin(answers.map(move |answer| {
+        let mut line = b"{\"result\":".to_vec();
+        write_json(&mut line, name, answer?)?;
+        line.extend_from_slice(b"}\n");
+        Ok::<_, Status>(line)
     }));
     let first = match lines.next().await {
-        Some(Err(status)) => {
-            let (http, body) = error(&status);
-            return answer(http, serde_json::json!({ "error": body }).to_string());
-        }
+        Some(Err(status)) => return stream_failure(&status),
         first => first,
     };
-    let line = |line: Result<String, Status>| {
-        let text = line.unwrap_or_else(|status| serde_json::json!({ "error": error(&status).1 }).to_string() + "\n");
-        Ok::<_, std::convert::Infallible>(text)
+    let line = |line: Result<Vec<u8>, Status>| {
+        Ok::<_, std::convert::Infallible>(line.unwrap_or_else(|status| error_line(&status).into_bytes()))
     };
     answer(StatusCode::OK, Body::from_stream(stream::iter(first).chain(lines).map(line)))
 }
 
+/// The routes expect a [`Reservation`] in each request, which `admission` adds.
 pub fn routes(api: &Api, most: usize) -> axum::Router {
     macro_rules! unary {
         ($request:literal, $response:literal, $service:ident :: $method:ident) => {{
             let api = api.clone();
-            post(move |body: Bytes| async move {
-                unary(($request, $response), body, async |request| $service::$method(&api, request).await).await
+            post(move |Extension(reservation): Extension<Reservation>, body: Bytes| async move {
+                let decoder = RequestDecoder::new(&api, $request, reservation);
+                unary(decoder, $response, body, async |request| $service::$method(&api, request).await).await
             })
         }};
     }
     let watch = {
         let api = api.clone();
-        post(move |body: Body| async move {
-            streamed("WatchResponse", api.watch_all(messages("WatchRequest", body, most))).await
+        post(move |Extension(reservation): Extension<Reservation>, body: Body| async move {
+            let decoder = RequestDecoder::new(&api, "WatchRequest", reservation);
+            streamed("WatchResponse", api.watch_all(messages(decoder, body, most))).await
         })
     };
     let keep_alive = {
         let api = api.clone();
-        post(move |body: Body| async move {
-            streamed("LeaseKeepAliveResponse", api.keep_alive(messages("LeaseKeepAliveRequest", body, most))).await
+        post(move |Extension(reservation): Extension<Reservation>, body: Body| async move {
+            let decoder = RequestDecoder::new(&api, "LeaseKeepAliveRequest", reservation);
+            streamed("LeaseKeepAliveResponse", api.keep_alive(messages(decoder, body, most))).await
         })
     };
     let snapshot = {
@@ -238,6 +303,6 @@ pub fn routes(api: &Api, most: usize) -> axum::Router {
         let method = method.fallback(wrong_method);
         router = router.route(&format!("/v3/{path}"), method.clone()).route(&format!("/v3beta/{path}"), method);
     }
-    // Base64 needs a third more, and JSON some names.
-    router.layer(DefaultBodyLimit::max(most * 2))
+    // `admission` has already limited the body, and reports an oversized one in the gateway's format.
+    router.layer(DefaultBodyLimit::disable())
 }

@@ -2,14 +2,21 @@
 //!
 //! Each service checks the form of a request, asks the engine, and fills the header as etcd does (`server/etcdserver/api/v3rpc`).
 
+mod admission;
+mod budget;
+mod call;
 mod cluster;
+mod connections;
 mod gateway;
 mod kv;
+mod leader;
 mod lease;
+pub mod listener;
 mod maintenance;
 pub mod peers;
 pub mod proto;
 pub mod serve;
+mod shape;
 mod status;
 pub mod tls;
 mod watch;

@@ -1,26 +1,23 @@
-//! The listeners: one port for gRPC and HTTP, as etcd has it, and one for metrics.
+//! The routes of the two ports: one for gRPC and HTTP, as etcd has it, and one for metrics.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http_body_util::BodyExt as _;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
-use hyper_util::service::TowerToHyperService;
-use rustls::{CertificateError, ServerConfig};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
 
 use super::Api;
+use super::admission::{self, Admission};
+use super::call::{Call, Protocol};
 use super::gateway;
+use super::leader::{self, LeaderMonitor};
+use super::listener::Port;
 use super::peers;
 use super::proto::AlarmType;
 use super::proto::auth_server::AuthServer;
@@ -31,22 +28,23 @@ use super::proto::maintenance_server::MaintenanceServer;
 use super::proto::watch_server::WatchServer;
 use crate::sql::VERSION;
 use crate::sql::engine::room::Taken;
-use crate::sql::log::{Level, log};
 
 /// What a message may have in addition to the request (etcd `v3rpc/grpc.go`, `grpcOverheadBytes`).
 pub const MESSAGE_OVERHEAD: usize = 512 << 10;
 /// Headers of an answer that is an error.
 const STATUS: &str = "grpc-status";
 const MESSAGE: &str = "grpc-message";
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a failed accept, which is most often a lack of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// etcd's own server pings after two idle hours; a connection that does not answer for this long is closed.
-const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Api {
+    /// The port for clients. `max_streams` limits the concurrent HTTP/2 streams of each connection.
+    pub fn client_port(&self, max_streams: u32) -> Arc<Port> {
+        Port::for_clients(self.router(), max_streams)
+    }
+
+    pub fn metrics_port(&self) -> Arc<Port> {
+        Port::for_metrics(self.plain_routes().merge(peers::status_route(&self.engine)))
+    }
+
     /// Everything that the client port answers.
     pub fn router(&self) -> axum::Router {
         let most = self.limits.request_bytes + MESSAGE_OVERHEAD;
@@ -65,14 +63,17 @@ impl Api {
             .add_service(sized!(AuthServer))
             .add_service(health_service);
         let services = services.prepare().into_axum_router();
-        services
+        let mut router = services
             .merge(self.plain_routes())
             .merge(gateway::routes(self, most))
             .merge(peers::routes(self))
             .fallback(unknown)
-            .layer(axum::middleware::map_response(keep_room))
-            .layer(axum::middleware::map_response(say_too_large))
-            .layer(axum::middleware::from_fn(explain))
+            .layer(map_response(keep_room))
+            .layer(from_fn(explain));
+        if let Some(monitor) = LeaderMonitor::start(&self.engine) {
+            router = router.layer(from_fn_with_state(monitor, leader::require));
+        }
+        router.layer(from_fn_with_state(Admission::new(most, self.limits.txn_operations), admission::admit))
     }
 
     /// `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
@@ -98,11 +99,8 @@ async fn explain(request: axum::extract::Request, next: axum::middleware::Next) 
 
 /// Other paths are no services.
 async fn unknown(request: axum::extract::Request) -> Response {
-    let is_grpc = request
-        .headers()
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     let path = request.uri().path();
+    let is_grpc = Call::of(path, request.headers()).protocol == Protocol::Grpc;
     match missing(path) {
         _ if is_grpc => unimplemented(path),
         Some(why) => gateway::failure(&tonic::Status::unimplemented(why)),
@@ -150,21 +148,6 @@ impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
-}
-
-/// gRPC in Go says it with another code and text, which its clients know (`grpc: received message larger than max`).
-async fn say_too_large(mut response: Response) -> Response {
-    let headers = response.headers_mut();
-    let is_out_of_range = headers.get(STATUS).is_some_and(|status| status == "11");
-    let text = headers.get(MESSAGE).and_then(|text| text.to_str().ok()).unwrap_or_default().to_owned();
-    if is_out_of_range && text.contains("message%20length%20too%20large") {
-        let mut numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|part| part.len() > 3);
-        let (found, most) = (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default());
-        let said = format!("grpc: received message larger than max ({found} vs. {most})");
-        headers.insert(STATUS, HeaderValue::from_static("8"));
-        headers.extend(HeaderValue::from_str(&said).ok().map(|said| (header::HeaderName::from_static(MESSAGE), said)));
-    }
-    response
 }
 
 async fn health(State(api): State<Api>) -> Response {
@@ -242,70 +225,4 @@ async fn metrics(State(api): State<Api>) -> impl IntoResponse {
         let _ = writeln!(text, "{name}_sum {sum}\n{name}_count {all}");
     }
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
-}
-
-fn http() -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(None)
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT);
-    builder
-}
-
-/// Serves connections with TLS, or without. Never returns.
-pub async fn serve(listener: TcpListener, tls: Option<Arc<ServerConfig>>, router: axum::Router) {
-    let (http, acceptor) = (Arc::new(http()), tls.map(TlsAcceptor::from));
-    loop {
-        let (stream, address) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                log(Level::Warn, "cannot accept a connection", &[("error", &error)]);
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        let (http, acceptor, service) = (http.clone(), acceptor.clone(), TowerToHyperService::new(router.clone()));
-        tokio::spawn(async move {
-            let _ = stream.set_nodelay(true);
-            // Errors of a client end its connection, and no other one.
-            match acceptor {
-                None => drop(http.serve_connection(TokioIo::new(stream), service).await),
-                Some(acceptor) => {
-                    let Some(stream) = shake_hands(&acceptor, stream, address).await else { return };
-                    let _ = http.serve_connection(TokioIo::new(stream), service).await;
-                }
-            }
-        });
-    }
-}
-
-async fn shake_hands(
-    acceptor: &TlsAcceptor,
-    stream: TcpStream,
-    address: SocketAddr,
-) -> Option<tokio_rustls::server::TlsStream<TcpStream>> {
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => Some(stream),
-        Ok(Err(error)) => {
-            let why = handshake_error(&error);
-            log(Level::Warn, "rejected connection on client endpoint", &[("remote-addr", &address), ("error", &why)]);
-            None
-        }
-        Err(_) => None,
-    }
-}
-
-/// With the words of Go's crypto/x509 for an expired certificate, which the launcher looks for.
-fn handshake_error(error: &std::io::Error) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match inner {
-        Some(rustls::Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        )) => "tls: failed to verify certificate: x509: certificate has expired".into(),
-        _ => error.to_string(),
-    }
 }
