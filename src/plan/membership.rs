@@ -101,7 +101,7 @@ pub struct Member {
     pub report: Option<MemberReport>,
     /// Why it is unreachable.
     pub reason: Option<String>,
-    /// Entries of the log that it has not applied yet; `None` if it does not answer.
+    /// Entries of the log that it has not applied yet, or revisions on a shared database; `None` if it does not answer.
     pub lag: Option<u64>,
     /// It has its data in a database that all of them use: each serves without the others.
     pub shares_database: bool,
@@ -146,11 +146,18 @@ impl Member {
 pub fn assign_roles(members: &mut [Member]) -> u64 {
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
     // Members that were cut off may still believe in an earlier leader.
-    let leader = reports().max_by_key(|report| report.raft_term).map_or(0, |report| report.leader_id);
+    let newest = reports().max_by_key(|report| (report.raft_term, report.leader_id != 0));
+    let leader = newest.map_or(0, |report| report.leader_id);
+    let last_revision = reports().map(|report| report.revision).max().unwrap_or(0);
     let last_index = reports().map(|report| report.raft_index).max().unwrap_or(0);
     for member in members {
         let Some(report) = &member.report else { continue };
-        member.lag = Some(last_index.saturating_sub(report.raft_applied_index));
+        // Each server of a shared database counts its raft index from the start of its own copy, so only revisions are comparable.
+        member.lag = Some(if member.shares_database {
+            last_revision.abs_diff(report.revision)
+        } else {
+            last_index.saturating_sub(report.raft_applied_index)
+        });
         match report.leader_id {
             0 => member.lose_leader(),
             _ if member.id() == leader => member.role = MemberRole::Leader,
@@ -359,6 +366,19 @@ pub(crate) mod tests {
 
     pub(crate) fn running(version: &str) -> MemberReport {
         MemberReport { version: version.into(), ..MemberReport::default() }
+    }
+
+    /// A server that joined late had a lower raft index for good, which blocked all rolling operations.
+    #[test]
+    fn lag_on_a_shared_database_is_counted_in_revisions() {
+        let mut all = members("VVV");
+        for (member, (leader_id, index, revision)) in all.iter_mut().zip([(1, 9000, 50), (1, 50, 50), (0, 9500, 47)]) {
+            member.shares_database = true;
+            member.report =
+                Some(MemberReport { leader_id, raft_index: index, raft_applied_index: index, revision, ..running("") });
+        }
+        assert_eq!(assign_roles(&mut all), 1, "a server without the database does not hide the leader");
+        assert_eq!(all.iter().map(|member| member.lag).collect::<Vec<_>>(), [Some(0), Some(0), Some(3)]);
     }
 
     #[test]

@@ -85,7 +85,8 @@ impl ViewService {
     fn remember_applied(&self, view: &View) {
         let at = clock::unix_seconds(view.taken);
         let mut applied = self.applied.lock();
-        let others = view.members().filter(|member| !member.is_self);
+        // On a shared database, the index restarts with every new copy and says nothing about lost data.
+        let others = view.members().filter(|member| !member.is_self && !member.shares_database);
         for (id, index) in
             others.filter_map(|member| Some((&member.listed.id, member.report.as_ref()?.raft_applied_index)))
         {
