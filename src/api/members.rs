@@ -8,6 +8,9 @@ pub use crate::plan::membership::MemberRole;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
     pub items: Vec<MemberItem>,
+    /// The node names of servers that use the shared database but are not running. They are not in `items`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<String>,
     pub size: Size,
 }
 
@@ -85,6 +88,7 @@ pub struct RemoveRequest {
 
 /// What a removal changes, or has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a field of the response")]
 pub struct Removed {
     pub node: String,
     /// Hexadecimal.
@@ -100,6 +104,9 @@ pub struct Removed {
     pub snapshot: Option<String>,
     /// The node that took over leadership.
     pub new_leader: Option<String>,
+    /// True for a stopped server of a shared database. It is only forgotten, and returns if it is started again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
     /// False if nothing was removed.
     pub done: bool,
 }

@@ -44,6 +44,14 @@ pub enum RollingAct {
     Restart,
 }
 
+impl RollingAct {
+    /// Returns true if a server that misses the operation would be left with keys or CAs that the other servers have replaced.
+    #[must_use]
+    pub const fn needs_every_server(self) -> bool {
+        !matches!(self, Self::Defrag | Self::Free | Self::Restart)
+    }
+}
+
 /// An operation on all servers, which each does when the others allow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RollingOperation {
@@ -59,6 +67,9 @@ pub struct RollingOperation {
     pub authority: Option<String>,
     /// In the order in which they have their turn, as far as it was known.
     pub servers: Vec<RollingServer>,
+    /// The node names of servers that use the shared database but were not running, and so do not take part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

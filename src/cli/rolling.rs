@@ -46,7 +46,8 @@ pub(super) fn dry_run(target: &ControlTarget, act: RollingAct, format: Format) -
     let status = order(target, &RollingRequest { act, is_dry_run: true })?;
     if !output::structured(&status, format)? {
         let nodes: Vec<String> = status.steps.iter().map(|step| escape_control(&step.node)).collect();
-        output::print_stdout(&format!("all members serve; the order would be {}\n", nodes.join(", ")))?;
+        let skipped = skipped_note(&status);
+        output::print_stdout(&format!("all members serve; the order would be {}{skipped}\n", nodes.join(", ")))?;
     }
     Ok(Exit::Done)
 }
@@ -161,7 +162,19 @@ fn text(status: &RollingStatus) -> String {
     let rows: Vec<_> = status.steps.iter().map(row).collect();
     let done = count_done(status);
     let all = table(&head, &rows, true, None).unwrap_or_default();
-    format!("{all}done on {done} of {}\n", plural(status.steps.len(), "server"))
+    let servers = plural(status.steps.len() + stopped(status).len(), "server");
+    format!("{all}done on {done} of {servers}{}\n", skipped_note(status))
+}
+
+fn stopped(status: &RollingStatus) -> &[String] {
+    status.operation.as_ref().map(|operation| operation.stopped.as_slice()).unwrap_or_default()
+}
+
+fn skipped_note(status: &RollingStatus) -> String {
+    match stopped(status) {
+        [] => String::new(),
+        nodes => format!("; not running: {}", escape_control(&nodes.join(", "))),
+    }
 }
 
 /// Restarts every server of the cluster, one after the other, the leader last, while the others serve. Each runs the executables and the

@@ -30,10 +30,15 @@ pub struct OwnKeys {
 impl EtcdClient {
     /// The names of the keys below `prefix`; none of those that are too long to be received.
     pub async fn own_keys(&mut self, prefix: &str) -> Result<OwnKeys, ClientError> {
+        self.own_keys_up_to(prefix, MAX_KEYS).await
+    }
+
+    /// Like [`Self::own_keys`], for a prefix that may have up to `limit` keys.
+    pub async fn own_keys_up_to(&mut self, prefix: &str, limit: i64) -> Result<OwnKeys, ClientError> {
         let options = GetOptions::new()
             .with_prefix()
             .with_keys_only()
-            .with_limit(MAX_KEYS)
+            .with_limit(limit)
             .with_sort(SortTarget::Create, SortOrder::Ascend);
         let answer = match within(self.client.get(prefix, Some(options))).await {
             Err(error) if is_too_large(&error) => {

@@ -21,6 +21,7 @@ pub mod reset_elsewhere;
 pub mod restore;
 pub mod retention;
 pub mod rolling;
+pub mod roster;
 pub mod schedule;
 pub mod select;
 pub mod snapshot_name;

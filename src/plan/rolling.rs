@@ -130,6 +130,24 @@ pub fn obstacle(members: &[Member], own: u64) -> Option<String> {
     others().find(is_behind).map(|behind| format!("the member {} has not caught up", behind.name()))
 }
 
+/// How a server is recognised during an operation. A restart may change its name or its address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerLabel {
+    pub node: String,
+    pub control_url: Option<String>,
+}
+
+/// Returns a server of an operation that is no longer in the member list. A server of a shared database leaves that list while it is
+/// down, so [`obstacle`] does not notice that it has not come back from its restart.
+#[must_use]
+pub fn first_missing<'a>(participants: &'a [ServerLabel], listed: &[ServerLabel]) -> Option<&'a ServerLabel> {
+    participants.iter().find(|server| {
+        let has_same_url =
+            |member: &ServerLabel| member.control_url.is_some() && member.control_url == server.control_url;
+        !listed.iter().any(|member| member.node == server.node || has_same_url(member))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,6 +202,21 @@ mod tests {
         assert_eq!(obstacle(&down[..2], 2), None, "its own state does not matter");
         let behind = [well[0].clone(), Member { lag: Some(100_000), ..well[1].clone() }];
         assert!(obstacle(&behind, 1).unwrap().contains("caught up"));
+    }
+
+    #[test]
+    fn server_that_left_the_member_list_is_missing_unless_it_was_renamed_or_moved() {
+        let label = |node: &str, url: Option<&str>| ServerLabel { node: node.into(), control_url: url.map(Into::into) };
+        let participants = [label("a", Some("1")), label("b", Some("2"))];
+        for (other, expected) in [
+            (label("b", None), None),
+            (label("b", Some("3")), None),
+            (label("renamed", Some("2")), None),
+            (label("new", Some("3")), Some(&participants[1])),
+        ] {
+            assert_eq!(first_missing(&participants, &[participants[0].clone(), other]), expected);
+        }
+        assert_eq!(first_missing(&participants, &participants[..1]), Some(&participants[1]));
     }
 
     /// A server as far as it matters here: whom it has allowed a disruption, and who has allowed its own.

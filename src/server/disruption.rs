@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
 
-use crate::api::rolling::{AllowRequest, EndRequest};
+use crate::api::rolling::{AllowRequest, EndRequest, RollingOperation, RollingServer};
 use crate::client::post_to_all;
 use crate::clock;
 use crate::config::server_url::ServerUrl;
@@ -17,7 +17,9 @@ use crate::datastore;
 use crate::error::{AppError, diagnostic};
 use crate::faults;
 use crate::plan::membership::Member;
-use crate::plan::rolling::{AskedServer, DisruptionAnswer, DisruptionRequest, StepState, answer, obstacle};
+use crate::plan::rolling::{
+    AskedServer, DisruptionAnswer, DisruptionRequest, ServerLabel, StepState, answer, first_missing, obstacle,
+};
 use crate::plan::timeout;
 use crate::random::{about, random_digits};
 use crate::server::cluster::service::ClusterService;
@@ -167,8 +169,13 @@ impl DisruptionService {
     ///
     /// # Errors
     /// If it is not allowed in time.
-    pub async fn permit(self: &Arc<Self>, operation: Option<&str>, wait: bool) -> Result<Permit, AppError> {
-        if self.cluster.facts()?.members == 1 {
+    pub async fn permit(
+        self: &Arc<Self>,
+        operation: Option<&RollingOperation>,
+        wait: bool,
+    ) -> Result<Permit, AppError> {
+        // A server of a shared database leaves the member list while it is down, so a list of one does not prove that there is no other.
+        if self.cluster.facts()?.members == 1 && !self.cluster.context.binary.datastore.is_shared() {
             return Ok(Permit { service: self.clone(), renewal: None });
         }
         let begun = clock::monotonic();
@@ -200,8 +207,8 @@ impl DisruptionService {
     }
 
     /// Asks the others once.
-    async fn attempt(&self, operation: Option<&str>) -> Result<Result<Attempt, NotDisrupted>, AppError> {
-        if self.is_withdrawn(operation) {
+    async fn attempt(&self, operation: Option<&RollingOperation>) -> Result<Result<Attempt, NotDisrupted>, AppError> {
+        if self.is_withdrawn(operation.map(|operation| operation.id.as_str())) {
             return Ok(Err(NotDisrupted::Stopped("not all servers take part".into())));
         }
         let begun = clock::monotonic();
@@ -213,13 +220,13 @@ impl DisruptionService {
             Ok(seen) => seen,
             Err(failure) => return Ok(Err(self.unfit(failure.to_report().message))),
         };
-        if let Some(why) = obstacle(&view.members, view.own) {
+        if let Some(why) = obstacle(&view.members, view.own).or_else(|| self.missing(operation?, &view.members)) {
             return Ok(Err(self.unfit(why)));
         }
         let request = DisruptionRequest {
             node: self.node().to_owned(),
             leader: view.member(view.leader).map(|leader| leader.node.clone()),
-            operation: operation.map(str::to_owned),
+            operation: operation.map(|operation| operation.id.clone()),
         };
         let id = random_digits().map_err(crate::error::system_error("get random numbers"))?;
         let attempt = Attempt { id, request, others: self.others(&view.members) };
@@ -243,6 +250,29 @@ impl DisruptionService {
                 Ok(Err(why))
             }
         }
+    }
+
+    /// Describes a server of the operation that has dropped out of the member list of a shared database.
+    fn missing(&self, operation: &RollingOperation, members: &[Member]) -> Option<String> {
+        let context = &self.cluster.context;
+        if !context.binary.datastore.is_shared() {
+            return None;
+        }
+        let of_server = |server: &RollingServer| ServerLabel {
+            node: server.node.clone(),
+            control_url: Some(server.control_url.to_string()),
+        };
+        let of_member = |member: &Member| {
+            let url = if member.is_self {
+                Some(context.config.control_url())
+            } else {
+                context.directory.control_url(&member.listed.id)
+            };
+            ServerLabel { node: member.name().to_owned(), control_url: url.map(|url| url.to_string()) }
+        };
+        let participants: Vec<_> = operation.servers.iter().map(of_server).collect();
+        let listed: Vec<_> = members.iter().map(of_member).collect();
+        first_missing(&participants, &listed).map(|server| format!("the server {} is not running", server.node))
     }
 
     /// All members, also one that has joined a moment ago.

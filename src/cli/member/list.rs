@@ -33,6 +33,10 @@ pub(super) fn run(target: &ControlTarget, args: &Args) -> Result<Exit, AppError>
     if !output::structured(&list, args.output)? {
         let columns = output::columns().unwrap_or(WIDTH);
         let mut text = text(&list, columns);
+        if !list.stopped.is_empty() {
+            let stopped = format!("Not running: {}", escape_control(&list.stopped.join(", ")));
+            text.push_str(&(output::wrap_text(&stopped, 2, columns) + "\n"));
+        }
         let status = || ask::<ServerStatus>(target, "/v1/status", REQUEST_TIMEOUT);
         if list.size.members == 1 && status().is_ok_and(|status| status.datastore == Datastore::Sqlite) {
             let migrate = with_given_flags("quorate datastore migrate --to=etcd");
@@ -121,11 +125,11 @@ mod tests {
             |id: &str, node: &str, role| MemberItem { id: id.into(), node: node.into(), role, ..MemberItem::default() };
         let size = Size { members: 3, voters: 3, reachable: 1, quorum: 2, failures_tolerated: 0, has_quorum: false };
         let items = vec![item("1", "b", MemberRole::Unreachable), item("2", "a", MemberRole::Voter)];
-        let list = described(MemberList { items, size });
+        let list = described(MemberList { items, size, stopped: Vec::new() });
         assert_eq!(list.items.iter().map(|item| item.node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
         assert!(list.size.has_quorum && list.size.reachable == 1);
         let items = vec![item("1", "b", MemberRole::Unreachable)];
-        assert!(!described(MemberList { items, size }).size.has_quorum);
+        assert!(!described(MemberList { items, size, stopped: Vec::new() }).size.has_quorum);
     }
 
     #[test]
@@ -151,7 +155,7 @@ mod tests {
             item("node2", MemberRole::Unreachable, "192.168.100.102"),
             item("node3", MemberRole::Voter, "[2001:db8:1234:5678:9abc:def0:1234:5678]"),
         ];
-        let text = text(&MemberList { items, size }, WIDTH);
+        let text = text(&MemberList { items, size, stopped: Vec::new() }, WIDTH);
         assert!(text.lines().all(|line| output::width(line) <= WIDTH), "{text}");
         assert!(text.contains("8e9e05c52164694d") && text.contains("unreachable"), "{text}");
         let lost = Size { reachable: 1, has_quorum: false, ..size };

@@ -55,7 +55,7 @@ pub(super) fn remove(
         let allowed = call_server(target, path, &request(&planned.id, false), LOOK, |_, _, _| {})?;
         return print(&allowed, options);
     }
-    if options.output == Format::Table {
+    if options.output == Format::Table && !planned.is_stopped {
         output::note(&arithmetic(&planned));
     }
     confirm(&format!("Remove {} from the cluster?", shown(&planned)), options.yes)?;
@@ -71,7 +71,7 @@ fn print(removed: &Removed, options: &RemovalOptions) -> Result<Exit, AppError> 
     if output::structured(removed, options.output)? {
         return Ok(Exit::Done);
     }
-    if options.dry_run && removed.now.is_some() {
+    if options.dry_run && removed.now.is_some() && !removed.is_stopped {
         output::print_stdout(&arithmetic(removed))?;
     } else {
         output::print_result(&(fitted(&outcome(removed)) + "\n"))?;
@@ -106,6 +106,12 @@ fn arithmetic(removed: &Removed) -> String {
 
 fn outcome(removed: &Removed) -> String {
     let who = shown(removed);
+    if removed.is_stopped {
+        let verb = if removed.done { "was" } else { "would be" };
+        return format!(
+            "{who} is not running and {verb} removed; it joins again if it is started with the same database"
+        );
+    }
     if removed.now.is_none() {
         let now = if removed.done { "may return now: start its server" } else { "would be allowed to return" };
         return format!("{who} was removed earlier, and {now}");
@@ -177,6 +183,7 @@ mod tests {
             has_quorum: true,
         };
         let removed = Removed {
+            is_stopped: false,
             node: "node3".into(),
             id: "ab".into(),
             name: "node3-0123abcd".into(),

@@ -32,12 +32,28 @@ pub(super) struct ServerEntry {
     /// Of quorate.
     pub(super) version: String,
     pub(super) etcd_version: String,
+    /// True for a server of a shared database, whose entry is kept while it is stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) shares_database: bool,
 }
 
 impl ServerEntry {
     pub(super) fn key(member_id: &str) -> String {
         format!("{OWN_PREFIX}servers/{member_id}")
     }
+
+    /// Returns `None` if the entry is missing or malformed.
+    pub(super) async fn read(etcd: &mut EtcdClient, member_id: &str) -> Result<Option<Self>, ClientError> {
+        let value = etcd.own_value(&Self::key(member_id)).await?.filter(|text| text.len() <= MAX_ENTRY_BYTES);
+        Ok(value.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+}
+
+/// Any client can write to etcd, and names are printed in commands, so only DNS labels are accepted, as in the configuration.
+pub(super) fn is_node_name(node: &str) -> bool {
+    (1..=63).contains(&node.len())
+        && !node.starts_with('-')
+        && node.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
 }
 
 /// Maximum size of an entry, in bytes.
@@ -85,13 +101,9 @@ impl ServerDirectory {
         nodes.retain(|id, _| members.iter().any(|member| member.id == *id));
     }
 
-    /// Any client can write to etcd, and the name is printed in commands: only a DNS label is one, as in the configuration.
     pub(super) fn learn_node(&self, member_id: &str, node: &str) {
-        let is_label = (1..=63).contains(&node.len())
-            && !node.starts_with('-')
-            && node.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
         let mut nodes = self.nodes.lock();
-        if is_label && (nodes.len() < MAX_SERVERS || nodes.contains_key(member_id)) {
+        if is_node_name(node) && (nodes.len() < MAX_SERVERS || nodes.contains_key(member_id)) {
             nodes.insert(member_id.to_owned(), node.to_owned());
         }
     }
@@ -115,9 +127,7 @@ impl ServerDirectory {
         members: impl Iterator<Item = &ListedMember>,
     ) -> Result<(), ClientError> {
         for member in members {
-            let value = etcd.own_value(&ServerEntry::key(&member.id)).await?;
-            let entry = value.filter(|text| text.len() <= MAX_ENTRY_BYTES);
-            if let Some(entry) = entry.and_then(|text| serde_json::from_slice::<ServerEntry>(&text).ok()) {
+            if let Some(entry) = ServerEntry::read(etcd, &member.id).await? {
                 self.learn_node(&member.id, &entry.node);
                 self.learn(&member.id, entry.control_url);
             }

@@ -15,6 +15,7 @@ use crate::job::blocking;
 use crate::log_failure;
 use crate::random::about;
 use crate::server::cluster::directory::ServerEntry;
+use crate::server::cluster::roster;
 use crate::server::cluster::service::ClusterService;
 use crate::server::etcd_health::Health;
 
@@ -53,7 +54,7 @@ pub async fn run(service: Arc<ClusterService>) {
 
 async fn exchange(service: &ClusterService, facts: &MemberFacts) -> Result<(), AppError> {
     let mut etcd = service.etcd().await?;
-    let config = &service.context.config;
+    let (config, shares_database) = (&service.context.config, service.context.binary.datastore.is_shared());
     if let Some(control_url) = service.control_url() {
         let entry = ServerEntry {
             node: config.node_name.clone(),
@@ -61,6 +62,7 @@ async fn exchange(service: &ClusterService, facts: &MemberFacts) -> Result<(), A
             peer_url: crate::etcd::settings::Addresses::peer_url(config),
             version: env!("CARGO_PKG_VERSION").into(),
             etcd_version: service.context.binary.version.to_string(),
+            shares_database,
         };
         let (key, text) = (ServerEntry::key(&facts.member_id), serde_json::to_vec(&entry).unwrap_or_default());
         if etcd.own_value(&key).await?.as_deref() != Some(&text) {
@@ -69,7 +71,10 @@ async fn exchange(service: &ClusterService, facts: &MemberFacts) -> Result<(), A
     }
     let others = facts.member_list.iter().filter(|member| member.id != facts.member_id);
     service.context.directory.learn_published(&mut etcd, others).await?;
-    if facts.is_leader {
+    if facts.is_leader && shares_database {
+        let obsolete = roster::read(&mut etcd, &facts.member_list).await?.obsolete;
+        roster::forget(&mut etcd, &obsolete).await?;
+    } else if facts.is_leader {
         remove_strangers(&mut etcd, facts).await?;
     }
     share_lives(service, &mut etcd, facts).await

@@ -68,7 +68,8 @@ diagnostic! { MembersError [Membership] {
     Self::NotALearner { .. } | Self::CannotLead { .. } => MembershipRefused("see the members: quorate member list"),
     Self::NoSuccessor => NoSuccessor("see the members: quorate member list"),
     Self::SharesDatabase => DatastoreUnfit(
-        "stop the server that is to leave (systemctl stop quorate-server): it is not listed any more a few seconds later"
+        "stop the server that should leave (systemctl stop quorate-server), wait until quorate member list shows it as not running, and run \
+         quorate member remove NAME on another server"
     ),
     Self::Stopping => Stopping("quorate member list, on a server that runs"),
     Self::Step(_) => OsError("see quorate status, and try again"),

@@ -18,6 +18,7 @@ use crate::etcd::client::EtcdClient;
 use crate::etcd::members::{self, MembershipError, MembershipRefusal};
 use crate::plan::membership::{self, ClusterSize, ListedMember, Member, SelectError};
 use crate::random;
+use crate::server::cluster::roster;
 use crate::server::context::Context;
 use crate::server::snapshots::service::SnapshotService;
 use crate::text::escape_control;
@@ -86,7 +87,11 @@ pub async fn ask(context: &Context, listed: Vec<ListedMember>) -> Vec<Member> {
 /// All members, as this server sees them.
 pub async fn list(service: &MembersService) -> Result<MemberList, MembersError> {
     let members = service.view().await?.members;
-    Ok(MemberList { size: size(ClusterSize::of(&members)), items: members.into_iter().map(item).collect() })
+    let listed: Vec<ListedMember> = members.iter().map(|member| member.listed.clone()).collect();
+    // The members are listed even while the database is down.
+    let stopped = tokio::time::timeout(members::STATUS_TIMEOUT, roster::stopped_nodes(&service.context, &listed)).await;
+    let stopped = stopped.ok().and_then(Result::ok).unwrap_or_default();
+    Ok(MemberList { size: size(ClusterSize::of(&members)), items: members.into_iter().map(item).collect(), stopped })
 }
 
 impl ClusterView {

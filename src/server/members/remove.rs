@@ -13,8 +13,10 @@ use crate::etcd::members::{self, STATUS_TIMEOUT};
 use crate::faults;
 use crate::job::blocking;
 use crate::log_failure;
-use crate::plan::membership::{self, Member, RemovalEffect, RemovalRefusal};
+use crate::plan::membership::{self, ClusterSize, Member, RemovalEffect, RemovalRefusal};
+use crate::plan::roster::Roster;
 use crate::plan::snapshot_name::NamePrefix;
+use crate::server::cluster::roster;
 use crate::server::members::{Change, ClusterView, MembersError, MembersService, leader, make, observe, shown, size};
 use crate::server::snapshots::save::{self, SaveOrder};
 
@@ -42,6 +44,9 @@ pub async fn remove(
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
 ) -> Result<Removed, AppError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
+    if target == Target::Named && service.context.binary.datastore.is_shared() {
+        return forget_stopped(service, &request).await;
+    }
     service.check_changeable()?;
     let (view, mut client) = observe(&service.context, STATUS_TIMEOUT).await?;
     let member = match target {
@@ -64,6 +69,7 @@ pub async fn remove(
         may_return: request.may_return,
         snapshot: None,
         new_leader: None,
+        is_stopped: false,
         done: false,
     };
     if request.dry_run {
@@ -79,6 +85,37 @@ pub async fn remove(
     removed.may_return &= is_recorded;
     removed.done = true;
     Ok(removed)
+}
+
+/// Removes a stopped server of a shared database from the roster, so that certificate rotations no longer wait for it.
+async fn forget_stopped(service: &MembersService, request: &RemoveRequest) -> Result<Removed, AppError> {
+    let (view, mut client) = observe(&service.context, STATUS_TIMEOUT).await?;
+    let listed: Vec<_> = view.members.iter().map(|member| member.listed.clone()).collect();
+    let Roster { stopped, mut obsolete } = roster::read(&mut client, &listed).await?;
+    let Some(server) = stopped.into_iter().find(|entry| entry.node == request.node || entry.member_id == request.node)
+    else {
+        view.select(&request.node)?;
+        return Err(MembersError::SharesDatabase.into());
+    };
+    if !request.dry_run {
+        // An older entry of the same server would otherwise take its place.
+        obsolete.push(server.member_id.clone());
+        roster::forget(&mut client, &obsolete).await?;
+    }
+    let unchanged = Some(size(ClusterSize::of(&view.members)));
+    Ok(Removed {
+        node: server.node,
+        id: server.member_id,
+        name: String::new(),
+        is_self: false,
+        now: unchanged,
+        after: unchanged,
+        may_return: true,
+        snapshot: None,
+        new_leader: None,
+        is_stopped: true,
+        done: !request.dry_run,
+    })
 }
 
 fn plan(members: &[Member], member: &Member) -> Result<RemovalEffect, MembersError> {
@@ -242,6 +279,7 @@ async fn allow_return(
         may_return: true,
         snapshot: None,
         new_leader: None,
+        is_stopped: false,
         done: !request.dry_run,
     })
 }

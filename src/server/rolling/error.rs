@@ -11,6 +11,8 @@ pub enum RollingRefusal {
     Busy { node: String, operation: Box<RollingOperation> },
     #[error("nothing was started: {0}")]
     Unfit(String),
+    #[error("nothing was started: every server of the database must get the new certificates, and these are not running: {}", .0.join(", "))]
+    Stopped(Vec<String>),
     #[error("nothing was started: {node} does not take part: {why}")]
     NotAccepted { node: String, why: String, code: Code },
 }
@@ -18,6 +20,10 @@ pub enum RollingRefusal {
 diagnostic! { RollingRefusal {
     Self::Busy { .. } => Busy("wait until it is done: quorate status"),
     Self::Unfit(_) => MembersUnfit("see quorate status; repeat the command when all members serve"),
+    Self::Stopped(nodes) => MembersUnfit(
+        "start quorate on those servers, and repeat the command. Remove a server that is gone for good: quorate member remove {}",
+        nodes.first().map_or("NAME", String::as_str)
+    ),
     Self::NotAccepted { code, .. } => {*code}("see quorate status; repeat the command when all members serve"),
 }}
 

@@ -14,6 +14,7 @@ use crate::pki;
 use crate::plan::membership::{Member, check_names};
 use crate::plan::rolling::{Rank, StepState, obstacle};
 use crate::random::random_digits;
+use crate::server::cluster::roster;
 use crate::server::members::ClusterView;
 use crate::server::rolling::error::RollingRefusal;
 use crate::server::rolling::part::Part;
@@ -33,6 +34,11 @@ pub async fn order(service: &RollingService, request: &RollingRequest) -> Result
         return Err(RollingRefusal::Unfit(why).into());
     }
     check_names(view.members.iter().map(Member::name))?;
+    let listed: Vec<_> = view.members.iter().map(|member| member.listed.clone()).collect();
+    let stopped = roster::stopped_nodes(&service.cluster.context, &listed).await?;
+    if request.act.needs_every_server() && !stopped.is_empty() {
+        return Err(RollingRefusal::Stopped(stopped).into());
+    }
     let servers = servers(service, &view).await?;
     let operation = RollingOperation {
         id: random_digits().map_err(system_error("get random numbers"))?,
@@ -41,6 +47,7 @@ pub async fn order(service: &RollingService, request: &RollingRequest) -> Result
         started: clock::rfc3339(clock::now()),
         authority: certificates::authority(service, request.act).await?,
         servers,
+        stopped,
     };
     if request.is_dry_run {
         let steps = operation.servers.iter().map(|server| unknown(&server.node)).collect();

@@ -38,7 +38,7 @@ async fn act(service: &Arc<RollingService>, part: &Part) -> Result<Option<Defrag
         return Ok(None);
     }
     // Also for what disrupts nothing: it says that all servers take part.
-    let permit = service.disruption.permit(Some(&operation.id), true).await?;
+    let permit = service.disruption.permit(Some(operation), true).await?;
     let begun = Part { state: StepState::Running, begun_by: Some(service.run.clone()), ..part.clone() };
     service.record(begun).await?;
     faults::point("rolling::begun").map_err(system_error("begin the part of this server"))?;

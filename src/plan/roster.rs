@@ -1,0 +1,96 @@
+//! Finds the servers of a shared database that are not running.
+//!
+//! The member list of a shared database only contains running servers. Stopped servers are known from the entries that they published
+//! under `/quorate/servers/`, which stay until an operator removes them.
+
+/// The oldest entries beyond this many stopped servers are dropped, so that short-lived machines do not fill the list.
+const MAX_STOPPED_SERVERS: usize = 64;
+
+/// The entry that a server has published.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RosterEntry {
+    pub member_id: String,
+    pub node: String,
+    pub control_url: String,
+    /// True if the server is in the member list.
+    pub is_running: bool,
+}
+
+impl RosterEntry {
+    /// A server gets a new member ID when its data is replaced, but it keeps its name or its address.
+    fn is_same_server(&self, other: &Self) -> bool {
+        self.node == other.node || self.control_url == other.control_url
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The servers that are not running, oldest entry first.
+    pub stopped: Vec<RosterEntry>,
+    /// The member IDs whose entries can be deleted.
+    pub obsolete: Vec<String>,
+}
+
+impl Roster {
+    /// `entries` must be in the order in which they were created.
+    #[must_use]
+    pub fn of(entries: &[RosterEntry]) -> Self {
+        let mut roster = Self::default();
+        for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_running) {
+            if entries[index + 1..].iter().any(|newer| newer.is_same_server(entry)) {
+                roster.obsolete.push(entry.member_id.clone());
+            } else if !entries.iter().any(|other| other.is_running && other.is_same_server(entry)) {
+                roster.stopped.push(entry.clone());
+            }
+        }
+        let excess = roster.stopped.len().saturating_sub(MAX_STOPPED_SERVERS);
+        roster.obsolete.extend(roster.stopped.drain(..excess).map(|entry| entry.member_id));
+        roster
+    }
+
+    /// Returns the node names of the stopped servers, sorted.
+    #[must_use]
+    pub fn stopped_nodes(&self) -> Vec<String> {
+        let mut nodes: Vec<String> = self.stopped.iter().map(|entry| entry.node.clone()).collect();
+        nodes.sort();
+        nodes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `NODE@ADDRESS`, with a `+` for a running server. The member ID is the position.
+    fn entries(text: &str) -> Vec<RosterEntry> {
+        let entry = |(id, word): (usize, &str)| {
+            let (node, address) = word.trim_end_matches('+').split_once('@').unwrap();
+            let is_running = word.ends_with('+');
+            RosterEntry { member_id: id.to_string(), node: node.into(), control_url: address.into(), is_running }
+        };
+        text.split_whitespace().enumerate().map(entry).collect()
+    }
+
+    #[test]
+    fn each_stopped_server_is_listed_once() {
+        for (text, stopped, obsolete) in [
+            ("a@1+ b@2+", "", ""),
+            ("c@3 a@1+ b@2", "b c", ""),
+            // b has a new member ID, and then also a new name.
+            ("a@1+ b@2 b@2+", "", "1"),
+            ("a@1+ b@2 c@2+", "", "1"),
+            ("a@1+ b@2 b@2", "b", "1"),
+            // The member list still has the previous ID of b. The new entry must survive.
+            ("a@1+ b@2+ b@2", "", ""),
+        ] {
+            let roster = Roster::of(&entries(text));
+            assert_eq!(
+                (&*roster.stopped_nodes().join(" "), &*roster.obsolete.join(" ")),
+                (stopped, obsolete),
+                "{text}"
+            );
+        }
+        let many: String = (0..=MAX_STOPPED_SERVERS).map(|number| format!("n{number}@{number} ")).collect();
+        assert_eq!(Roster::of(&entries(&many)).obsolete, ["0"]);
+    }
+}

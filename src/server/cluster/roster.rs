@@ -1,0 +1,50 @@
+//! Reads the list of all servers of a shared database, including stopped ones. See `plan::roster`.
+
+use crate::etcd::client::{ClientError, EtcdClient};
+use crate::plan::membership::ListedMember;
+use crate::plan::roster::{Roster, RosterEntry};
+use crate::server::cluster::directory::{ServerEntry, is_node_name};
+use crate::server::context::Context;
+
+/// Any client can write keys below the prefix, so only this many are read.
+const MAX_ENTRIES: i64 = 256;
+
+/// Compares the published entries with `members`, the servers that are running.
+pub async fn read(etcd: &mut EtcdClient, members: &[ListedMember]) -> Result<Roster, ClientError> {
+    let prefix = ServerEntry::key("");
+    let (mut entries, mut strangers) = (Vec::new(), Vec::new());
+    for key in etcd.own_keys_up_to(&prefix, MAX_ENTRIES).await?.names {
+        let key = String::from_utf8_lossy(&key);
+        let member_id = key.strip_prefix(&prefix).unwrap_or_default().to_owned();
+        let is_running = members.iter().any(|member| member.id == member_id);
+        match ServerEntry::read(etcd, &member_id).await? {
+            // An entry without the flag may come from the snapshot of an etcd cluster, whose members never used this database.
+            Some(entry) if (entry.shares_database || is_running) && is_node_name(&entry.node) => {
+                let (node, control_url) = (entry.node, entry.control_url.to_string());
+                entries.push(RosterEntry { member_id, node, control_url, is_running });
+            }
+            _ if is_running => {}
+            _ => strangers.push(member_id),
+        }
+    }
+    let mut roster = Roster::of(&entries);
+    roster.obsolete.extend(strangers);
+    Ok(roster)
+}
+
+/// Returns the node names of the servers that use the shared database but are not among `members`. With other datastores, the member
+/// list is complete and the result is empty.
+pub async fn stopped_nodes(context: &Context, members: &[ListedMember]) -> Result<Vec<String>, ClientError> {
+    if !context.binary.datastore.is_shared() {
+        return Ok(Vec::new());
+    }
+    Ok(read(&mut context.etcd().await?, members).await?.stopped_nodes())
+}
+
+/// Deletes the entries of these members. A server that is still running, or is started again, publishes a new entry.
+pub async fn forget(etcd: &mut EtcdClient, member_ids: &[String]) -> Result<(), ClientError> {
+    for member_id in member_ids {
+        etcd.delete_own(&ServerEntry::key(member_id)).await?;
+    }
+    Ok(())
+}
