@@ -348,7 +348,7 @@ codes! {
         "The server waited for the file that `token-file` names, and it did not appear. Nothing was changed.",
         "Create it with the content of `server/token` of a server of the cluster, or remove `token-file`.";
     TokenOutdated "token-outdated" Failed
-        "The token was rotated on another server, and this one cannot learn the new one yet. Until then it admits servers with the old token only.",
+        "The token was rotated on another server, and this one cannot learn the new one yet. Until then it only accepts the old token, or no token if the servers share a database.",
         "Check that it reaches the control API of another server. If no server has the new token any more: `quorate token rotate`.";
     TokenUnchanged "token-unchanged" Usage
         "The token was to be rotated to the password that it has.",

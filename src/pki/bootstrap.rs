@@ -77,10 +77,16 @@ impl BootstrapRecord {
     /// The seal in a value that nothing is known about. It is checked when it is opened.
     #[must_use]
     pub fn seal_in(bytes: &[u8]) -> Option<Seal> {
+        Self::unverified(bytes).map(|record| record.seal)
+    }
+
+    /// Parses a record without checking its code, so any client may have written it.
+    #[must_use]
+    pub fn unverified(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > MAX_RECORD_BYTES {
             return None;
         }
-        serde_json::from_slice::<Self>(bytes).ok().map(|record| record.seal)
+        serde_json::from_slice(bytes).ok()
     }
 
     /// The cluster in a value that nothing is known about.

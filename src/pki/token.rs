@@ -222,6 +222,16 @@ pub fn remember(data: &DataDir) -> Result<(), PkiError> {
     Ok(())
 }
 
+/// Returns true if `certificates` is, or once was, the content of this server's `server-ca.crt`.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn has_had_authority(data: &DataDir, certificates: &str) -> Result<bool, PkiError> {
+    let hash = hex::encode(digest::digest(&digest::SHA256, certificates.as_bytes()).as_ref());
+    Ok(hash == hash_of(&data.certificate("server-ca").certificate)?
+        || FormerTokens::read(data)?.authorities.contains(&hash))
+}
+
 /// Makes a token the one of this server, and remembers the one that it replaces. For a token that has opened the seal of the cluster: the
 /// one here was replaced while this server was away.
 ///

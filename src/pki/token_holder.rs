@@ -4,6 +4,7 @@
 //! for the same result, also if the first caller is cancelled: connections that come and go cost one derivation, not one each. A new
 //! password counts from the moment it is set; a proof that was begun with the previous one ends with the previous one.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Mutex, watch};
@@ -21,11 +22,29 @@ pub struct CurrentToken {
     key: OnceLock<Arc<PasswordKey>>,
     /// Held while the key is derived.
     deriving: Arc<Mutex<()>>,
+    is_revoked: AtomicBool,
 }
 
 impl CurrentToken {
     fn new(password: Secret, parameters: KdfParameters) -> Self {
-        Self { password, parameters, key: OnceLock::new(), deriving: Arc::default() }
+        Self {
+            password,
+            parameters,
+            key: OnceLock::new(),
+            deriving: Arc::default(),
+            is_revoked: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns true if another server has rotated the token, and this server has not learned the new token yet. Clients that present a
+    /// revoked token must be rejected.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Relaxed)
+    }
+
+    pub fn set_revoked(&self, is_revoked: bool) {
+        self.is_revoked.store(is_revoked, Ordering::Relaxed);
     }
 
     /// The password alone, without the hash of the CA.

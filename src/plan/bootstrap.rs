@@ -15,6 +15,8 @@ pub enum RecordContent {
     Opened { generation: u64 },
     /// A server of this cluster wrote it, with another password.
     Closed { generation: u64 },
+    /// It is in a shared database, and contains CAs that replaced this server's while it was stopped.
+    NewerCas,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,10 +27,13 @@ pub enum BootstrapAction {
     Replace { generation: u64 },
     /// The token was rotated on another server. Nothing is changed before it is known here, too.
     Outdated { key: String, generation: u64 },
+    /// The CAs were rotated without this server. Storing its own would give the retired CAs to every server that joins.
+    OutdatedCas,
 }
 
 /// Decides, from the generation of this server's token (0 if it is not known) and what is there. Only a lone member (`is_alone`) may
 /// overrule a record of its own cluster that its token does not open: no other server could have rotated it, so the file was changed by hand.
+/// A server of a shared database is never alone, because its member list omits stopped servers.
 #[must_use]
 pub fn plan(own_generation: u64, found: &[FoundRecord], is_alone: bool) -> BootstrapAction {
     let newest_closed = found
@@ -56,6 +61,7 @@ pub fn plan(own_generation: u64, found: &[FoundRecord], is_alone: bool) -> Boots
         (_, Some((closed, key))) if closed >= own && !is_alone => {
             BootstrapAction::Outdated { key: key.clone(), generation: closed }
         }
+        _ if found.iter().any(|record| record.content == RecordContent::NewerCas) => BootstrapAction::OutdatedCas,
         (_, Some((closed, _))) if closed >= own => BootstrapAction::Replace { generation: closed.saturating_add(1) },
         _ => BootstrapAction::Replace { generation: own.max(1) },
     }
@@ -63,7 +69,7 @@ pub fn plan(own_generation: u64, found: &[FoundRecord], is_alone: bool) -> Boots
 
 #[cfg(test)]
 mod tests {
-    use super::RecordContent::{Closed, Foreign, Opened};
+    use super::RecordContent::{Closed, Foreign, NewerCas, Opened};
     use super::*;
     use proptest::prelude::*;
 
@@ -108,6 +114,9 @@ mod tests {
             (3, &[Closed { generation: 2 }, Opened { generation: 3 }], false, keep("k1", 3)),
             // The same token, but the record is from before later rotations.
             (3, &[Opened { generation: 2 }], false, replace(3)),
+            // The CAs were rotated without this server. Next to a valid record, such a record is only garbage.
+            (1, &[NewerCas], false, BootstrapAction::OutdatedCas),
+            (1, &[NewerCas, Opened { generation: 1 }], false, keep("k1", 1)),
         ] {
             assert_eq!(plan(own, &found(contents), is_alone), expected, "{own} {contents:?} {is_alone}");
         }
@@ -116,6 +125,7 @@ mod tests {
     fn content() -> impl Strategy<Value = RecordContent> {
         prop_oneof![
             Just(Foreign),
+            Just(NewerCas),
             (0u64..5).prop_map(|generation| Opened { generation }),
             (0u64..5).prop_map(|generation| Closed { generation }),
         ]
@@ -140,6 +150,7 @@ mod tests {
                 BootstrapAction::Outdated { generation, .. } => {
                     prop_assert!(!is_alone && generation >= own);
                 }
+                BootstrapAction::OutdatedCas => prop_assert!(contents.contains(&NewerCas)),
             }
         }
     }

@@ -46,7 +46,7 @@ impl SignIn {
             return Err(Refusal::TooMany);
         }
         let present = self.access.token.current();
-        if token::parse(given).is_ok_and(|parts| present.password().is_same(parts.password)) {
+        if !present.is_revoked() && token::parse(given).is_ok_and(|parts| present.password().is_same(parts.password)) {
             return Ok(Shown::Token(present));
         }
         match self.password().await {
@@ -61,7 +61,7 @@ impl SignIn {
     /// True if it is still the token or the password.
     pub async fn counts(&self, shown: &Shown) -> bool {
         match shown {
-            Shown::Token(token) => token.password() == self.access.token.password(),
+            Shown::Token(token) => !token.is_revoked() && token.password() == self.access.token.password(),
             Shown::Password(password) => self.password().await.as_ref() == Some(password),
         }
     }

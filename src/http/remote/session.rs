@@ -76,7 +76,9 @@ impl Session {
     pub(in crate::http) fn identity_with(&self, present: &TokenHolder) -> Identity {
         let proved = || self.proved.lock().clone();
         match self.identity() {
-            Identity::Token if proved().is_none_or(|proved| proved.password() != present.password()) => {
+            Identity::Token
+                if proved().is_none_or(|proved| proved.is_revoked() || proved.password() != present.password()) =>
+            {
                 Identity::Unknown
             }
             identity => identity,

@@ -109,7 +109,7 @@ pub async fn prove(
     };
     let checked = async {
         let key = token.key().await?;
-        let is_right = proof::verify(Prover::Client, &key, &transcript, &theirs)?;
+        let is_right = proof::verify(Prover::Client, &key, &transcript, &theirs)? && !token.is_revoked();
         let ours = if is_right { Some(proof::prove(Prover::Server, &key, &transcript)?) } else { None };
         Ok::<_, PkiError>(ours)
     };

@@ -75,8 +75,9 @@ impl Start<'_> {
             }
             shared::write_address(data, shared)?;
         }
-        // No other server has its CAs.
-        let is_lone = is_new || remembered.is_some_and(|record| record.member_count() <= 1);
+        // The record of a shared database omits stopped servers, and a new server gets its CAs from the servers before it.
+        let shares_database = data.datastore().is_some_and(Datastore::is_shared);
+        let is_lone = !shares_database && (is_new || remembered.is_some_and(|record| record.member_count() <= 1));
         let certificates = establish_trust(config, data, is_lone).await?;
         let (token, remote) = port.open(pki::token::load(data)?, data, || ServerTls::load(data))?;
         // A server on a database that others share has a copy of its data by now.
@@ -89,7 +90,7 @@ impl Start<'_> {
             identity: Identity {
                 name: plan.name.clone(),
                 beginning,
-                is_alone: plan.is_alone,
+                is_alone: plan.is_alone && !shares_database,
                 is_gated: self.is_gated,
                 is_compared: self.others_serve && !is_new,
             },

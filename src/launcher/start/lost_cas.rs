@@ -10,7 +10,7 @@ use crate::cluster::file;
 use crate::compression::Compression;
 use crate::config::Config;
 use crate::config::server_url::ServerUrl;
-use crate::datadir::DataDir;
+use crate::datadir::{DataDir, Datastore};
 use crate::datastore;
 use crate::durable;
 use crate::error::{AppError, ErrorReport, diagnostic};
@@ -46,6 +46,17 @@ diagnostic! { CasLost {
         servers are lost for good: {}", invocation.server("--cluster-reset")
     ),
 }}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the CAs of this server are gone from {}, and its token does not open the sealed CAs in its copy of the database", dir.display())]
+struct SharedCasLost {
+    dir: PathBuf,
+}
+
+diagnostic!(SharedCasLost => CaMissing(
+    "restore the directory from a backup; or move the data directory away, and start this server with the current token (quorate token show, \
+     on another server)"
+));
 
 /// Brings them back, if one is missing and there is data. To be called with the lock held and no etcd running, before other servers are asked.
 ///
@@ -108,6 +119,10 @@ async fn find(config: &Config, data: &DataDir) -> Result<bool, AppError> {
             log_recovered(&url.to_string());
             return Ok(true);
         }
+    }
+    // The record of a shared database omits stopped servers.
+    if data.datastore().is_some_and(Datastore::is_shared) {
+        return Err(SharedCasLost { dir: data.tls() }.into());
     }
     if record.member_count() > 1 {
         return Err(CasLost { dir: data.tls(), invocation: config.invocation.clone() }.into());

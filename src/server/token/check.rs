@@ -48,8 +48,12 @@ pub(super) async fn settle(
         let trust = Trust::load(&service.context, facts.cluster_id.clone()).await?;
         let listing = trust.list(client, opened).await?;
         let state = load_state(service).await?;
-        let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1);
+        let shares_database = service.context.binary.datastore.is_shared();
+        let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1 && !shares_database);
+        // On a shared database, a server can run indefinitely without any server that could give it the new token.
+        trust.token.set_revoked(shares_database && matches!(action, BootstrapAction::Outdated { .. }));
         let (record, is_new) = match &action {
+            BootstrapAction::OutdatedCas => return Err(TokenError::OutdatedCas),
             BootstrapAction::Replace { generation } => {
                 let record = seal(&trust, *generation).await?;
                 faults::point("bootstrap::sealed").map_err(system_error("store the sealed CAs"))?;
@@ -182,7 +186,7 @@ pub(super) async fn finish(service: &TokenService, rotation: PendingRotation) ->
     written.map_err(TokenError::NotWritten)
 }
 
-/// The token was rotated on another server: it is learned from any that has it.
+/// The token was rotated on another server: it is learned from the configuration, or from any server that has it.
 async fn learn(
     service: &TokenService,
     facts: &MemberFacts,
@@ -191,26 +195,50 @@ async fn learn(
     opened: &mut Option<OpenedRecord>,
 ) -> Result<(), TokenError> {
     publish(service, None);
+    let configured = service.context.config.token.as_ref().and_then(|token| pki::token::password_in(token).ok());
+    if let Some(password) = configured.filter(|password| *password != service.context.token.password())
+        && try_password(service, record, password, "configuration", opened).await?
+    {
+        return Ok(());
+    }
+    // Just after a start, the addresses of the other launchers may not have been read yet.
+    let members = service.cluster.present_members(facts).await.unwrap_or_else(|_| facts.member_list.clone());
     let mut last = None;
-    for member in facts.member_list.iter().filter(|member| member.id != facts.member_id) {
+    for member in members.iter().filter(|member| member.id != facts.member_id) {
         match ask_for_password(&service.cluster, member).await {
-            Ok(password) if opens(record, &password).await? => {
-                finish(service, PendingRotation::new(generation, record.seal.id(), &password)).await?;
-                *opened = None;
-                publish(service, Some(record.seal.clone()));
-                tracing::info!(
-                    event = "token-learned",
-                    from = member.name,
-                    generation,
-                    "the token was rotated while this server was away; it has the new one now"
-                );
-                return Ok(());
+            Ok(password) => {
+                if try_password(service, record, password, &member.name, opened).await? {
+                    return Ok(());
+                }
             }
-            Ok(_) => {}
             Err(why) => last = Some(why.to_report()),
         }
     }
     Err(TokenError::Outdated { generation, why: last })
+}
+
+/// Makes `password` this server's token if it opens the record, and returns whether it did. `from` names its source for the log.
+async fn try_password(
+    service: &TokenService,
+    record: &BootstrapRecord,
+    password: Secret,
+    from: &str,
+    opened: &mut Option<OpenedRecord>,
+) -> Result<bool, TokenError> {
+    if !opens(record, &password).await? {
+        return Ok(false);
+    }
+    let generation = record.generation;
+    finish(service, PendingRotation::new(generation, record.seal.id(), &password)).await?;
+    *opened = None;
+    publish(service, Some(record.seal.clone()));
+    tracing::info!(
+        event = "token-learned",
+        from,
+        generation,
+        "the token was rotated while this server was away; it has the new one now"
+    );
+    Ok(true)
 }
 
 /// True if this password opens the seal of the record.

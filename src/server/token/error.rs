@@ -35,6 +35,10 @@ pub enum TokenError {
         #[source]
         why: Option<ErrorReport>,
     },
+    #[error("the CAs of the cluster were replaced while this server was not running")]
+    OutdatedCas,
+    #[error("the server is not running")]
+    NotRunning,
     /// The transaction may have been carried out.
     #[error(
         "etcd did not answer whether the new token was stored; this server will check, and keeps the old token until then"
@@ -54,6 +58,11 @@ diagnostic! { TokenError [Pki, Worker, System] {
     Self::Unchanged => TokenUnchanged("choose another one, or omit --token-file for a random one"),
     Self::NotPresent => WrongToken,
     Self::Outdated { .. } => TokenOutdated("quorate token rotate, on any server of the cluster, if none of them has it any more"),
+    Self::OutdatedCas => CaForeign(
+        "stop quorate on this server, move its data directory away, and start it with the current token (quorate token show, on another \
+         server); it then gets the data and the CAs from the database"
+    ),
+    Self::NotRunning => ServerUnreachable("start it while another server is running; it then learns the new token"),
     Self::Undecided(_) => OutcomeUnknown("see which token is in use: quorate token show"),
     Self::Stopping => Stopping("see which token is in use: quorate token show"),
 }}

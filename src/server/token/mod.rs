@@ -25,6 +25,8 @@ pub use rotation::{adopt, rotate};
 
 /// How often it is looked whether the record is still there.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a server with an outdated token asks the other servers for the new token.
+const LEARN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Checks when etcd becomes healthy, and from time to time. Never returns before the server stops.
 pub async fn run(service: Arc<TokenService>) {
@@ -36,7 +38,10 @@ pub async fn run(service: Arc<TokenService>) {
         if health.wait_for(|health| matches!(health, Health::Healthy(_))).await.is_err() {
             return;
         }
-        match Box::pin(check::check(&service)).await {
+        let checked = Box::pin(check::check(&service)).await;
+        let pause =
+            if matches!(checked, Err(TokenError::Outdated { .. })) { period.min(LEARN_INTERVAL) } else { period };
+        match checked {
             Ok(()) => last.clear(),
             // It is not healthy any more: the health says why.
             Err(TokenError::NotReady(_)) => {}
@@ -48,7 +53,7 @@ pub async fn run(service: Arc<TokenService>) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(about(period)) => {}
+            () = tokio::time::sleep(about(pause)) => {}
             () = service.check_now.notified() => {}
             // Only a change made elsewhere: a rotation has done everything itself.
             _ = token.changed() => {}

@@ -12,7 +12,9 @@ use crate::job::blocking;
 use crate::pki::bootstrap::{BootstrapRecord, PREFIX, RecordKey};
 use crate::pki::kdf::PasswordKey;
 use crate::pki::seal::Seal;
+use crate::pki::token::has_had_authority;
 use crate::pki::token_holder::CurrentToken;
+use crate::pki::token_state::TokenState;
 use crate::pki::{CaBundle, PkiError};
 use crate::plan::bootstrap::{FoundRecord, RecordContent};
 use crate::server::cluster::service::ClusterService;
@@ -26,6 +28,7 @@ pub(super) struct Trust {
     pub(super) key: RecordKey,
     pub(super) cluster_id: String,
     pub(super) token: Arc<CurrentToken>,
+    shares_database: bool,
 }
 
 /// A record that the present token opens: it need not be opened again while neither changes.
@@ -56,7 +59,14 @@ impl Trust {
         let of_bundle = data.clone();
         let bundle = blocking(move || CaBundle::load(&of_bundle)).await??;
         let key = RecordKey::of(&bundle)?;
-        Ok(Self { data, bundle, key, cluster_id, token: context.token.current() })
+        Ok(Self {
+            data,
+            bundle,
+            key,
+            cluster_id,
+            token: context.token.current(),
+            shares_database: context.binary.datastore.is_shared(),
+        })
     }
 
     /// What a value is; a record of this cluster comes with it.
@@ -67,7 +77,9 @@ impl Trust {
         opened: &mut Option<OpenedRecord>,
     ) -> Result<(RecordContent, Option<BootstrapRecord>), TokenError> {
         let foreign = Ok((RecordContent::Foreign, None));
-        let Some(record) = BootstrapRecord::read(value, &self.key) else { return foreign };
+        let Some(record) = BootstrapRecord::read(value, &self.key) else {
+            return Ok((self.classify_unverified(value).await?, None));
+        };
         if record.cluster_id != self.cluster_id || key_of(&record.seal.id()) != key {
             return foreign;
         }
@@ -102,6 +114,22 @@ impl Trust {
                 foreign
             }
         }
+    }
+
+    /// Classifies a record that was not written with this server's CAs. An etcd member with retired CAs cannot reach its cluster, but a
+    /// server of a shared database still can, and must not overwrite the current CAs.
+    async fn classify_unverified(&self, value: &[u8]) -> Result<RecordContent, TokenError> {
+        let is_of_cluster = |record: &BootstrapRecord| self.shares_database && record.cluster_id == self.cluster_id;
+        let Some(record) = BootstrapRecord::unverified(value).filter(is_of_cluster) else {
+            return Ok(RecordContent::Foreign);
+        };
+        let (data, password, own_key) = (self.data.clone(), self.token.password(), self.bundle.server.key.clone());
+        let is_newer = blocking(move || match record.seal.open(password.reveal()) {
+            Ok(bundle) => Ok(bundle.server.key != own_key && !has_had_authority(&data, &bundle.server.certificate)?),
+            Err(PkiError::SealClosed) => Ok(record.generation > TokenState::load(&data)?.generation),
+            Err(_) => Ok::<_, PkiError>(false),
+        });
+        Ok(if is_newer.await?? { RecordContent::NewerCas } else { RecordContent::Foreign })
     }
 
     /// Reads all of it.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::api::token::{AdoptRequest, NotifiedServer, RotatedToken};
-use crate::error::{AppError, system_error};
+use crate::error::{AppError, ErrorReport, system_error};
 use crate::etcd::client::MemberFacts;
 use crate::faults;
 use crate::job::{WorkerPanicked, blocking};
@@ -14,8 +14,10 @@ use crate::pki;
 use crate::pki::bootstrap::PREFIX;
 use crate::pki::token_holder::TokenHolder;
 use crate::pki::token_state::{PendingRotation, TokenState};
+use crate::plan::bootstrap::{self, BootstrapAction};
 use crate::plan::membership::ListedMember;
 use crate::secret::Secret;
+use crate::server::cluster::roster;
 use crate::server::token::check::{TIMEOUT, finish, load_state, opens, publish, seal, settle, write_state};
 use crate::server::token::error::TokenError;
 use crate::server::token::record::{TokenService, Trust, key_of};
@@ -53,6 +55,9 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
     let mut trust = Trust::load(&service.context, facts.cluster_id.clone()).await?;
     let listing = trust.list(&mut client, &mut opened).await?;
     let state = load_state(service).await?;
+    if bootstrap::plan(state.generation, &listing.found, false) == BootstrapAction::OutdatedCas {
+        return Err(TokenError::OutdatedCas);
+    }
     let newest = listing.records.iter().map(|(_, record)| record.generation).max().unwrap_or(0);
     let generation = newest.max(state.generation).saturating_add(1);
     // Sealed with the new token.
@@ -84,10 +89,14 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
     Ok((password, facts))
 }
 
-/// Notifies all other members at once.
+/// Notifies all other members at once. The result also lists the stopped servers of a shared database.
 async fn notify(service: &Arc<TokenService>, facts: &MemberFacts, password: &Secret) -> Vec<NotifiedServer> {
     // One that has just left does not get it, and is not listed as one that will.
     let members = service.cluster.present_members(facts).await.unwrap_or_else(|_| facts.member_list.clone());
+    let stopped = roster::stopped_nodes(&service.context, &members).await.unwrap_or_else(|error| {
+        crate::log_failure!(warn, ErrorReport::of(&error), "cannot list the servers that are not running");
+        Vec::new()
+    });
     let others: Vec<ListedMember> = members.into_iter().filter(|member| member.id != facts.member_id).collect();
     // One that has it already, or learns it now, checks it with what is in etcd.
     let request = AdoptRequest { password: password.reveal().to_owned() };
@@ -101,6 +110,8 @@ async fn notify(service: &Arc<TokenService>, facts: &MemberFacts, password: &Sec
         name: if member.name.is_empty() { member.peer_urls.join(",") } else { member.name },
     };
     let mut servers: Vec<NotifiedServer> = others.into_iter().map(notified).collect();
+    let not_running = || Some(ErrorReport::of(&TokenError::NotRunning));
+    servers.extend(stopped.into_iter().map(|node| NotifiedServer { name: node.clone(), node, failure: not_running() }));
     servers.sort_by(|left, right| left.name.cmp(&right.name));
     for NotifiedServer { name, failure, .. } in &servers {
         if let Some(why) = failure {
