@@ -79,6 +79,16 @@ pub struct RestorePlan {
     /// What is to be known of it.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// Present if the datastore is a shared database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sharing: Option<SharingServers>,
+}
+
+/// The node names of the other servers of a shared database. They load the restored data from the database.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharingServers {
+    pub running: Vec<String>,
+    pub stopped: Vec<String>,
 }
 
 /// How far a server is.
@@ -95,6 +105,9 @@ pub struct StepProgress {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RestoreOutcome {
     pub operation: Option<String>,
+    /// When it was ordered (RFC 3339).
+    #[serde(default)]
+    pub started: Option<String>,
     /// The nodes that take part.
     #[serde(default)]
     pub nodes: Vec<String>,

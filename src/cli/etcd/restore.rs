@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::api::members::MemberRole;
-use crate::api::restore_all::{DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole};
+use crate::api::restore_all::{
+    DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers,
+};
 use crate::api::status::ServerStatus;
 use crate::cli::etcd::progress::ServersProgress;
 use crate::cli::etcd_snapshot::context;
@@ -28,6 +30,8 @@ const POLL: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long all servers may take without any change.
 const STALL: Duration = Duration::from_secs(600);
+/// How long the command waits for the next server of a shared database to load the restored data.
+const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The ID that stands for the last restore.
 const LAST: &str = "last";
 const UNKNOWN: &str = "it is not known whether the restore was cancelled; see quorate status";
@@ -146,8 +150,14 @@ pub(super) fn run(
         let outcome = decide(target, operation, Decision::Commit, &args.exclude)?;
         let expected = outcome.nodes.len().saturating_sub(args.exclude.len());
         let progress = ServersProgress::start(target);
-        let awaited = Awaited { servers: expected, what: "restored the snapshot", timeout: unknown_size_timeout() };
-        return finish(target, args, outcome.operation.as_deref(), progress, &awaited);
+        let awaited = AwaitedRestore {
+            operation: outcome.operation,
+            voters: expected,
+            sharing: SharingServers::default(),
+            what: "restored the snapshot".into(),
+            timeout: unknown_size_timeout(),
+        };
+        return finish(target, args, progress, &awaited);
     }
     if let Some(operation) = args.undo.as_ref().filter(|_| !args.dry_run) {
         confirm::confirm(
@@ -190,8 +200,14 @@ pub(super) fn run(
     }
     let expected = plan.servers.iter().filter(|server| server.role != RestoreRole::Excluded).count();
     let what = format!("restored {}", escape_control(&plan.snapshot));
-    let awaited = Awaited { servers: expected, what: &what, timeout: timeout::scaled(STALL, plan.db_size) };
-    finish(target, args, plan.operation.as_deref(), progress, &awaited)
+    let sharing = plan.sharing.unwrap_or_default();
+    let timeout = timeout::scaled(STALL, plan.db_size);
+    finish(
+        target,
+        args,
+        progress,
+        &AwaitedRestore { operation: plan.operation, voters: expected, sharing, what, timeout },
+    )
 }
 
 /// Lets a server take over a restore that is not decided.
@@ -218,45 +234,71 @@ fn is_undone_before_it_stays(target: &ControlTarget, operation: &str) -> Result<
     Ok(wait_for_decision(target, outcome.operation.as_deref(), unknown_size_timeout())?.0 == Decision::RollBack)
 }
 
-/// The end of a restore, as the command waits for it.
-struct Awaited<'a> {
-    /// The number of servers that take part.
-    servers: usize,
-    /// What to report as done.
-    what: &'a str,
-    /// How long the servers may work without a visible change.
-    timeout: Duration,
-}
-
 /// The timeout for a restore that another command has started. It allows for etcd's largest recommended database.
 fn unknown_size_timeout() -> Duration {
     timeout::scaled(STALL, 8 << 30)
+}
+
+/// A restore that has begun, and the servers that should end up with its data.
+struct AwaitedRestore {
+    operation: Option<String>,
+    /// The number of servers that build the restored data themselves.
+    voters: usize,
+    sharing: SharingServers,
+    /// The beginning of the summary.
+    what: String,
+    /// How long the servers may work without a visible change.
+    timeout: Duration,
 }
 
 /// Waits for the end, and shows it.
 fn finish(
     target: &ControlTarget,
     args: &Args,
-    operation: Option<&str>,
     progress: ServersProgress,
-    awaited: &Awaited<'_>,
+    awaited: &AwaitedRestore,
 ) -> Result<Exit, AppError> {
-    let Awaited { servers: expected, what, timeout } = *awaited;
-    let (decision, failure) = wait_for_decision(target, operation, timeout)?;
+    let (decision, failure) = wait_for_decision(target, awaited.operation.as_deref(), awaited.timeout)?;
     drop(progress);
     if decision == Decision::RollBack {
         return Err(failure.unwrap_or_else(|| ErrorReport::of(&NotFollowed::RolledBack)).into());
     }
-    let status = wait_for_voters(target, expected, timeout)?;
+    let status = wait_for_voters(target, awaited)?;
     interrupt::explain("");
-    if !output::structured(&status.servers, args.output)? {
-        output::print_stdout(&format!(
-            "{}{what} on {}; the previous data is kept on each of them (quorate status)\n",
-            servers::text(&status.servers, status.size, output::WIDTH),
-            plural(status.servers.len(), "server"),
-        ))?;
+    if output::structured(&status.servers, args.output)? {
+        return Ok(Exit::Done);
     }
+    let table = servers::text(&status.servers, status.size, output::WIDTH);
+    let summary = if status.datastore.is_shared() {
+        output::wrap_text(&shared_summary(&status, awaited), 2, output::WIDTH)
+    } else {
+        let servers = plural(status.servers.len(), "server");
+        format!("{} on {servers}; the previous data is kept on each of them (quorate status)", awaited.what)
+    };
+    output::print_stdout(&format!("{table}{summary}\n"))?;
     Ok(Exit::Done)
+}
+
+fn is_serving(status: &ServerStatus, node: &str) -> bool {
+    status.servers.iter().any(|server| server.node == node && server.role != MemberRole::Unreachable)
+}
+
+fn shared_summary(status: &ServerStatus, awaited: &AwaitedRestore) -> String {
+    let SharingServers { running, stopped } = &awaited.sharing;
+    let pending: Vec<&str> =
+        running.iter().chain(stopped).map(String::as_str).filter(|node| !is_serving(status, node)).collect();
+    let mut text = format!(
+        "{} in the shared database, and on {} of {}. The previous data is kept on {}, so an undo must be run there.",
+        awaited.what,
+        status.size.reachable,
+        plural(status.size.reachable + pending.len(), "server"),
+        escape_control(&status.node),
+    );
+    if !pending.is_empty() {
+        let pending = escape_control(&pending.join(", "));
+        let _ = write!(text, " These servers load the data when they next reach the database: {pending}.");
+    }
+    text
 }
 
 /// A path is relative to the working directory of the command, not of the server.
@@ -292,6 +334,14 @@ fn describe(plan: &RestorePlan) -> String {
             server.free.map(|free| format!("; needs {}, {} free", format_bytes(server.needed), format_bytes(free)));
         let _ = writeln!(text, "  {:<20} {what}{}", escape_control(&server.node), room.unwrap_or_default());
     }
+    if let Some(SharingServers { running, stopped }) = &plan.sharing {
+        for (nodes, when) in [(running, ""), (stopped, " when it is started")] {
+            for node in nodes {
+                let _ =
+                    writeln!(text, "  {:<20} loads the restored data from the database{when}", escape_control(node));
+            }
+        }
+    }
     for note in &plan.notes {
         let _ = writeln!(text, "note: {}", escape_control(note));
     }
@@ -317,8 +367,9 @@ fn wait_for_decision(
     Err(NotFollowed::Undecided(timeout).into())
 }
 
-/// Waits until `expected` servers vote.
-fn wait_for_voters(target: &ControlTarget, expected: usize, timeout: Duration) -> Result<ServerStatus, AppError> {
+/// Waits until the restoring servers vote. It also waits for the other servers of a shared database, but succeeds without them.
+fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<ServerStatus, AppError> {
+    let (expected, timeout, sharing) = (awaited.voters, awaited.timeout, &awaited.sharing.running);
     let runtime = runtime()?;
     let mut seen = Vec::new();
     let mut changed = clock::monotonic();
@@ -340,7 +391,8 @@ fn wait_for_voters(target: &ControlTarget, expected: usize, timeout: Duration) -
         let is_voter = |(_, role, is_learner): &&(String, MemberRole, bool)| {
             !is_learner && matches!(role, MemberRole::Leader | MemberRole::Voter)
         };
-        if seen.iter().filter(is_voter).count() >= expected {
+        let is_loaded = sharing.iter().all(|node| is_serving(&status, node)) || changed.elapsed() >= SHARING_TIMEOUT;
+        if seen.iter().filter(is_voter).count() >= expected && is_loaded {
             return Ok(status);
         }
     }

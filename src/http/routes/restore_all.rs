@@ -14,7 +14,8 @@ use crate::http::remote::session::Session;
 use crate::http::routes::snapshots::only_here;
 use crate::http::routes::stream::{self, Asked, OnDisconnect};
 use crate::job::{blocking, blocking_future};
-use crate::server::restore_all::{self, elsewhere, prepare, undo};
+use crate::plan::vote::Decision;
+use crate::server::restore_all::{self, elsewhere, prepare, sharing, undo};
 use crate::server::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect = OnDisconnect { gone: "a restore that has not begun is cancelled", stopping: None };
@@ -39,7 +40,12 @@ pub async fn outcome(State(state): State<Arc<ServerState>>) -> Response {
 }
 
 pub async fn decide(State(state): State<Arc<ServerState>>, Asked(request): Asked<DecideRequest>) -> Response {
-    stream::stream_response(state, ON_DISCONNECT, |state, _| async move { state.restore.decide(request).await })
+    stream::stream_response(state, ON_DISCONNECT, |state, _| async move {
+        if request.decision == Decision::RollBack {
+            sharing::check_undo(&state, &request.operation).await?;
+        }
+        state.restore.decide(request).await
+    })
 }
 
 /// The response to the request that began the restore says whether it was in time.

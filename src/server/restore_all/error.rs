@@ -26,6 +26,12 @@ pub enum RestoreRefusal {
     NoDataFromBefore { operation: String },
     #[error("the restore {operation} was not completed, so the previous data is in use")]
     NothingToUndo { operation: String },
+    #[error("the restore {operation} was ordered on {node}, and only that server has the data from before it")]
+    OrderedElsewhere { node: String, operation: String },
+    #[error(
+        "this server has no record of the restore; on a shared database, only the server that ran a restore can undo it"
+    )]
+    NotOrderedHere,
 }
 
 fn unknown(operation: &str) -> String {
@@ -59,6 +65,10 @@ diagnostic! { RestoreRefusal {
     ),
     Self::DataDiffers { .. } => RestoreCheckFailed("run the same version of quorate on all servers, and try again"),
     Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status"),
+    Self::OrderedElsewhere { node, operation } => OperationUnknown("on {node}: quorate etcd snapshot-restore --undo {operation}"),
+    Self::NotOrderedHere => OperationUnknown(
+        "run this command on the server that ran the restore; quorate status lists the previous data there"
+    ),
     Self::NoDataFromBefore { .. } => NoEarlierData(
         "restore the newest snapshot from before it (quorate etcd-snapshot ls); etcd-old-retention says how much is kept"
     ),

@@ -11,6 +11,7 @@ mod interrupted;
 mod participants;
 pub mod prepare;
 pub mod service;
+pub mod sharing;
 pub mod undo;
 pub mod vote;
 
@@ -85,6 +86,9 @@ async fn coordinate(
     let _downloads = Downloads(&state.context.data);
     state.restore.clear_progress();
     progress("asking the other servers", 0, 0);
+    if let Some(operation) = &request.undo {
+        sharing::check_undo(state, operation).await?;
+    }
     let Participants { members, servers, excluded, free } = participants::find(state, &request.exclude).await?;
     let (path, manifest) = tokio::select! {
         found = source(state, request, &servers, job, progress.clone()) => found?,
@@ -106,18 +110,10 @@ async fn coordinate(
     let excluded =
         excluded.into_iter().map(|node| RestoreServer { node, role: RestoreRole::Excluded, free: None, needed: 0 });
     let roles: Vec<RestoreServer> = restoring.chain(excluded).collect();
-    if let Some(full) = roles.iter().find(|server| server.free.is_some_and(|free| free < server.needed)) {
-        return Err(RestoreRefusal::NoRoom {
-            node: full.node.clone(),
-            free: full.free.unwrap_or_default(),
-            needed: full.needed,
-            is_alone: roles.len() == 1,
-        }
-        .into());
-    }
-    let is_shared = state.context.binary.datastore.is_shared();
+    check_room(&roles)?;
+    let sharing = sharing::servers(state).await;
     let for_others =
-        is_shared.then(|| "the other servers take over the data from the database that they share".to_owned());
+        sharing.as_ref().map(|_| "the other servers take over the data from the database that they share".to_owned());
     let mut plan = RestorePlan {
         operation: None,
         snapshot: if request.undo.is_some() { FROM_BEFORE.into() } else { path.display().to_string() },
@@ -127,6 +123,7 @@ async fn coordinate(
         servers: roles,
         dropped: DroppedLeases::default(),
         notes: note.into_iter().chain(for_others).collect(),
+        sharing,
     };
     let is_undo = request.undo.is_some();
     let keeps_leases = request.keep_leases || is_undo;
@@ -182,6 +179,19 @@ async fn coordinate(
             Err(failure)
         }
     }
+}
+
+/// Refuses the restore if a server is known to lack the disk space for it.
+fn check_room(servers: &[RestoreServer]) -> Result<(), RestoreRefusal> {
+    let Some(full) = servers.iter().find(|server| server.free.is_some_and(|free| free < server.needed)) else {
+        return Ok(());
+    };
+    Err(RestoreRefusal::NoRoom {
+        node: full.node.clone(),
+        free: full.free.unwrap_or_default(),
+        needed: full.needed,
+        is_alone: servers.len() == 1,
+    })
 }
 
 /// The data that is restored: from before a restore, or a snapshot, wherever it is.

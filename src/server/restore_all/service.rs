@@ -203,11 +203,11 @@ impl RestoreService {
         let Some(record) = self.record().await? else {
             return Ok(RestoreOutcome { progress, ..RestoreOutcome::default() });
         };
-        let VoteRecord { operation, participants, voter, failure, .. } = record;
+        let VoteRecord { operation, started, participants, voter, failure, .. } = record;
         // Until clients are let in, it is not done here.
         let decision = voter.decided.filter(|_| !self.is_undecided());
         let nodes = participants.into_keys().collect();
-        Ok(RestoreOutcome { operation: Some(operation), nodes, progress, decision, failure })
+        Ok(RestoreOutcome { operation: Some(operation), started: Some(started), nodes, progress, decision, failure })
     }
 
     /// What a server does for the restore that this one coordinates.
