@@ -147,7 +147,18 @@ fn print_done(report: &RecoveryReport) -> String {
         n => format!(", which had {n} members,"),
     };
     let from = report.from.as_deref().map(path).unwrap_or_default();
+    let is_shared = report.datastore.is_shared();
     line(match act {
+        OperationKind::Reset if is_shared => {
+            format!("The {} database now has the data of this server.", report.datastore)
+        }
+        OperationKind::Restore if is_shared => {
+            format!("The snapshot {from} is restored into the {} database.", report.datastore)
+        }
+        OperationKind::Migration if is_shared => format!(
+            "The data is in {} now, with all keys, revisions and leases. Other servers can join with the same datastore-endpoint and token.",
+            report.datastore
+        ),
         OperationKind::Reset => format!(
             "The cluster{members} is reset: this server is the only member of a new cluster with the same data."
         ),
@@ -208,7 +219,7 @@ fn print_done(report: &RecoveryReport) -> String {
     if let Some(way_back) = way_back(report) {
         line(way_back);
     }
-    if report.members_before > 1 && !report.has_new_cas {
+    if report.members_before > 1 && !report.has_new_cas && !is_shared {
         line(of_others(report, act));
     }
     text

@@ -156,7 +156,14 @@ async fn reset(
     let serving = report.returns_to.as_deref().map(|cluster| consent.serving(cluster)).unwrap_or_default();
     let report = without_members(report, source_datastore, target_datastore);
     let invocation = config.invocation.clone();
-    Ok(RecoveryReport { silent: consent.silent, serving, needed_etcd, invocation, ..report })
+    Ok(RecoveryReport {
+        silent: consent.silent,
+        serving,
+        needed_etcd,
+        invocation,
+        datastore: target_datastore,
+        ..report
+    })
 }
 
 /// Refuses a reset or migration that would drop what other servers have written to a shared database.
