@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::api::members::MemberRole;
+use crate::api::status::ServerView;
 use crate::cli::locate::{Intent, locate};
 use crate::cli::request::block_on;
 use crate::cli::{output, status};
@@ -43,8 +45,15 @@ impl Access {
         let (endpoints, etcd_binary) = match block_on(status::fetch(&data, REQUEST_TIMEOUT))? {
             Ok(status) => {
                 // A server of an earlier version, which runs until it is restarted, names only its own.
-                let urls =
+                let mut urls =
                     if status.client_urls.is_empty() { vec![status.local_client_url] } else { status.client_urls };
+                // A server that has lost the shared database still accepts connections, so clients would keep sending it requests.
+                if status.datastore.is_shared() {
+                    let is_down = |server: &&ServerView| !server.is_self && server.role == MemberRole::Unreachable;
+                    urls.retain(|url| {
+                        !status.servers.iter().filter(is_down).any(|server| server.client_urls.contains(url))
+                    });
+                }
                 (urls, Some(PathBuf::from(status.etcd.binary)))
             }
             // If the launcher hangs, access to etcd is even more important.
