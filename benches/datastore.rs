@@ -184,7 +184,11 @@ struct Kine {
 impl Kine {
     /// With the certificates of this server; `None` if there is no kine.
     fn start(endpoint: &str, of: &Access) -> Option<Self> {
-        let program = Path::new("target/tools/kine/kine").canonicalize().ok()?;
+        const PROGRAM: &str = "target/tools/kine/kine";
+        let Ok(program) = Path::new(PROGRAM).canonicalize() else {
+            println!("SKIPPED: {PROGRAM} is missing, so the following results are not compared with kine");
+            return None;
+        };
         let (ports, dir) = (Ports::claim(), tempfile::tempdir().unwrap());
         let (address, tls) = (format!("127.0.0.1:{}", ports.client()), of.tls.display());
         let process = Command::new(program)
@@ -258,39 +262,54 @@ fn load(server: &Server, run: usize, clients: usize, writes: u64, watchers: usiz
             connections.push(server.access.connect_for(10 * TIME).await.unwrap());
         }
         let mut watching = tokio::task::JoinSet::new();
-        for number in 0..watchers {
+        let events: Vec<_> = (0..watchers).map(|_| Arc::new(AtomicU64::new(0))).collect();
+        for (number, events) in events.iter().cloned().enumerate() {
             let mut client = connections[number % connections.len()].clone();
             let mut stream = client.watch("/load/", Some(WatchOptions::new().with_prefix())).await.unwrap();
-            watching.spawn(async move { while let Ok(Some(_)) = stream.message().await {} });
+            // The first response confirms that the watch exists.
+            stream.message().await.unwrap();
+            watching.spawn(async move {
+                while let Ok(Some(response)) = stream.message().await {
+                    events.fetch_add(response.events().len() as u64, Ordering::Relaxed);
+                }
+            });
         }
         let (before, begun) = (processor_time(server.pid), Instant::now());
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..clients {
             let (client, requests) = (connections[number / CLIENTS_PER_CONNECTION].clone(), requests.clone());
-            let prefix = format!("/load/{clients}-{writes}-{run}/{number}/");
+            let prefix = format!("/load/{clients}-{writes}-{watchers}-{run}/{number}/");
             tasks.spawn(client_of(client, prefix, writes, begun, requests));
         }
-        tasks.join_all().await;
+        let created: u64 = tasks.join_all().await.into_iter().sum();
+        // Delivering the events is part of the work, and a server that drops them must not look fast.
+        while let Some(seen) = events.iter().map(|seen| seen.load(Ordering::Relaxed)).find(|seen| *seen < created) {
+            assert!(begun.elapsed() < 10 * TIME, "a watcher of {} got {seen} of {created} events", server.name);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         let (took, cost) = (begun.elapsed().as_secs_f64(), processor_time(server.pid) - before);
         let done = f64::from(u32::try_from(requests.load(Ordering::Relaxed)).unwrap());
         Sample { rate: done / took, cost: cost * 1e6 / done }
     })
 }
 
-async fn client_of(mut client: Client, prefix: String, writes: u64, begun: Instant, requests: Arc<AtomicU64>) {
-    let mut key = format!("{prefix}0");
+/// Returns the number of keys that it created.
+async fn client_of(mut client: Client, prefix: String, writes: u64, begun: Instant, requests: Arc<AtomicU64>) -> u64 {
+    let (mut key, mut created) = (format!("{prefix}0"), 0);
     for number in 0u64.. {
         if begun.elapsed() > TIME {
-            return;
+            break;
         }
         if number * 37 % 100 < writes {
             key = format!("{prefix}{number}");
             create(&mut client, &key).await;
+            created += 1;
         } else {
             client.get(key.as_str(), None).await.unwrap();
         }
         requests.fetch_add(1, Ordering::Relaxed);
     }
+    created
 }
 
 async fn create(client: &mut Client, key: &str) {
