@@ -6,10 +6,13 @@ mod disks;
 mod endpoints;
 mod history;
 mod large;
+mod limits;
+mod operations;
 mod peers;
 mod released;
 mod settings;
 pub mod shared;
+mod streams;
 mod wal;
 
 use std::fs;
@@ -440,7 +443,8 @@ fn what_one_file_cannot_do_is_refused_with_the_reason() {
 /// A watcher that does not read costs the server little, and gets everything when it does.
 #[test]
 fn a_slow_watcher_gets_every_event_later() {
-    const EVENTS: i64 = 3000;
+    const EVENTS: i64 = 500;
+    const VALUE_KIB: i64 = 256;
     let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
@@ -448,12 +452,23 @@ fn a_slow_watcher_gets_every_event_later() {
     access
         .ask(async |_| {
             let mut client = access.connect_for(10 * DEADLINE).await.unwrap();
+            let value = vec![b'x'; usize::try_from(VALUE_KIB << 10).unwrap()];
+            // The same writes without a watcher fill the server's caches, and show how much memory it needs anyway.
+            for number in 0..EVENTS {
+                client.put(format!("unwatched/{}", number % 10), value.clone(), None).await.unwrap();
+            }
+            let without_watcher = peak_kib(&node);
+            // On a connection of its own, so that its unread events do not hold up the responses to the writes.
+            let mut watcher = access.connect_for(10 * DEADLINE).await.unwrap();
             let mut stream =
-                client.watch("slow/", Some(WatchOptions::new().with_prefix().with_prev_key())).await.unwrap();
-            let value = vec![b'x'; 16 << 10];
+                watcher.watch("slow/", Some(WatchOptions::new().with_prefix().with_prev_key())).await.unwrap();
+            stream.message().await.unwrap();
             for number in 0..EVENTS {
                 client.put(format!("slow/{}", number % 10), value.clone(), None).await.unwrap();
             }
+            let (grown, unread) = (peak_kib(&node) - without_watcher, (EVENTS * VALUE_KIB).unsigned_abs());
+            println!("the server grew by {grown} KiB for {unread} KiB of unread events");
+            assert!(grown < unread / 2, "the server may have buffered the events");
             let (mut seen, mut last) = (0, 0);
             while seen < EVENTS {
                 let message = tokio::time::timeout(DEADLINE, stream.message()).await.unwrap().unwrap().unwrap();
@@ -468,8 +483,6 @@ fn a_slow_watcher_gets_every_event_later() {
             Some(())
         })
         .unwrap();
-    let peak = peak_kib(&node);
-    assert!(peak < 400 << 10, "{peak} KiB for {} MiB of events", EVENTS * 16 / 1024);
     node.stop();
 }
 
@@ -502,7 +515,11 @@ fn lists_of_everything_share_the_memory() {
         Some(found)
     });
     // One that waits for too long is refused, as etcd does with too many.
-    for answer in found.unwrap() {
+    let found = found.unwrap();
+    // Two lists fit into the memory at once, so a third proves that the memory is released and reused.
+    let answered = found.iter().filter(|answer| answer.is_ok()).count();
+    assert!(answered >= 3, "only {answered} of {CLIENTS} lists were answered");
+    for answer in found {
         match answer {
             Ok(count) => assert_eq!(count, KEYS),
             Err(error) => assert!(error.to_string().contains("too many requests"), "{error}"),
@@ -574,7 +591,11 @@ fn a_cold_copy_and_the_token_start_on_another_machine() {
 
 /// The most memory that the server over SQLite has had.
 fn peak_kib(node: &Node) -> u64 {
-    let memory = fs::read_to_string(format!("/proc/{}/status", node.child_pid().unwrap())).unwrap();
+    peak_kib_of(node.child_pid().unwrap())
+}
+
+fn peak_kib_of(pid: i32) -> u64 {
+    let memory = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let peak = memory.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     peak.trim().trim_end_matches(" kB").parse().unwrap()
 }

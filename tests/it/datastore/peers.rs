@@ -1,5 +1,6 @@
 //! A real etcd and the server over SQLite, next to each other on plain HTTP, and a client of their JSON gateway.
 
+use std::fmt::Display;
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -26,7 +27,11 @@ impl Peer {
     }
 
     pub fn sqlite() -> Self {
-        Self::start(executable(), &["etcd-over-sql"], &[])
+        Self::sqlite_with(&[])
+    }
+
+    pub fn sqlite_with(flags: &[&str]) -> Self {
+        Self::start(executable(), &["etcd-over-sql"], flags)
     }
 
     /// One of several servers on a database.
@@ -65,11 +70,11 @@ impl Peer {
 
     /// The HTTP status and the answer to a request.
     #[track_caller]
-    pub fn call(&mut self, path: &str, body: &Value) -> (u16, Value) {
+    pub fn call(&mut self, path: &str, body: &impl Display) -> (u16, Value) {
         self.ask(path, body).unwrap_or_else(|| panic!("no answer to {path} {body}"))
     }
 
-    fn ask(&mut self, path: &str, body: &Value) -> Option<(u16, Value)> {
+    fn ask(&mut self, path: &str, body: &impl Display) -> Option<(u16, Value)> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => BufReader::new(TcpStream::connect(("127.0.0.1", self.port)).ok()?),
@@ -81,11 +86,37 @@ impl Peer {
 
     /// A stream of answers, a line each. The end of the request does not end it.
     pub fn stream(&self, path: &str, body: &str) -> BufReader<TcpStream> {
+        self.send(&format!("POST /v3/{path}"), "", body)
+    }
+
+    /// Sends a request on a new connection. `target` is its method and path, and each line of `headers` ends with CRLF.
+    pub fn send(&self, target: &str, headers: &str, body: &str) -> BufReader<TcpStream> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         connection.set_read_timeout(Some(DEADLINE)).unwrap();
         let length = body.len();
-        write!(connection, "POST /v3/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}").unwrap();
+        let request = format!("{target} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
+        connection.write_all(request.as_bytes()).unwrap();
         BufReader::new(connection)
+    }
+
+    /// Like [`Self::send`], but returns the HTTP status and the body of the response.
+    pub fn request(&self, target: &str, headers: &str, body: &str) -> (u16, String) {
+        read_response(&mut self.send(target, headers, body)).unwrap()
+    }
+
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+
+    pub fn pid(&self) -> i32 {
+        self.process.id().cast_signed()
+    }
+
+    /// Runs `test` with a gRPC client.
+    pub fn with_client(&self, test: impl AsyncFnOnce(&mut etcd_client::Client)) {
+        tokio::runtime::Runtime::new().unwrap().block_on(Box::pin(async {
+            test(&mut etcd_client::Client::connect([self.url()], None).await.unwrap()).await;
+        }));
     }
 }
 
@@ -102,11 +133,15 @@ fn line(connection: &mut impl std::io::BufRead) -> Option<String> {
     Some(line.trim_end().to_owned())
 }
 
-fn exchange(connection: &mut BufReader<TcpStream>, path: &str, body: &Value) -> Option<(u16, String)> {
+fn exchange(connection: &mut BufReader<TcpStream>, path: &str, body: &impl Display) -> Option<(u16, String)> {
     let body = body.to_string();
     let length = body.len();
     let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}");
     connection.get_mut().write_all(head.as_bytes()).ok()?;
+    read_response(connection)
+}
+
+fn read_response(connection: &mut BufReader<TcpStream>) -> Option<(u16, String)> {
     let status = line(connection)?.split(' ').nth(1)?.parse().ok()?;
     let mut length = None;
     loop {

@@ -126,7 +126,13 @@ fn servers_share_a_database(kind: Kind) {
     // Snapshots are those of an etcd.
     let saved = one.quorate(&["etcd-snapshot", "save", "--wait", "-o", "json"]);
     let saved: serde_json::Value = serde_json::from_str(saved.succeeds()).unwrap();
-    assert!(saved["name"].as_str().is_some());
+    let path = one.server_dir().join("db/snapshots").join(saved["name"].as_str().unwrap());
+    let mut etcd = Node::new(&Etcd::usual());
+    super::restore(&etcd, path.to_str().unwrap());
+    etcd.start_ready();
+    assert_eq!(etcd.status_json()["datastore"], "etcd");
+    assert!(etcd.etcdctl(&["get", "later", "--print-value-only"]).ends_with("0059\n"));
+    etcd.stop();
     let mut stranger = server(&database, "n4", "token: another-long-password\n");
     stranger.run_server().fails(Code::WrongToken, &[]);
     stranger = server(&database, "n4", "");
