@@ -22,13 +22,16 @@ use crate::server::rolling::{RollingService, certificates};
 
 /// How long another server may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopped server may remain in the member list of a shared database.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Orders an operation on all servers, and returns when each has its part in it. With a dry run nothing is ordered.
 ///
 /// # Errors
 /// If a member does not serve, or another operation is in progress. Nothing is begun then.
 pub async fn order(service: &RollingService, request: &RollingRequest) -> Result<RollingStatus, AppError> {
-    let view = service.members.view().await?;
+    let view = settled_view(service).await?;
     // For every member, the others must be able to serve in its place.
     if let Some(why) = view.members.iter().find_map(|member| obstacle(&view.members, member.id())) {
         return Err(RollingRefusal::Unfit(why).into());
@@ -81,6 +84,20 @@ pub async fn order(service: &RollingService, request: &RollingRequest) -> Result
         "an operation on all servers begins, one after the other"
     );
     status(service).await
+}
+
+/// Returns the members. On a shared database, it first waits until each member responds or has left the list. A datastore that has just
+/// restarted, as it does between the steps of a CA rotation, lists recently stopped servers again until it has timed their heartbeats.
+async fn settled_view(service: &RollingService) -> Result<ClusterView, AppError> {
+    let begun = clock::monotonic();
+    loop {
+        let view = service.members.view().await?;
+        let may_leave = |member: &Member| member.shares_database && member.report.is_none();
+        if !view.members.iter().any(may_leave) || begun.elapsed() >= UNLISTED_TIMEOUT {
+            return Ok(view);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// In the order in which they have their turn.

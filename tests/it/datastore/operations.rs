@@ -72,15 +72,14 @@ fn ca_rotation_waits_for_a_stopped_server_until_it_is_removed() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut one, mut two] = two_servers(&database);
-    stop_and_wait_until_unlisted(&mut two, &one);
+    two.stop();
     for command in ["rotate", "rotate-ca"] {
         one.quorate(&["certificate", command]).fails(Code::MembersUnfit, &["quorate member remove", "n2"]);
     }
     assert_eq!(json_of(&one, "defrag --all-nodes")["operation"]["stopped"], json!(["n2"]));
 
     one.quorate(&["member", "remove", "n2", "--yes"]).succeeds();
-    // After each restart of its datastore, n1 lists n2 again until it has seen that n2 is silent.
-    eventually("the rotation", || (one.quorate(&["certificate", "rotate-ca"]).code == Some(0)).then_some(()));
+    one.quorate(&["certificate", "rotate-ca"]).succeeds();
     let sealed = || one.etcdctl(&["get", "/quorate/bootstrap/", "--prefix", "--keys-only"]);
     eventually("the new CAs to be sealed", || (!sealed().is_empty()).then_some(()));
     // The removed server still has the retired CAs, and must not offer them to new servers.
