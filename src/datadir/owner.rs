@@ -404,6 +404,7 @@ impl DataDir {
         match path {
             path if path == files.certificate => files.certificate_access.mode,
             path if path == files.key => files.key_access.mode,
+            path if path == self.shared() => self.shared_access().mode,
             _ => PRIVATE_FILE,
         }
     }
