@@ -58,7 +58,8 @@ pub(super) async fn configure(
     const POSTGRES: &str = "SELECT 'version', version() \
         UNION ALL SELECT 'fsync', current_setting('fsync', true) \
         UNION ALL SELECT 'synchronous_commit', current_setting('synchronous_commit', true)";
-    const MYSQL: &str = "SHOW VARIABLES WHERE Variable_name IN ('version', 'max_allowed_packet', \
+    // A global `sql_select_limit` would also cut off this list.
+    const MYSQL: &str = "SET SESSION sql_select_limit = 18446744073709551615; SHOW VARIABLES WHERE Variable_name IN ('version', 'max_allowed_packet', \
         'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'wsrep_on', 'group_replication_single_primary_mode', \
         'max_execution_time', 'max_statement_time')";
     let failed = |error| of_statement(place, &error);
@@ -142,10 +143,9 @@ fn plan_mysql(variables: &Variables, place: &str) -> Outcome<SessionPlan> {
     let mut statement = format!(
         "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ; \
          SET SESSION autocommit = 1, completion_type = 0, sql_safe_updates = 0, sql_big_selects = 1, \
-         sql_select_limit = {}, unique_checks = 1, innodb_lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, \
+         unique_checks = 1, innodb_lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, \
          lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}, wait_timeout = {SILENCE_TIMEOUT_SECONDS}, \
-         net_read_timeout = {SILENCE_TIMEOUT_SECONDS}",
-        u64::MAX
+         net_read_timeout = {SILENCE_TIMEOUT_SECONDS}"
     );
     // With several writable nodes, a read has to wait for the commits of the other nodes.
     for (is_needed, setting) in [
