@@ -11,9 +11,9 @@ use super::availability::HEARTBEAT_INTERVAL;
 use super::following::Following;
 use super::handle::Engine;
 use super::refusal::Refusal;
+use crate::clock;
 use crate::error::ErrorReport;
 use crate::sql::remote::servers::{self, PublishedHash};
-use crate::{clock, faults};
 
 const COMPARE_INTERVAL: Duration = Duration::from_secs(300);
 /// Hashing large data takes at most one part in this many of the time.
@@ -80,7 +80,7 @@ impl Engine {
             return Ok(());
         }
         self.publish_hash(following, 0).await?;
-        let pause = faults::tunable("QUORATE_TEST_COMPARE_MS", COMPARE_INTERVAL.max(begun.elapsed() * DUTY_CYCLE));
+        let pause = COMPARE_INTERVAL.max(begun.elapsed() * DUTY_CYCLE);
         *round = Some(Round { servers, next_at: begun + pause });
         Ok(())
     }

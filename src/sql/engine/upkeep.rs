@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::following::Following;
 use super::handle::Engine;
 use super::refusal::Refusal;
+use crate::clock;
 use crate::error::ErrorReport;
 use crate::sql::log::{Level, log};
 use crate::sql::remote::error::DatabaseError;
@@ -13,7 +14,6 @@ use crate::sql::remote::image::{self, ImageError, ImageManifest};
 use crate::sql::remote::lineage::CopyHistory;
 use crate::sql::remote::tables::{Image, Tables};
 use crate::sql::store;
-use crate::{clock, faults};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(300);
@@ -117,7 +117,7 @@ impl Engine {
         if policy.is_due(facts) {
             let seq = self.store_image(tables).await?;
             log(Level::Info, "stored an image of the state in the database", &[("entry", &seq)]);
-        } else if !known.is_trimmed && known.seen_at.elapsed() > faults::tunable("QUORATE_TEST_TRIM_MS", TRIM_DELAY) {
+        } else if !known.is_trimmed && known.seen_at.elapsed() > TRIM_DELAY {
             // An interrupted trim may have left something.
             image::trim_images(tables, known.seq).await?;
             // Entries before the image help a server that was away, unless the image is much smaller than they are.
