@@ -12,6 +12,8 @@ pub mod flags;
 pub mod import;
 mod log;
 pub mod remote;
+#[cfg(test)]
+mod simulation;
 pub mod store;
 
 /// The version of etcd whose API this server speaks. Its minor version changes only with the format of the data.
