@@ -1,21 +1,32 @@
 //! What servers do when their local copy and the shared database disagree.
 
+use std::fs;
+
 use etcd_client::{CompactionOptions, DeleteOptions, GetOptions, Txn, TxnOp};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate::error::Code;
 
-use super::shared::{TOKEN, on_each, server, server_at};
-use crate::kit::database::{Database, Kind, Proxy};
-use crate::kit::{Node, Timed, eventually};
+use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all};
+use crate::kit::database::{Database, Kind, Proxy, Setup};
+use crate::kit::{Etcd, Node, Ports, Timed, eventually};
 
-on_each! {
+on_newest! {
     server_stops_when_another_has_written_over_its_lost_entry
     deleted_keys_stay_deleted_when_connections_drop_during_compaction
+    reset_after_loading_a_dump_keeps_the_newer_copy_of_another_server
+    append_is_not_acknowledged_while_its_predecessor_is_being_deleted
+    damaged_image_is_replaced_before_a_new_server_uses_it
 }
 
-fn start_all(nodes: &mut [Node]) {
-    nodes.iter_mut().for_each(Node::start);
-    nodes.iter_mut().for_each(Node::wait_ready);
+#[track_caller]
+fn stops_because_the_database_went_back(node: &mut Node) {
+    assert_eq!(node.wait_end().code(), Some(4), "{}", node.log());
+    assert!(node.log_since_start().contains("code: database-went-back"), "{}", node.log());
+}
+
+fn value(node: &Node, key: &str) -> String {
+    node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
 }
 
 /// After an asynchronous failover, another server reuses the sequence numbers of the entries that were lost.
@@ -36,8 +47,7 @@ fn server_stops_when_another_has_written_over_its_lost_entry(kind: Kind) {
     }
     kill(frozen, Signal::SIGCONT).unwrap();
 
-    assert_eq!(ahead.wait_end().code(), Some(4), "{}", ahead.log());
-    assert!(ahead.log().contains("code: database-went-back"), "{}", ahead.log());
+    stops_because_the_database_went_back(ahead);
     assert_eq!(behind.etcdctl(&["get", "owner"]), "");
     behind.stop();
 }
@@ -78,4 +88,209 @@ fn deleted_keys_stay_deleted_when_connections_drop_during_compaction(kind: Kind)
     node.start_ready();
     assert_eq!(count_keys(&node, "key/"), 0);
     node.stop();
+}
+
+/// The way out of a real failover to a standby that missed a write, while another server has already moved on.
+#[test]
+fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
+    let _timed = Timed::start();
+    let ports = Ports::claim();
+    let setup = Setup { port: Some(ports.base), ..Setup::default() };
+    let Some(mut primary) = Database::start_with(Kind::Postgres18, setup) else { return };
+    let lines = format!("{}{TOKEN}", primary.lines_with_tls(&[ports.base, ports.base + 1]));
+    let mut nodes = ["n1", "n2"].map(|name| {
+        let mut node = Node::new(&Etcd::usual());
+        node.name = name.into();
+        node.listening().config(&lines)
+    });
+    start_all(&mut nodes);
+    let [ahead, behind] = &mut nodes;
+    behind.stop();
+    let mut standby = primary.standby(ports.base + 1);
+    standby.crash();
+    ahead.access().put_value("lost", "acknowledged").unwrap();
+    let frozen = Pid::from_raw(ahead.signal_child(Signal::SIGSTOP));
+    primary.crash();
+    standby.begin();
+    standby.promote();
+    behind.start_ready();
+    for number in 0..5 {
+        behind.access().put_value(&format!("later/{number}"), "1").unwrap();
+    }
+    kill(frozen, Signal::SIGCONT).unwrap();
+    stops_because_the_database_went_back(ahead);
+
+    ahead.quorate(&["status"]).fails(Code::NotRunning, &["database-went-back", "--cluster-reset", "--rejoin"]);
+    ahead.run_server_with(&["--cluster-reset"]).fails(Code::NewerDataElsewhere, &["--rejoin", "--force"]);
+    ahead.run_server_with(&["--rejoin"]).succeeds();
+    ahead.start_ready();
+    have_the_same(ahead, behind);
+    assert_eq!((value(ahead, "lost"), value(ahead, "later/4")), (String::new(), "1".to_owned()));
+    let [old] = &ahead.retire()[..] else { panic!("{:?}", ahead.retire()) };
+    ahead.hint(Code::WritesNotInCluster, &old.display().to_string());
+    ahead.quorate(&["etcd-snapshot", "copy-back", old.to_str().unwrap(), "--prefix", "lost", "--yes"]).succeeds();
+    assert_eq!(value(behind, "lost"), "acknowledged");
+    nodes.iter_mut().for_each(Node::stop);
+}
+
+/// The operator resets the wrong server, which does not have the last writes.
+fn reset_after_loading_a_dump_keeps_the_newer_copy_of_another_server(kind: Kind) {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(kind) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    start_all(&mut nodes);
+    let [older, newer] = &mut nodes;
+    let dump = database.dump("cluster");
+    older.access().put_value("both", "1").unwrap();
+    older.stop();
+    older.run_server_with(&["--cluster-reset"]).fails(Code::ClusterHasQuorum, &["systemctl start"]);
+    for number in 0..3 {
+        newer.access().put_value(&format!("newer/{number}"), "1").unwrap();
+    }
+    newer.stop();
+    database.load_dump("cluster", &dump);
+
+    older.start();
+    stops_because_the_database_went_back(older);
+    older.run_server_with(&["--cluster-reset"]).succeeds();
+    older.start_ready();
+    newer.start_ready();
+    have_the_same(older, newer);
+    assert_eq!((value(newer, "both"), count_keys(newer, "newer/")), ("1".to_owned(), 0));
+    let [old] = &newer.retire()[..] else { panic!("{:?}", newer.retire()) };
+    newer.hint(Code::WritesNotInCluster, &old.display().to_string());
+    let missing: serde_json::Value =
+        serde_json::from_slice(&fs::read(old.join("missing-writes.json")).unwrap()).unwrap();
+    // The launchers write a few keys of their own.
+    assert!((3..10).contains(&missing["writes"].as_u64().unwrap()), "{missing}");
+
+    // A plain reset also refills a database whose tables were dropped.
+    nodes.iter_mut().for_each(Node::stop);
+    database.execute("cluster", "DROP TABLE quorate_journal, quorate_image, quorate_server");
+    nodes[1].start();
+    stops_because_the_database_went_back(&mut nodes[1]);
+    nodes[1].run_server_with(&["--rejoin"]).fails(Code::DatastoreUnfit, &["--cluster-reset"]);
+    nodes[1].run_server_with(&["--cluster-reset"]).succeeds();
+    nodes[1].start_ready();
+    assert_eq!(value(&nodes[1], "both"), "1");
+    nodes[1].stop();
+}
+
+/// Trimming or a restore deletes the entry that an append follows. PostgreSQL used to accept that append, which no
+/// other server would ever see.
+fn append_is_not_acknowledged_while_its_predecessor_is_being_deleted(kind: Kind) {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(kind) else { return };
+    let mut node = server(&database, "n1", TOKEN);
+    node.start_ready();
+    let (sleep, is_sleeping) = if kind.is_postgres() {
+        ("pg_sleep(3)", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+    } else {
+        ("sleep(3)", "SELECT count(*) FROM information_schema.processlist WHERE state = 'User sleep'")
+    };
+    let put = std::thread::scope(|scope| {
+        let deleting = scope.spawn(|| {
+            database.execute("cluster", &format!("BEGIN; DELETE FROM quorate_journal; SELECT {sleep}; COMMIT"))
+        });
+        eventually("the deletion", || {
+            (deleting.is_finished() || database.execute("cluster", is_sleeping) == "1").then_some(())
+        });
+        node.access().put_value("stray", "1")
+    });
+    assert_eq!((put, database.execute("cluster", "SELECT count(*) FROM quorate_journal")), (None, "0".to_owned()));
+    stops_because_the_database_went_back(&mut node);
+}
+
+fn damaged_image_is_replaced_before_a_new_server_uses_it(kind: Kind) {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(kind) else { return };
+    let mut first = server(&database, "n1", &format!("{TOKEN}etcd-arg: snapshot-count=20\n"));
+    first.start_ready();
+    first.access().ask(async |client| {
+        for _ in 0..30 {
+            client.lease_grant(600, None).await.unwrap();
+        }
+        client.put("kept", "1", None).await.ok()
+    });
+    let newest_image =
+        || database.execute("cluster", "SELECT coalesce(max(seq), 0) FROM quorate_image WHERE part = -1");
+    let damaged = eventually("an image", || Some(newest_image()).filter(|seq| seq != "0"));
+    database.execute("cluster", "UPDATE quorate_image SET data = 'nonsense' WHERE part = 0");
+
+    let mut second = server(&database, "n2", TOKEN);
+    second.start_ready();
+    assert_ne!(newest_image(), damaged);
+    assert_eq!(value(&second, "kept"), "1");
+    // The image also carries the count of changes without a revision.
+    let index = |node: &Node| node.access().ask(async |client| Some(client.status().await.ok()?.raft_index()));
+    eventually("equal raft indexes", || (index(&first)? == index(&second)?).then_some(()));
+    second.stop();
+    first.stop();
+}
+
+/// With `etcd-user`, because the launcher and the server then both have to work on files of that user.
+#[test]
+fn missing_or_damaged_copy_is_fetched_again() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Mariadb) else { return };
+    let mut node = server(&database, "n1", &format!("{TOKEN}etcd-user: nobody\n"));
+    fs::set_permissions(node.dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    node.start_ready();
+    node.access().put_value("saved", "1").unwrap();
+    let saved = super::save(&node);
+    let (db, copy) = (node.server_dir().join("db"), node.etcd_dir().join("member/state.db"));
+    let damages: [&dyn Fn(); 4] = [
+        &|| fs::remove_file(&copy).unwrap(),
+        &|| fs::write(&copy, vec![7; 8192]).unwrap(),
+        &|| {
+            let mut bytes = fs::read(&copy).unwrap();
+            bytes[4096..8192].fill(0xff);
+            fs::write(&copy, bytes).unwrap();
+        },
+        &|| fs::remove_dir_all(db.join("etcd")).unwrap(),
+    ];
+    for (number, damage) in damages.iter().enumerate() {
+        node.access().put_value("round", &number.to_string()).unwrap();
+        node.stop();
+        damage();
+        node.start_ready();
+        assert_eq!(value(&node, "round"), number.to_string());
+    }
+    fs::remove_file(&copy).unwrap();
+    eventually("a new copy while the server runs", || copy.exists().then_some(()));
+    eventually("a write", || node.access().put_value("round", "running"));
+
+    node.stop();
+    super::restore(&node, &saved);
+    node.start_ready();
+    assert_eq!(value(&node, "round"), "");
+    node.stop();
+    fs::remove_dir_all(&db).unwrap();
+    node.start_ready();
+    assert!(!node.log().contains("event=access-closed"), "{}", node.log());
+    eventually("no problem", || node.status_json()["healthy"].as_bool().filter(|healthy| *healthy));
+    node.stop();
+}
+
+#[test]
+fn copies_that_differ_are_reported_and_replaced() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    nodes[0].start_ready();
+    nodes[0].access().put_value("owner", "right").unwrap();
+    nodes[1].start_ready();
+    nodes[1].stop();
+    let copy = rusqlite::Connection::open(nodes[1].etcd_dir().join("member/state.db")).unwrap();
+    assert_eq!(copy.execute("UPDATE log SET value = ?1 WHERE key = ?2", [b"wrong", b"owner"]), Ok(1));
+    drop(copy);
+    nodes[1].start_ready();
+
+    nodes[0].hint(Code::CopiesDiffer, "--rejoin");
+    assert!(nodes[0].http_get("/metrics").unwrap().1.contains("\nquorate_copies_differ 1"));
+    nodes[1].follow(Code::CopiesDiffer, "--rejoin");
+    assert_eq!(eventually("a read", || nodes[1].is_serving().then(|| value(&nodes[1], "owner"))), "right");
+    nodes[0].wait_resolved(Code::CopiesDiffer);
+    assert_eq!(nodes[1].retire().len(), 1);
+    nodes.iter_mut().for_each(Node::stop);
 }

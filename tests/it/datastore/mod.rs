@@ -1,5 +1,6 @@
 //! The datastore SQLite: the API of etcd over one file, with the same snapshots and restores.
 
+mod availability;
 mod branches;
 mod differential;
 mod disks;
@@ -12,6 +13,7 @@ mod peers;
 mod released;
 mod settings;
 pub mod shared;
+mod soak;
 mod streams;
 mod wal;
 

@@ -22,13 +22,26 @@ pub fn server_at(endpoint: &str, name: &str, more: &str) -> Node {
     node.listening().config(&format!("datastore-endpoint: \"{endpoint}\"\n{more}"))
 }
 
+pub fn start_all(nodes: &mut [Node]) {
+    nodes.iter_mut().for_each(Node::start);
+    nodes.iter_mut().for_each(Node::wait_ready);
+}
+
 macro_rules! on_each {
     ($($test:ident)+) => {
         mod postgres { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Postgres); })+ }
         mod mariadb { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Mariadb); })+ }
     };
 }
-pub(super) use on_each;
+
+/// Like `on_each`, on the newest PostgreSQL and MySQL.
+macro_rules! on_newest {
+    ($($test:ident)+) => {
+        mod postgres18 { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Postgres18); })+ }
+        mod mysql { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Mysql); })+ }
+    };
+}
+pub(super) use on_newest;
 
 on_each! {
     lost_connections_change_nothing_that_was_answered
@@ -218,11 +231,13 @@ fn a_restore_on_one_server_is_one_on_all_and_can_be_undone(kind: Kind) {
     // Alone again, with everything.
     one.stop();
     eventually("servers that know each other", || knows_both(&one).then_some(()));
+    super::migrate(&one, "sqlite").fails(Code::DatastoreUnfit, &["n2", "--force"]);
+    two.access().put_value("last", "1").unwrap();
+    two.stop();
     super::migrate(&one, "sqlite").succeeds();
     one.start_ready();
-    assert!(has(&one, "after") && one.status_json()["datastore"] == "sqlite");
+    assert!(has(&one, "after") && has(&one, "last") && one.status_json()["datastore"] == "sqlite");
     one.stop();
-    two.stop();
 }
 
 /// One command on one server. The other one goes on writing until its data is replaced, and an undo has all that it has acknowledged.

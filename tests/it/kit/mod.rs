@@ -19,6 +19,7 @@ mod node;
 mod ports;
 mod process;
 pub mod prometheus;
+pub mod relay;
 pub mod s3;
 mod weight;
 mod writer;

@@ -1,0 +1,20 @@
+#!/bin/sh
+# Builds the quorate of an earlier commit, for the tests that mix versions.
+#   build-released.sh COMMIT DIR
+# Exits with 3 if this checkout does not have the commit.
+set -eu
+
+cd "$(dirname "$0")/.."
+commit=$1
+dir=$2
+[ ! -x "$dir/quorate" ] || exit 0
+if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
+    echo "build-released: SKIPPED: this checkout does not have the commit $commit" >&2
+    exit 3
+fi
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+git archive "$commit" | tar -x -C "$work"
+(cd "$work" && CARGO_TARGET_DIR="$work/target" cargo build --locked --profile quick --features fault-injection)
+mkdir -p "$dir"
+cp "$work/target/quick/quorate" "$dir/quorate"

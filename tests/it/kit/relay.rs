@@ -1,0 +1,119 @@
+//! A network path to a database that can be slow, count its traffic, and fall silent.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use super::database::Database;
+
+#[derive(Default)]
+struct Controls {
+    received: AtomicU64,
+    swallows_commit: AtomicBool,
+    is_silent: AtomicBool,
+}
+
+pub struct Relay {
+    port: u16,
+    is_postgres: bool,
+    controls: Arc<Controls>,
+}
+
+impl Relay {
+    /// Adds `round_trip` to every exchange with the database.
+    pub fn start(database: &Database, round_trip: Duration) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (port, socket) = (listener.local_addr().unwrap().port(), database.socket());
+        let controls = Arc::<Controls>::default();
+        let of_threads = controls.clone();
+        // The threads end with the test, as their connections do.
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let Ok(server) = UnixStream::connect(&socket) else { continue };
+                client.set_nodelay(true).unwrap();
+                let (to_client, to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+                let (upstream, downstream) = (of_threads.clone(), of_threads.clone());
+                let is_passed_up = move |bytes: &[u8]| {
+                    if upstream.swallows_commit.load(Ordering::Relaxed)
+                        && bytes.windows(9).any(|text| text == b"*/ COMMIT")
+                    {
+                        upstream.is_silent.store(true, Ordering::Relaxed);
+                    }
+                    !upstream.is_silent.load(Ordering::Relaxed)
+                };
+                let is_passed_down = move |bytes: &[u8]| {
+                    downstream.received.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                    !downstream.is_silent.load(Ordering::Relaxed)
+                };
+                pump(client, to_server, round_trip / 2, is_passed_up, |server| server.shutdown(Shutdown::Both));
+                pump(server, to_client, round_trip / 2, is_passed_down, |client| client.shutdown(Shutdown::Both));
+            }
+        });
+        Self { port, is_postgres: database.kind().is_postgres(), controls }
+    }
+
+    /// The value of `datastore-endpoint` for a database of this name.
+    pub fn endpoint(&self, name: &str) -> String {
+        if self.is_postgres {
+            format!("postgres://root@127.0.0.1:{}/{name}?sslmode=disable", self.port)
+        } else {
+            format!("mysql://root@tcp(127.0.0.1:{})/{name}?tls=false", self.port)
+        }
+    }
+
+    /// The bytes that the database has sent so far.
+    pub fn received(&self) -> u64 {
+        self.controls.received.load(Ordering::Relaxed)
+    }
+
+    /// From the next `COMMIT` on, nothing passes and no connection is closed, as if the client's machine had lost power.
+    pub fn fall_silent_at_commit(&self) {
+        self.controls.swallows_commit.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_silent(&self) -> bool {
+        self.controls.is_silent.load(Ordering::Relaxed)
+    }
+}
+
+/// Copies one direction of a connection, with a delay that does not limit the throughput.
+fn pump<W: Write + Send + 'static>(
+    mut from: impl Read + Send + 'static,
+    mut to: W,
+    delay: Duration,
+    is_passed: impl Fn(&[u8]) -> bool + Send + 'static,
+    close: fn(&W) -> std::io::Result<()>,
+) {
+    let (sender, queue) = mpsc::sync_channel::<(Instant, Vec<u8>)>(256);
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        loop {
+            let bytes = buffer_of(&mut from, &mut buffer);
+            let is_end = bytes.is_empty();
+            if is_passed(&bytes) {
+                let _ = sender.send((Instant::now() + delay, bytes));
+            }
+            if is_end {
+                return;
+            }
+        }
+    });
+    std::thread::spawn(move || {
+        for (due, bytes) in queue {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            if bytes.is_empty() || to.write_all(&bytes).is_err() {
+                let _ = close(&to);
+                return;
+            }
+        }
+    });
+}
+
+/// The next bytes, which are empty at the end of the connection.
+fn buffer_of(from: &mut impl Read, buffer: &mut [u8]) -> Vec<u8> {
+    let count = from.read(buffer).unwrap_or(0);
+    buffer[..count].to_vec()
+}
