@@ -79,18 +79,21 @@ lint: setup-test ## Format, clippy and documentation with warnings as errors, de
 	packaging/check-dependencies.sh
 
 # The released executable, without an etcd inside: each measurement brings its own.
-bench: build matrix ## Measure against a bare etcd, etcdctl, kine, zip, openssl and rclone
+bench: build matrix conda ## Measure against a bare etcd, etcdctl, kine, zip, openssl and rclone
 	packaging/setup.sh bench
 	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	objcopy --remove-section .quorate.etcd target/release/quorate target/release/measured
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/measured) cargo bench --locked --profile measure \
-	    --bench launch --bench cluster --bench snapshot --bench restore --bench s3 --bench datastore --bench dashboard
+	    --bench launch --bench cluster --bench snapshot --bench restore --bench s3 --bench datastore --bench shared --bench dashboard
 
 soak: setup-test matrix embedded debian-tools conda ## Let random faults hit three servers for three minutes, run each test on each etcd, then again and again for SOAK seconds
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
 	cargo test --locked --features fault-injection --test it -- --ignored kit::database:: datastore::branches::
+	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_SIMULATIONS=40 cargo test --locked --features fault-injection --lib -- --nocapture sql::simulation::
+	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
+	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture datastore::soak::
 	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture coredns
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 cargo test --locked --features fault-injection \
