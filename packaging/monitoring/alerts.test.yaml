@@ -142,6 +142,18 @@ tests:
             value: 1
           - {labels: 'ALERTS{alertname="QuorateDatabaseFull", alertstate="firing", severity="critical", cluster="full"}', value: 1}
 
+  - name: copies of a shared database differ
+    interval: 1m
+    input_series:
+      - {series: 'quorate_copies_differ{cluster="prod", instance="node1"}', values: '0 1x20'}
+      - {series: 'quorate_copies_differ{cluster="prod", instance="node2"}', values: '0 1x20'}
+      - {series: 'quorate_copies_differ{cluster="test", instance="node1"}', values: '0x21'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateCopiesDiffer", alertstate="firing", severity="critical", cluster="prod"}', value: 1}
+
   - name: members differ in their data
     interval: 1m
     input_series:

@@ -140,6 +140,17 @@ groups:
             etcd has raised the alarm CORRUPT. On one server, see which member has another hash: quorate etcdctl endpoint hashkv --cluster
           runbook: docs/disaster-recovery.md#members-differ-in-their-data
 
+      - alert: QuorateCopiesDiffer
+        expr: max by (cluster) (quorate_copies_differ) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Servers on a shared database serve different data."
+          description: >-
+            Their local copies have different hashes at the same revision. On any server, see which ones differ: quorate status
+          runbook: docs/datastore-recovery.md#copies-differ
+
       # Two failures in a row: no good snapshot for two intervals, whatever the schedule is.
       - alert: QuorateSnapshotsFail
         expr: quorate_etcd_snapshot_consecutive_failures >= 2
