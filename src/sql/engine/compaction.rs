@@ -100,3 +100,32 @@ impl Engine {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::api::proto::PutRequest;
+    use crate::sql::engine::shared::Settings;
+    use crate::sql::store::{Identity, Store};
+
+    /// The lower revision used to be stored last, so that a restart brought back history whose rows were gone.
+    #[tokio::test]
+    async fn a_lower_compaction_in_the_same_batch_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        Store::create(dir.path(), Identity { cluster_id: 1, member_id: 1 }, |_| Ok(())).unwrap();
+        let settings = Settings { quota: None, shortest_lease: 1, election_timeout: Duration::ZERO };
+        let engine = Engine::open(dir.path(), settings).unwrap();
+        for _ in 0..9 {
+            engine.put(PutRequest { key: "key".into(), ..PutRequest::default() }).await.unwrap();
+        }
+        // The writer waits until both requests are queued.
+        let (queued, wait) = std::sync::mpsc::channel();
+        let pause = engine.alone(move |_| wait.recv());
+        let resume = async { queued.send(()) };
+        let (_, higher, lower, _) =
+            futures_util::future::join4(pause, engine.compact(8, false), engine.compact(4, false), resume).await;
+        assert!(higher.is_ok() && matches!(lower, Err(Refusal::Compacted)), "{higher:?} {lower:?}");
+        assert_eq!(engine.compacted(), 8);
+        engine.stop().await;
+    }
+}
