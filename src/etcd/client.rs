@@ -131,6 +131,9 @@ pub struct MemberFacts {
     /// The servers whose copies of a shared database differ from this server's copy.
     #[serde(skip)]
     pub differing_copies: Vec<String>,
+    /// The client URL of another server on the same shared database that has this member's ID.
+    #[serde(skip)]
+    pub clone_url: Option<String>,
 }
 
 pub(super) fn listed(member: &etcd_client::Member) -> ListedMember {
@@ -252,6 +255,7 @@ impl EtcdClient {
             // The name in the client library is a misnomer for etcd's dbSizeInUse (field 9).
             db_in_use: status.raft_used_db_size(),
             differing_copies: Vec::new(),
+            clone_url: None,
             alarms: alarms(status.errors()),
         })
     }

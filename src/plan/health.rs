@@ -120,6 +120,8 @@ pub struct ServerFacts {
     pub shares_database: bool,
     /// The servers whose copies differ from this server's copy.
     pub differing_copies: Vec<String>,
+    /// The client URL of another server on the shared database that has this member's ID.
+    pub clone_url: Option<String>,
     /// It starts, stops or copies data, and needs no operator.
     pub is_settling: bool,
     /// There is a process of etcd.
@@ -508,6 +510,7 @@ fn warnings(seen: &ServerFacts) -> Vec<Problem> {
     }
     problems.extend(overdue(seen));
     problems.extend(differing_copies(seen));
+    problems.extend(clone_on_database(seen));
     problems.extend(kept(seen));
     problems.extend(of_programs(seen));
     problems
@@ -582,6 +585,17 @@ fn differing_copies(seen: &ServerFacts) -> Option<Problem> {
         seen.invocation.while_stopped("--rejoin")
     );
     (!seen.differing_copies.is_empty()).then(|| problem(Condition::Degraded, Code::CopiesDiffer, message, next))
+}
+
+/// Both serve the right data, but the member list and rolling operations see only one of them.
+fn clone_on_database(seen: &ServerFacts) -> Option<Problem> {
+    let message = format!(
+        "the server at {} has the same member ID: one data directory is a copy of the other",
+        seen.clone_url.as_ref()?
+    );
+    let next = "on the copied server, stop quorate, move its data directory away, and start it again with the token"
+        .to_owned();
+    Some(problem(Condition::Degraded, Code::MemberCloned, message, next))
 }
 
 /// Data that only an operator may delete.

@@ -69,6 +69,7 @@ fn observe(state: &ServerState) -> ServerFacts {
         database_remedy: if let Health::NoDatabase { next, .. } = &health { next.clone() } else { None },
         shares_database: state.context.binary.datastore.is_shared(),
         differing_copies: health.facts().map(|facts| facts.differing_copies.clone()).unwrap_or_default(),
+        clone_url: health.facts().ok().and_then(|facts| facts.clone_url.clone()),
         is_settling,
         is_running: child.state.is_alive(),
         alarms,

@@ -270,7 +270,7 @@ impl HealthMonitor {
         if let Ok(Ok(Err(error))) = collected {
             tracing::warn!(%error, "cannot move the previous copy of the database to the retired data");
         }
-        MemberFacts { differing_copies: status.differing, ..facts }
+        MemberFacts { differing_copies: status.differing, clone_url: status.clone_url, ..facts }
     }
 
     /// Finds out whether the shared database is why the server does not serve.

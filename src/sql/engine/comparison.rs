@@ -26,6 +26,8 @@ pub struct DatabaseStatus {
     pub trouble: Option<ErrorReport>,
     /// The servers whose data differs from this server's.
     pub differing: Vec<String>,
+    /// The client URL of another server that has this server's member ID.
+    pub clone_url: Option<String>,
 }
 
 impl DatabaseStatus {
@@ -45,7 +47,8 @@ impl Engine {
     pub fn database_status(&self) -> DatabaseStatus {
         let trouble = self.database_trouble().map(|error| ErrorReport::of(&*error));
         let live = self.servers().unwrap_or_default();
-        DatabaseStatus { trouble, differing: servers::differing(&live, self.identity().member_id) }
+        let clone_url = self.shared.following.as_ref().and_then(|following| following.observer.lock().clone_url());
+        DatabaseStatus { trouble, differing: servers::differing(&live, self.identity().member_id), clone_url }
     }
 
     /// Runs until the copy turns out to be damaged or deleted.

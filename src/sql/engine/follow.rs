@@ -131,7 +131,10 @@ impl Engine {
     pub async fn announce(&self) {
         let Some(following) = &self.shared.following else { return };
         following.own.lock().facts.since = self.last_entry();
-        let _ = self.beat(following, &mut *following.database.clone().tables()).await;
+        let tables = &mut *following.database.clone().tables();
+        // In this order, of two servers that start together at least one sees the other.
+        let _ = self.commit_heartbeat(Activity::Heartbeat, tables).await;
+        let _ = self.look_at_servers(following, tables).await;
     }
 
     /// Runs until the copy can no longer be used, and returns why.
@@ -194,19 +197,24 @@ impl Engine {
     }
 
     async fn beat(&self, following: &Following, tables: &mut dyn Tables) -> Result<(), Refusal> {
-        let committed = self.commit_heartbeat(Activity::Heartbeat, tables).await;
-        // While no server can commit, none looks alive. The first list is still better than none.
-        if committed.is_err() && following.observer.lock().has_looked() {
-            return committed;
+        // While no server can commit, none looks alive, so the list stays as it is.
+        if following.trouble().is_none() {
+            // The heartbeat that follows reports any failure.
+            following.begin(Activity::Heartbeat, 0);
+            let _ = self.look_at_servers(following, tables).await;
         }
+        self.commit_heartbeat(Activity::Heartbeat, tables).await
+    }
+
+    async fn look_at_servers(&self, following: &Following, tables: &mut dyn Tables) -> Outcome<()> {
         let rows = tables.servers().await?;
         let own = following.own.lock().clone();
         let seen = following.observer.lock().look(&own, rows, clock::monotonic());
         following.live.send_if_modified(|live| std::mem::replace(live, seen.live) != *live);
-        if let Some(gone) = seen.forgotten.first().filter(|_| self.leads()) {
-            tables.forget_server(*gone).await?;
+        match seen.forgotten.first().filter(|_| self.leads()) {
+            Some(gone) => tables.forget_server(*gone).await,
+            None => Ok(()),
         }
-        committed
     }
 
     pub(super) async fn append_empty_entry(&self) -> Result<(), Refusal> {

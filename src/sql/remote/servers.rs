@@ -54,7 +54,8 @@ struct LastBeat {
 #[derive(Debug, Default)]
 pub struct Observer {
     beats: HashMap<u64, LastBeat>,
-    has_looked: bool,
+    /// What another process last wrote into this server's row, and how many looks in a row have found that.
+    impostor: Option<(Facts, u32)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -66,14 +67,22 @@ pub struct Observation {
 }
 
 impl Observer {
+    /// The client URL of another running server with this server's ID, as after a data directory was copied.
     #[must_use]
-    pub fn has_looked(&self) -> bool {
-        self.has_looked
+    pub fn clone_url(&self) -> Option<String> {
+        /// The row is from an earlier run at the first look, and can be again after a failover.
+        const SIGHTINGS: u32 = 3;
+        let (facts, _) = self.impostor.as_ref().filter(|(_, sightings)| *sightings >= SIGHTINGS)?;
+        facts.client_urls.first().cloned()
     }
 
     pub fn look(&mut self, own: &Server, rows: Vec<ServerRow>, now: Instant) -> Observation {
         let (mut live, mut forgotten) = (vec![own.clone()], Vec::new());
-        self.has_looked = true;
+        let own_row =
+            rows.iter().find(|row| row.id == own.id).and_then(|row| serde_json::from_slice::<Facts>(&row.facts).ok());
+        let sightings = self.impostor.take().map_or(1, |(_, sightings)| sightings.saturating_add(1));
+        self.impostor =
+            own_row.filter(|facts| facts.forward_key != own.facts.forward_key).map(|facts| (facts, sightings));
         self.beats.retain(|id, _| rows.iter().any(|row| row.id == *id));
         for ServerRow { id, beat, facts } in rows.into_iter().filter(|row| row.id != own.id) {
             let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now });
@@ -177,6 +186,19 @@ mod tests {
         assert_eq!(look(3, 100).live.len(), 2);
         assert_eq!(look(3, 700).forgotten, [u64::MAX]);
         assert_eq!(leader(std::slice::from_ref(&own)), 7);
+    }
+
+    #[test]
+    fn a_clone_is_reported_while_it_keeps_overwriting_the_row() {
+        let own = server(1, 0);
+        let facts =
+            Facts { forward_key: "other".into(), client_urls: vec!["https://clone".into()], ..Facts::default() };
+        let (clone, mut observer) = (Server { id: 1, facts }, Observer::default());
+        let reported = [&clone, &own, &clone, &clone, &clone, &own].map(|writer| {
+            observer.look(&own, vec![row(writer, 0)], clock::monotonic());
+            observer.clone_url().is_some()
+        });
+        assert_eq!(reported, [false, false, false, false, true, false]);
     }
 
     #[test]

@@ -294,3 +294,20 @@ fn copies_that_differ_are_reported_and_replaced() {
     assert_eq!(nodes[1].retire().len(), 1);
     nodes.iter_mut().for_each(Node::stop);
 }
+
+#[test]
+fn copied_data_directory_is_reported() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n1"].map(|name| server(&database, name, TOKEN));
+    nodes[0].start_ready();
+    nodes[0].stop();
+    let [from, to] = nodes.each_ref().map(|node| node.server_dir());
+    fs::create_dir_all(to.parent().unwrap()).unwrap();
+    assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    start_all(&mut nodes);
+    nodes[0].hint(Code::MemberCloned, "data directory");
+    nodes[1].stop();
+    nodes[0].wait_resolved(Code::MemberCloned);
+    nodes[0].stop();
+}
