@@ -40,8 +40,12 @@ fn watch_resumes_across_a_large_deletion() {
             let puts: Vec<_> = (0..1000).map(|number| TxnOp::put(format!("k/{batch}/{number}"), "", None)).collect();
             client.txn(Txn::new().and_then(puts)).await.unwrap();
         }
-        let deleted = client.delete("k/", Some(DeleteOptions::new().with_prefix())).await.unwrap();
-        let deletion = deleted.header().unwrap().revision();
+        let deletion = client.get("watched", None).await.unwrap().header().unwrap().revision() + 1;
+        // On a busy machine, the deletion can take longer than the server's request timeout.
+        let begun = Instant::now();
+        while let Err(error) = client.delete("k/", Some(DeleteOptions::new().with_prefix())).await {
+            assert!(begun.elapsed() < DEADLINE, "{error}");
+        }
         client.put("watched", "", None).await.unwrap();
         // Pushes the deletion out of the changes that the server keeps in memory.
         for _ in 0..17 {
