@@ -136,16 +136,7 @@ fn servers_share_a_database(kind: Kind) {
     assert!(two.etcdctl(&["get", "later", "--print-value-only"]).ends_with("0059\n"));
     have_the_same(two, one);
 
-    // Snapshots are those of an etcd.
-    let saved = one.quorate(&["etcd-snapshot", "save", "--wait", "-o", "json"]);
-    let saved: serde_json::Value = serde_json::from_str(saved.succeeds()).unwrap();
-    let path = one.server_dir().join("db/snapshots").join(saved["name"].as_str().unwrap());
-    let mut etcd = Node::new(&Etcd::usual());
-    super::restore(&etcd, path.to_str().unwrap());
-    etcd.start_ready();
-    assert_eq!(etcd.status_json()["datastore"], "etcd");
-    assert!(etcd.etcdctl(&["get", "later", "--print-value-only"]).ends_with("0059\n"));
-    etcd.stop();
+    assert!(value_in_an_etcd_restored_from(one, "later").ends_with("0059\n"));
     let mut stranger = server(&database, "n4", "token: another-long-password\n");
     stranger.run_server().fails(Code::WrongToken, &[]);
     stranger = server(&database, "n4", "");
@@ -178,6 +169,18 @@ fn servers_share_a_database(kind: Kind) {
     // Next to the table of a k3s nothing is written.
     database.execute("cluster", "CREATE TABLE kine (id int)");
     server(&database, "n5", TOKEN).run_server().fails(Code::DatastoreUnfit, &["kine"]);
+}
+
+/// Saves a snapshot of `node`, restores it into a real etcd, and returns the value of `key` there.
+fn value_in_an_etcd_restored_from(node: &Node, key: &str) -> String {
+    let path = node.server_dir().join("db/snapshots").join(super::save(node));
+    let mut etcd = Node::new(&Etcd::usual());
+    super::restore(&etcd, path.to_str().unwrap());
+    etcd.start_ready();
+    assert_eq!(etcd.status_json()["datastore"], "etcd");
+    let value = etcd.etcdctl(&["get", key, "--print-value-only"]);
+    etcd.stop();
+    value
 }
 
 /// Into the database, out of it, and back.
