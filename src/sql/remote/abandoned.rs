@@ -10,7 +10,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::Open;
-use super::pool::Connection;
+use super::session::Connection;
 
 /// A session that was told to end usually needs a moment.
 const CHECKS: u32 = 4;

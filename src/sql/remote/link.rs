@@ -13,7 +13,8 @@ use sqlx::{AssertSqlSafe, Column as _, Executor as _, Row as _};
 use super::abandoned::SessionState;
 use super::connection::Open;
 use super::error::{DatabaseError, of_statement};
-use super::pool::{Checkout, Connection, Pool};
+use super::pool::{Checkout, Pool};
+use super::session::Connection;
 use super::tables::Outcome;
 use crate::config::datastore::Kind;
 
@@ -253,7 +254,7 @@ impl Link {
 
     pub(super) async fn end(&mut self, how: TransactionEnd) -> Outcome<()> {
         let Some(mut transaction) = self.transaction.take() else {
-            return Err(DatabaseError::Conflict(self.pool.place_of(0)));
+            return Err(DatabaseError::Conflict(self.pool.preferred_place()));
         };
         let statement = match how {
             TransactionEnd::Commit => Statement::control("COMMIT"),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sqlx::Connection as _;
@@ -11,12 +11,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::abandoned::AbandonedSessions;
 use super::connection::{CONNECT_TIMEOUT, Open, connect};
 use super::error::DatabaseError;
-use super::link::Link;
-use super::session::{self, SessionSettings};
-use super::tables::{Outcome, SharedDatabase, Tables};
+use super::session::{self, Connection};
+use super::tables::Outcome;
 use crate::clock;
 use crate::config::datastore::{Endpoint, Place};
-use crate::datadir::Datastore;
 use crate::random::random;
 use crate::sql::log::{Level, log};
 
@@ -42,17 +40,6 @@ pub struct Pool {
     warned: Mutex<Vec<String>>,
 }
 
-pub(super) struct Connection {
-    pub(super) open: Open,
-    pub(super) settings: SessionSettings,
-    /// The comment that starts each statement. It identifies the session in the database's list of sessions.
-    pub(super) tag: String,
-    /// The index of its host in the endpoint.
-    pub(super) host: usize,
-    /// When it was last returned to the pool. `None` for a new connection.
-    pub(super) idle_since: Option<Instant>,
-}
-
 /// A connection that is in use, with its share of the connection limit.
 pub(super) struct Checkout {
     pub(super) connection: Connection,
@@ -62,20 +49,6 @@ pub(super) struct Checkout {
 impl std::fmt::Debug for Pool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Pool")
-    }
-}
-
-impl SharedDatabase for Pool {
-    fn tables(self: Arc<Self>) -> Box<dyn Tables> {
-        Box::new(Link::new(self))
-    }
-
-    fn datastore(&self) -> Datastore {
-        self.endpoint.kind.datastore()
-    }
-
-    fn place(&self) -> String {
-        self.place_of(self.preferred.load(Ordering::Relaxed))
     }
 }
 
@@ -95,6 +68,11 @@ impl Pool {
         })
     }
 
+    /// The address that the next connection tries first.
+    pub(super) fn preferred_place(&self) -> String {
+        self.place_of(self.preferred.load(Ordering::Relaxed))
+    }
+
     pub(super) fn place_of(&self, host: usize) -> String {
         match self.endpoint.places.get(host) {
             Some(Place::Host(host, port)) if host.contains(':') => format!("[{host}]:{port}"),
@@ -107,7 +85,7 @@ impl Pool {
     /// Waits for a free connection, and opens a new one if none is idle.
     pub(super) async fn take(&self) -> Outcome<Checkout> {
         let permit = tokio::time::timeout(ACQUIRE_TIMEOUT, self.free.clone().acquire_owned()).await;
-        let permit = permit.ok().and_then(Result::ok).ok_or_else(|| DatabaseError::Silent(self.place()))?;
+        let permit = permit.ok().and_then(Result::ok).ok_or_else(|| DatabaseError::Silent(self.preferred_place()))?;
         let connection = match self.take_idle() {
             Some(connection) => connection,
             None => self.connect_to_any().await?,
@@ -158,7 +136,7 @@ impl Pool {
         }
         // A standby is expected to be read-only, so the primary's failure is the one to report.
         let failure = failures.into_iter().min_by_key(|failure| matches!(failure, DatabaseError::ReadOnly(_)));
-        Err(failure.unwrap_or_else(|| DatabaseError::Silent(self.place())))
+        Err(failure.unwrap_or_else(|| DatabaseError::Silent(self.preferred_place())))
     }
 
     async fn connect_to(&self, host: usize) -> Outcome<Connection> {

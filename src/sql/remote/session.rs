@@ -1,6 +1,7 @@
 //! Sets what the protocol needs on each new connection, and checks the settings that a session cannot change.
 
 use std::collections::HashMap;
+use std::time::Instant;
 
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 
@@ -18,6 +19,18 @@ const MIN_PACKET_BYTES: usize = 256 << 10;
 /// Databases that speak the same protocol but lack the locks that keep a restore from racing with a write.
 const UNSUPPORTED: [(&str, &str); 4] =
     [("CockroachDB", "CockroachDB"), ("-YB-", "YugabyteDB"), ("TiDB", "TiDB"), ("Vitess", "Vitess")];
+
+/// A configured connection.
+pub(super) struct Connection {
+    pub(super) open: Open,
+    pub(super) settings: SessionSettings,
+    /// The comment that starts each statement. It identifies the session in the database's list of sessions.
+    pub(super) tag: String,
+    /// The index of its host in the endpoint.
+    pub(super) host: usize,
+    /// When it was last returned to the pool. `None` for a new connection.
+    pub(super) idle_since: Option<Instant>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SessionSettings {

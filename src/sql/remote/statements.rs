@@ -3,6 +3,7 @@
 //! `quorate_journal` has one row for each entry. A large entry is split into parts, of which the last has the number 0
 //! and the earlier ones are negative. `quorate_image` has the parts of images, and `quorate_server` the heartbeats.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::async_trait;
@@ -11,11 +12,13 @@ use super::entry::Malformed;
 use super::error::DatabaseError;
 use super::link::Value::{Bytes, Number};
 use super::link::{Link, Row, Statement, TransactionEnd};
+use super::pool::Pool;
 use super::tables::{
     Image, ImageExtent, JournalEntry, JournalLock, JournalPage, JournalSpan, Outcome, Position, ServerRow,
-    SharedDatabase as _, Tables, part,
+    SharedDatabase, Tables, part,
 };
 use crate::config::datastore::Kind;
+use crate::datadir::Datastore;
 
 /// The time that another server gets to finish creating the tables.
 const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -133,6 +136,20 @@ impl Link {
         }
         let values = [0, 1, 2].map(|column| Number(listed.number(column)));
         Ok(self.first_row(Statement::read(TEXT, &values).bulk()).await?.and_then(|row| row.data))
+    }
+}
+
+impl SharedDatabase for Pool {
+    fn tables(self: Arc<Self>) -> Box<dyn Tables> {
+        Box::new(Link::new(self))
+    }
+
+    fn datastore(&self) -> Datastore {
+        self.endpoint.kind.datastore()
+    }
+
+    fn place(&self) -> String {
+        self.preferred_place()
     }
 }
 
