@@ -309,9 +309,9 @@ async fn run_locked(
     // The other servers of a shared database take over whatever is in it afterwards.
     if target(config, data, operation.options)?.is_shared() {
         let replacement = match kind {
-            OperationKind::Migration => Replacement::FirstData,
-            OperationKind::Reset => Replacement::SameData,
-            _ => Replacement::OtherData,
+            OperationKind::Migration => Replacement::Migration,
+            OperationKind::Reset => Replacement::Reset,
+            _ => Replacement::Restore,
         };
         shared::begin_replacing(config, data, replacement).await?;
         // What fails after the data was replaced here is finished by the next start.

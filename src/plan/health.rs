@@ -111,6 +111,7 @@ pub struct FailingProgram {
 
 /// All that the assessment depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct ServerFacts {
     /// Why etcd does not serve clients, if it does not.
     pub not_serving: Option<String>,

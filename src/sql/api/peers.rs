@@ -76,7 +76,7 @@ pub async fn connect_to_others(engine: &Engine, tls: &TlsFiles) {
         return std::future::pending().await;
     };
     tokio::join!(notify_others(engine, tls, written, live.clone()), follow_leader(engine, tls, live));
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 async fn notify_others(

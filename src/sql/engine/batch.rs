@@ -657,7 +657,9 @@ impl Batch<'_> {
                     self.news.extend(keyspace::compaction(value).ok().map(News::Compaction));
                 }
                 (Bucket::Identity, Some(value)) => {
-                    self.shared.following.iter().for_each(|following| following.forwarding.observe(key, value));
+                    if let Some(following) = &self.shared.following {
+                        following.forwarding.observe(key, value);
+                    }
                 }
                 _ => {}
             }

@@ -103,7 +103,9 @@ impl Writer {
 fn deliver(requests: Requests, results: Vec<WireResult>, member_id: u64) {
     for (request, result) in requests.into_iter().zip(results) {
         let mut result = result.into_result();
-        result.iter_mut().for_each(|response| response.set_member(member_id));
+        if let Ok(response) = &mut result {
+            response.set_member(member_id);
+        }
         request.answer_from_leader(result);
     }
 }

@@ -72,7 +72,7 @@ impl Simulation {
                 self.tasks.spawn(async move { drop(engine.compact(engine.header().revision - 3, false).await) });
             }
             (_, Some(engine)) if leader < index => {
-                engine.set_forwarder(Some(SimulatedPeer::connect(&self.servers[leader])))
+                engine.set_forwarder(Some(SimulatedPeer::connect(&self.servers[leader])));
             }
             _ => {}
         }

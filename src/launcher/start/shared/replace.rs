@@ -23,7 +23,7 @@ use crate::sql::engine::refusal::Refusal;
 use crate::sql::remote::copy;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::image::{self, ImageManifest, UploadedImage};
-use crate::sql::remote::lineage::{CopyHistory, Lineage};
+use crate::sql::remote::lineage::CopyHistory;
 use crate::sql::remote::tables::{JournalLock, Position, Tables};
 
 /// How often the last writes of other servers are fetched before the operation goes on without them.
@@ -33,11 +33,11 @@ const MAX_CATCH_UP_TRIES: u32 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::launcher) enum Replacement {
     /// This server's present data.
-    SameData,
+    Reset,
     /// A snapshot, or retired data.
-    OtherData,
+    Restore,
     /// Data from another datastore. The database must be empty.
-    FirstData,
+    Migration,
 }
 
 /// `server/replacing`. Its first line has the position, as in earlier versions, and the rest is JSON.
@@ -83,27 +83,27 @@ pub(in crate::launcher) async fn begin_replacing(
 ) -> Result<(), AppError> {
     let database = access::database(config)?;
     let has_data = cluster_in(&database).await?.is_some();
-    if has_data && replacement == Replacement::FirstData {
+    if has_data && replacement == Replacement::Migration {
         return Err(SharedError::Occupied.into());
     }
-    if has_data && data.datastore().is_none_or(Datastore::is_shared) {
-        match on_copy(data, catch_up(config, data, &database)).await {
-            Err(failure) => match failure.of_database() {
-                Some(&DatabaseError::WentBack { known, newest }) => {
-                    tracing::warn!(known, newest, "the database lacks changes that this server has; they are kept");
-                }
-                Some(DatabaseError::DamagedImage(_)) => {
-                    log_failure!(warn, ErrorReport::of(&failure), "going on without the database's present data");
-                }
-                _ => return Err(failure.into()),
-            },
-            Ok(()) => {}
+    if has_data
+        && data.datastore().is_none_or(Datastore::is_shared)
+        && let Err(failure) = on_copy(data, catch_up(config, data, &database)).await
+    {
+        match failure.of_database() {
+            Some(&DatabaseError::WentBack { known, newest }) => {
+                tracing::warn!(known, newest, "the database lacks changes that this server has; they are kept");
+            }
+            Some(DatabaseError::DamagedImage(_)) => {
+                log_failure!(warn, ErrorReport::of(&failure), "going on without the database's present data");
+            }
+            _ => return Err(failure.into()),
         }
     }
     // Damaged data has no position.
     let before = copy::history(&data.etcd_member()).ok();
     let position = before.as_ref().map(|before| before.position).unwrap_or_default();
-    let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::SameData);
+    let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::Reset);
     Ok(Intent { position, cluster, keeps_data, sent: None }.write(data)?)
 }
 
@@ -112,7 +112,7 @@ pub(in crate::launcher::start) async fn before_trial(config: &Config, data: &Dat
     if !data.datastore().is_some_and(Datastore::is_shared) {
         return None;
     }
-    begin_replacing(config, data, Replacement::OtherData).await.err().map(|failure| failure.to_report())
+    begin_replacing(config, data, Replacement::Restore).await.err().map(|failure| failure.to_report())
 }
 
 /// Sends the new data to the database, after the operation or at the next start. Waits for the database.
@@ -227,7 +227,7 @@ impl Sender<'_> {
             locked?;
         }
         let previous = previous.and_then(|member| copy::history(&member).ok());
-        let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_else(Lineage::default);
+        let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_default();
         for cluster in former_cluster.into_iter().chain(previous.map(|previous| previous.cluster)) {
             lineage.add_former_cluster(cluster);
         }
