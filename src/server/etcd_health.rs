@@ -21,6 +21,7 @@ use crate::job::blocking;
 use crate::pki::Expiry;
 use crate::recovery::set_aside;
 use crate::sql::engine::comparison::DatabaseStatus;
+use crate::sql::remote::copy;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::pool::Pool;
 use crate::sql::remote::tables::SharedDatabase as _;
@@ -279,7 +280,12 @@ impl HealthMonitor {
             status.trouble?
         } else {
             // The server does not listen yet while it waits for the database.
-            let mut tables = Pool::new(self.database.clone()?, 1).tables();
+            let database = Pool::new(self.database.clone()?, 1);
+            let mut tables = database.clone().tables();
+            if let Err(split @ DatabaseError::TwoPrimaries(..)) = copy::check_single_primary(&*database).await {
+                let ErrorReport { message, next, .. } = ErrorReport::of(&split);
+                return Some(Health::NoDatabase { why: message, next });
+            }
             let asked = async {
                 match tables.newest_image().await? {
                     Some(image) if image.is_damaged => Err(DatabaseError::DamagedImage(tables.place())),

@@ -82,9 +82,9 @@ enum ChildError {
 }
 
 impl ChildError {
-    /// The copy of a shared database is too old for it, or of what it had before a restore.
+    /// The shared database no longer continues the copy. A new start finds out why, and what to do about it.
     fn is_outdated(&self) -> bool {
-        matches!(self, Self::Refused(Refusal::Database(error)) if matches!(**error, DatabaseError::Trimmed(_)))
+        matches!(self, Self::Refused(Refusal::Database(error)) if matches!(**error, DatabaseError::Trimmed(_) | DatabaseError::WentBack { .. }))
     }
 
     fn is_damage(&self) -> bool {
@@ -148,7 +148,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
             // A damaged copy is only a damaged cache.
             let is_refetched = error.is_damage() && copy.is_some_and(|member| set_aside::mark_damaged(&member).is_ok());
             if (error.is_outdated() || is_refetched) && begun.elapsed() > LEAST_TIME {
-                log(Level::Info, "this server's copy cannot be continued; fetching a new one", &[("reason", &error)]);
+                log(Level::Info, "the local copy cannot be continued; starting over", &[("reason", &error)]);
                 // As the same process: nothing has failed. Returns only if that does.
                 let failure = Command::new("/proc/self/exe").args(binary::OWN).args(arguments).exec();
                 log(Level::Error, "cannot start again", &[("error", &failure)]);

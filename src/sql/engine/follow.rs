@@ -155,7 +155,7 @@ impl Engine {
             let known = *following.position.borrow();
             following.begin(Activity::Read, 0);
             let newest = tables.newest().await.and_then(|newest| {
-                if known.freshness(newest)? == Freshness::Behind {
+                if known.freshness(newest, || tables.place())? == Freshness::Behind {
                     self.learn(newest.seq);
                 }
                 Ok(newest.seq)

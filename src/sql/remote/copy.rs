@@ -5,6 +5,9 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use super::entry::{Bucket, Draft, Entry, Malformed, Pair};
 use super::error::DatabaseError;
@@ -102,6 +105,29 @@ pub async fn cluster(tables: &mut dyn Tables) -> Outcome<Option<u64>> {
     Ok(Some(value.and_then(|id| id.try_into().ok()).map(u64::from_be_bytes).ok_or(Malformed)?))
 }
 
+/// Fails if two hosts of the endpoint accept writes and have different histories. Servers would otherwise split up
+/// between them. Several addresses of the same primary are fine, and a host that does not answer is passed over.
+pub async fn check_single_primary(database: &dyn SharedDatabase) -> Outcome<()> {
+    const HOST_TIMEOUT: Duration = Duration::from_secs(2);
+    let hosts = database.each_host();
+    if hosts.len() < 2 {
+        return Ok(());
+    }
+    let ask = |mut host: Box<dyn Tables>| async move {
+        let newest = tokio::time::timeout(HOST_TIMEOUT, host.newest()).await.ok()?.ok()?;
+        (newest.seq > 0).then_some((host, newest))
+    };
+    let mut writable: Vec<_> = join_all(hosts.into_iter().map(ask)).await.into_iter().flatten().collect();
+    writable.sort_by_key(|(_, newest)| newest.seq);
+    let Some((most_advanced, newest)) = writable.pop() else { return Ok(()) };
+    for (mut other, _) in writable {
+        if other.mark_of(newest.seq).await? != Some(newest.mark) {
+            return Err(DatabaseError::TwoPrimaries(other.place(), most_advanced.place()));
+        }
+    }
+    Ok(())
+}
+
 /// Makes sure that there is a copy which the database's entries continue. Returns false if there is neither a copy
 /// nor any data in the database.
 ///
@@ -109,6 +135,7 @@ pub async fn cluster(tables: &mut dyn Tables) -> Outcome<Option<u64>> {
 /// [`DatabaseError::WentBack`] if an operator has to choose between the copy and the database. The copy is unchanged.
 pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> Result<bool, CopyError> {
     let (member, tables) = (spec.member, &mut *database.clone().tables());
+    check_single_primary(&**database).await?;
     tables.prepare().await?;
     let cluster = cluster(tables).await?;
     let verdict = match (member.join(SQLITE_FILE).exists().then(|| history(member)), cluster) {
@@ -116,7 +143,9 @@ pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> R
         (None, Some(_)) => CopyVerdict::Contained,
         (Some(Err(error)), Some(_)) if error.is_damaged() => CopyVerdict::Damaged,
         (Some(Err(error)), _) => return Err(error.into()),
-        (Some(Ok(copy)), None) => return Err(DatabaseError::WentBack { known: copy.position.seq, newest: 0 }.into()),
+        (Some(Ok(copy)), None) => {
+            return Err(DatabaseError::WentBack { place: tables.place(), known: copy.position.seq, newest: 0 }.into());
+        }
         (Some(Ok(copy)), Some(cluster)) => match examine(tables, cluster, &copy).await? {
             None | Some(CopyVerdict::Contained) if set_aside::is_marked_damaged(member) => CopyVerdict::Damaged,
             None => return Ok(true),
@@ -128,7 +157,7 @@ pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> R
         set_aside::discard(member)?;
     } else {
         set_aside::keep(member, database.datastore(), verdict)?;
-        log(Level::Warn, "set the local copy aside; fetching a new one", &[("verdict", &format!("{verdict:?}"))]);
+        log(Level::Warn, "set the local copy aside; fetching a new one", &[]);
     }
     fetch(tables, cluster.unwrap_or_default(), spec).await?;
     Ok(true)
@@ -151,7 +180,8 @@ async fn examine(tables: &mut dyn Tables, cluster: u64, copy: &CopyHistory) -> O
         },
     };
     if verdict == CopyVerdict::Unrelated {
-        return Err(DatabaseError::WentBack { known: known.seq, newest: tables.newest().await?.seq });
+        let newest = tables.newest().await?.seq;
+        return Err(DatabaseError::WentBack { place: tables.place(), known: known.seq, newest });
     }
     Ok(Some(verdict))
 }

@@ -43,10 +43,13 @@ pub enum DatabaseError {
     #[error("the database at {0} has a table `kine`: it is that of a k3s or RKE2")]
     OfKine(String),
     #[error(
-        "the database lacks changes that this server has: this server is at entry {known}, and the database at entry \
-        {newest}. The database was restored or emptied, a standby without these changes took over, or it is the wrong database"
+        "the database at {place} lacks this server's last change, which is entry {known}; its own last entry is {newest}. \
+        A standby without that change took over, the database was restored or emptied, or it is the wrong database"
     )]
-    WentBack { known: i64, newest: i64 },
+    WentBack { place: String, known: i64, newest: i64 },
+    /// An old primary has come back after a failover.
+    #[error("the databases at {0} and {1} both accept writes, and have different data")]
+    TwoPrimaries(String, String),
     #[error("the database has data that cannot be read")]
     Malformed(#[from] super::entry::Malformed),
     /// Its copy is too old for what the database still has.
@@ -65,6 +68,7 @@ diagnostic! { DatabaseError {
         "if a dump is being loaded, wait for it. If the tables were dropped, restart this server to see the ways to \
         bring them back: systemctl restart quorate-server"
     ),
+    Self::TwoPrimaries(..) => DatabaseRefused("stop the former primary, or remove it from datastore-endpoint"),
     Self::Conflict(_) => DatabaseUnreachable("try again"),
     Self::Locked(_) => DatabaseUnreachable(
         "find the session and end it: see pg_locks in PostgreSQL, or SHOW PROCESSLIST in MySQL"
@@ -87,11 +91,11 @@ diagnostic! { DatabaseError {
 pub fn ways_out(invocation: &Invocation) -> String {
     let start = service("start");
     format!(
-        "check datastore-endpoint. If it is right, choose which data to keep. To keep the servers' data, run this on \
-        the server that reports the highest entry: {} && {start}. To accept the database's data, run this on each \
-        server that has stopped: {} && {start}",
-        invocation.server("--cluster-reset"),
+        "check datastore-endpoint. If another server is still serving, or you have loaded a dump on purpose, accept the \
+        database's data on each server that has stopped: {} && {start}. If all servers have stopped, keep their data by \
+        running this on the one that reports the highest entry for itself: {} && {start}",
         invocation.server("--rejoin"),
+        invocation.server("--cluster-reset"),
     )
 }
 
@@ -113,6 +117,7 @@ impl DatabaseError {
                 | Self::CommitHangs(_)
                 | Self::NoStandby(_)
                 | Self::DamagedImage(_)
+                | Self::TwoPrimaries(..)
         )
     }
 

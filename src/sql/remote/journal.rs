@@ -130,7 +130,8 @@ impl Journal {
     }
 
     pub fn freshness(&mut self) -> Outcome<Freshness> {
-        self.position.freshness(self.runtime.block_on(self.tables.newest())?)
+        let newest = self.runtime.block_on(self.tables.newest())?;
+        self.position.freshness(newest, || self.tables.place())
     }
 
     /// Fetches some of the entries after [`Self::position`].
@@ -149,7 +150,7 @@ impl Journal {
             Err(Break::Lost) => {
                 self.end_turn();
                 let newest = self.runtime.block_on(self.tables.newest())?.seq;
-                Err(DatabaseError::WentBack { known: known.seq, newest })
+                Err(DatabaseError::WentBack { place: self.tables.place(), known: known.seq, newest })
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The connections of one server. The pool enforces the connection limit and finds the host that accepts writes.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -34,6 +35,8 @@ pub struct Pool {
     pub(super) abandoned: AbandonedSessions,
     free: Arc<Semaphore>,
     idle: Mutex<Vec<Connection>>,
+    /// The indexes of the hosts that it may use.
+    hosts: Range<usize>,
     /// The index of the host to try first.
     preferred: AtomicUsize,
     /// The warnings about the database's settings that were already logged.
@@ -57,13 +60,23 @@ impl Pool {
     #[must_use]
     pub fn new(endpoint: Arc<Endpoint>, limit: usize) -> Arc<Self> {
         let limit = if limit == 0 { MAX_CONNECTIONS } else { limit.min(MAX_CONNECTIONS) };
+        Self::with_hosts(0..endpoint.places.len(), endpoint, limit)
+    }
+
+    /// Creates a pool of one connection to one of the endpoint's hosts.
+    pub(super) fn of_host(endpoint: Arc<Endpoint>, host: usize) -> Arc<Self> {
+        Self::with_hosts(host..host + 1, endpoint, 1)
+    }
+
+    fn with_hosts(hosts: Range<usize>, endpoint: Arc<Endpoint>, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
             is_pooled: AtomicBool::new(false),
             abandoned: AbandonedSessions::new(limit),
             free: Arc::new(Semaphore::new(limit)),
             idle: Mutex::default(),
-            preferred: AtomicUsize::new(0),
+            preferred: AtomicUsize::new(hosts.start),
+            hosts,
             warned: Mutex::default(),
         })
     }
@@ -120,11 +133,12 @@ impl Pool {
 
     /// Connects to the first host that accepts writes, starting with the last one that did.
     async fn connect_to_any(&self) -> Outcome<Connection> {
-        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.endpoint.places.len());
+        let first = self.preferred.load(Ordering::Relaxed);
         let mut failures = Vec::new();
-        for host in (first..first + count).map(|host| host % count) {
+        for host in (first..self.hosts.end).chain(self.hosts.start..first) {
             // If the caller gives up on a silent host, the next attempt starts with another one.
-            self.preferred.store((host + 1) % count, Ordering::Relaxed);
+            let next = if host + 1 < self.hosts.end { host + 1 } else { self.hosts.start };
+            self.preferred.store(next, Ordering::Relaxed);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(host)).await;
             match connected.unwrap_or_else(|_| Err(DatabaseError::Silent(self.place_of(host)))) {
                 Ok(connection) => {

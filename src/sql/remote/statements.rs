@@ -144,6 +144,10 @@ impl SharedDatabase for Pool {
         Box::new(Link::new(self))
     }
 
+    fn each_host(&self) -> Vec<Box<dyn Tables>> {
+        (0..self.endpoint.places.len()).map(|host| Pool::of_host(self.endpoint.clone(), host).tables()).collect()
+    }
+
     fn datastore(&self) -> Datastore {
         self.endpoint.kind.datastore()
     }

@@ -37,14 +37,14 @@ impl Position {
     /// Compares a copy's position with the newest entry. The position must have been read before the database was.
     ///
     /// # Errors
-    /// [`DatabaseError::WentBack`] if the database has lost the copy's last entry.
-    pub fn freshness(self, newest: Self) -> Outcome<Freshness> {
+    /// [`DatabaseError::WentBack`] if the database at `place` has lost the copy's last entry.
+    pub fn freshness(self, newest: Self, place: impl FnOnce() -> String) -> Outcome<Freshness> {
         if newest == self {
             Ok(Freshness::Current)
         } else if newest.seq > self.seq {
             Ok(Freshness::Behind)
         } else {
-            Err(DatabaseError::WentBack { known: self.seq, newest: newest.seq })
+            Err(DatabaseError::WentBack { place: place(), known: self.seq, newest: newest.seq })
         }
     }
 }
@@ -121,6 +121,8 @@ pub enum JournalLock {
 pub trait SharedDatabase: Debug + Send + Sync {
     /// Returns a handle for one task. It connects when it is first used.
     fn tables(self: std::sync::Arc<Self>) -> Box<dyn Tables>;
+    /// Returns one handle for each host in the endpoint, which uses only that host.
+    fn each_host(&self) -> Vec<Box<dyn Tables>>;
     fn datastore(&self) -> Datastore;
     /// The address in use, for messages.
     fn place(&self) -> String;
@@ -212,7 +214,7 @@ mod tests {
             (at(6, 3), None),
             (Position::default(), None),
         ] {
-            assert_eq!(at(7, 3).freshness(newest).ok(), expected, "{newest:?}");
+            assert_eq!(at(7, 3).freshness(newest, String::new).ok(), expected, "{newest:?}");
         }
     }
 }

@@ -146,6 +146,10 @@ impl SharedDatabase for Route {
         Box::new(Session { route: self, turn: None })
     }
 
+    fn each_host(&self) -> Vec<Box<dyn Tables>> {
+        Vec::new()
+    }
+
     fn datastore(&self) -> Datastore {
         Datastore::Postgres
     }

@@ -311,3 +311,27 @@ fn copied_data_directory_is_reported() {
     nodes[0].wait_resolved(Code::MemberCloned);
     nodes[0].stop();
 }
+
+/// The old primary was not fenced, and is the first host in the endpoint.
+#[test]
+fn server_waits_while_two_hosts_accept_writes() {
+    let _timed = Timed::start();
+    let ports = Ports::claim();
+    let setup = Setup { port: Some(ports.base), ..Setup::default() };
+    let Some(mut former) = Database::start_with(Kind::Postgres18, setup) else { return };
+    // The same host twice is not two primaries.
+    let lines = format!("{}{TOKEN}", former.lines_with_tls(&[ports.base, ports.base, ports.base + 1]));
+    let mut node = Node::new(&Etcd::usual()).listening().config(&lines);
+    node.start_ready();
+    let promoted = former.standby(ports.base + 1);
+    node.stop();
+    former.crash();
+    promoted.promote();
+    former.begin();
+    former.execute("cluster", "UPDATE quorate_journal SET mark = mark + 1");
+
+    node.start();
+    eventually("the status", || node.status().out.contains("both accept writes").then_some(()));
+    node.stop();
+    node.run_server_with(&["--cluster-reset", "--force"]).fails(Code::DatabaseRefused, &["former primary"]);
+}

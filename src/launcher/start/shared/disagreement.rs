@@ -56,6 +56,7 @@ pub(in crate::launcher) async fn check_reset(
     options: &ResetOptions,
 ) -> Result<(), AppError> {
     let (database, member) = (access::database(config)?, data.etcd_member());
+    copy::check_single_primary(&*database).await?;
     let Some(cluster) = cluster_in(&database).await?.filter(|_| !options.force) else { return Ok(()) };
     let standing = match copy::history(&member) {
         Ok(copy) => copy::standing(&mut *database.tables(), cluster, &copy).await.map_err(SharedError::from)?,
@@ -119,6 +120,7 @@ pub(in crate::launcher) async fn accept_database(
     is_dry_run: bool,
 ) -> Result<RecoveryReport, AppError> {
     let (database, member) = (access::database(config)?, data.etcd_member());
+    copy::check_single_primary(&*database).await?;
     if cluster_in(&database).await?.is_none() {
         return Err(SharedRefusal::Empty(config.invocation.clone()).into());
     }

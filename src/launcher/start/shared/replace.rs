@@ -91,7 +91,7 @@ pub(in crate::launcher) async fn begin_replacing(
         && let Err(failure) = on_copy(data, catch_up(config, data, &database)).await
     {
         match failure.of_database() {
-            Some(&DatabaseError::WentBack { known, newest }) => {
+            Some(&DatabaseError::WentBack { known, newest, .. }) => {
                 tracing::warn!(known, newest, "the database lacks changes that this server has; they are kept");
             }
             Some(DatabaseError::DamagedImage(_)) => {
