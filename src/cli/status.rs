@@ -282,7 +282,8 @@ impl Rows {
             };
             // The others refuse it while they have a quorum, and join this one afterwards.
             let (first, then) = match &old.operation {
-                None if status.servers.len() > 1 => {
+                // The other servers of a shared database take the data over.
+                None if status.servers.len() > 1 && !status.datastore.is_shared() => {
                     // The data alone has no quorum.
                     let then = if old.undo.starts_with("--undo") { " && quorate server --cluster-reset" } else { "" };
                     (", stop quorate on all servers, run this here, and start this server first", then)

@@ -175,6 +175,7 @@ async fn check_shared(
 ) -> Result<(), AppError> {
     match (binary::datastore(config, data).is_shared(), kind) {
         (true, OperationKind::Reset) => shared::check_reset(config, data, options).await,
+        (true, OperationKind::Undo) => shared::check_undo(config, data, options).map(drop),
         (true, OperationKind::Migration) if options.migrate_to.is_some_and(|to| !to.is_shared()) => {
             shared::prepare_to_leave(config, data, options).await
         }
@@ -311,6 +312,7 @@ async fn run_locked(
         let replacement = match kind {
             OperationKind::Migration => Replacement::Migration,
             OperationKind::Reset => Replacement::Reset,
+            OperationKind::Undo if shared::check_undo(config, data, operation.options)? => Replacement::DivergedCopy,
             _ => Replacement::Restore,
         };
         shared::begin_replacing(config, data, replacement).await?;

@@ -92,6 +92,12 @@ pub fn keep(place: &RecoveryDirs, missing: MissingWrites) -> Result<(), DirError
     write_missing(&dir, missing)
 }
 
+/// Keeps the newest retired data from being deleted.
+pub fn mark_newest(data: &DataDir, missing: MissingWrites) -> Result<(), DirError> {
+    let Some((place, (newest, _))) = RecoveryDirs::of(data)?.zip(find(data, None)?) else { return Ok(()) };
+    place.dir.open_dir(newest.path.file_name().unwrap_or_default())?.map_or(Ok(()), |dir| write_missing(&dir, missing))
+}
+
 /// Records in retired data, or in data that is about to be, why it is replaced.
 pub fn write_note(dir: &DirHandle, note: &RetiredNote) -> Result<(), DirError> {
     let text = serde_json::to_vec(note).unwrap_or_default();

@@ -41,7 +41,8 @@ pub fn collect(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
         let why = match verdict {
             CopyVerdict::Ahead(writes) => format!("it has {} that the database lacks", lacking(writes)),
             CopyVerdict::Damaged => "it is damaged".to_owned(),
-            _ => "it may have writes that the database lacks".to_owned(),
+            CopyVerdict::Contained => "you asked for a new copy".to_owned(),
+            CopyVerdict::Unknown | CopyVerdict::Unrelated => "it may have writes that the database lacks".to_owned(),
         };
         tracing::warn!(event = "data-set-aside", to = %path.display(), "kept the previous copy of the database, because {why}");
         paths.push(path);

@@ -57,7 +57,7 @@ impl Operation<'_> {
         let goes_back = present > earlier;
         let notes = Vec::from_iter(goes_back.then(|| {
             format!(
-                "the revision goes back, from {present} to some {earlier}: restart programs that watch keys, because they would miss changes"
+                "the revision goes back, from {present} to about {earlier}: restart programs that watch keys, because they would miss changes"
             )
         }));
         let report = RecoveryReport {

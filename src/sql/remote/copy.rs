@@ -200,7 +200,13 @@ pub enum Standing {
 pub async fn standing(tables: &mut dyn Tables, cluster: u64, copy: &CopyHistory) -> Outcome<Standing> {
     match examine(tables, cluster, copy).await {
         Ok(None | Some(CopyVerdict::Contained)) => Ok(Standing::Contained),
-        Ok(Some(_)) => Ok(Standing::Diverged),
+        Ok(Some(_)) => {
+            // Another server was reset with less data than this one has, and nothing was written since.
+            let newest = tables.newest().await?;
+            let kept = image::manifest(tables, newest.seq).await?.and_then(|manifest| manifest.same_data_as);
+            let is_ahead = kept.is_some_and(|kept| copy.lineage.contains(kept) == Some(true));
+            Ok(if is_ahead { Standing::Ahead } else { Standing::Diverged })
+        }
         Err(DatabaseError::WentBack { .. }) => {
             let newest = tables.newest().await?;
             // A copy of an earlier version does not know its older entries.

@@ -45,6 +45,8 @@ diagnostic! { ImageError [Database] {
 pub struct ImageManifest {
     pub position: Position,
     pub lineage: Lineage,
+    /// After a reset, the last entry of the copy whose data it kept.
+    pub same_data_as: Option<Position>,
     /// How many changes did not raise the revision. Together with the revision, this gives the raft index.
     pub silent_changes: i64,
     /// The space that the data used in the uploader's copy.

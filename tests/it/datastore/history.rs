@@ -130,6 +130,16 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     ahead.hint(Code::WritesNotInCluster, &old.display().to_string());
     ahead.quorate(&["etcd-snapshot", "copy-back", old.to_str().unwrap(), "--prefix", "lost", "--yes"]).succeeds();
     assert_eq!(value(behind, "lost"), "acknowledged");
+
+    // Returning to the old copy would drop the later writes of all servers.
+    ahead.stop();
+    ahead.run_server_with(&["--undo-reset"]).fails(Code::NewerDataElsewhere, &["copy-back", "--force"]);
+    ahead.run_server_with(&["--undo-reset", "--force"]).succeeds();
+    ahead.start_ready();
+    for node in [&*ahead, &*behind] {
+        node.hint(Code::WritesNotInCluster, "etcd-old-");
+        assert_eq!(count_keys(node, "later/"), 0);
+    }
     nodes.iter_mut().for_each(Node::stop);
 }
 
@@ -334,4 +344,25 @@ fn server_waits_while_two_hosts_accept_writes() {
     eventually("the status", || node.status().out.contains("both accept writes").then_some(()));
     node.stop();
     node.run_server_with(&["--cluster-reset", "--force"]).fails(Code::DatabaseRefused, &["former primary"]);
+}
+
+#[test]
+fn reset_on_the_wrong_server_can_be_repeated_on_the_right_one() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Mariadb) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    start_all(&mut nodes);
+    let [older, newer] = &mut nodes;
+    let dump = database.dump("cluster");
+    older.access().put_value("both", "1").unwrap();
+    older.stop();
+    newer.access().put_value("last", "1").unwrap();
+    newer.stop();
+    database.load_dump("cluster", &dump);
+    older.run_server_with(&["--cluster-reset"]).succeeds();
+    newer.run_server_with(&["--cluster-reset"]).succeeds();
+    older.start_ready();
+    assert_eq!(value(older, "last"), "1");
+    assert!(older.retire().iter().all(|old| !old.join("missing-writes.json").exists()));
+    older.stop();
 }

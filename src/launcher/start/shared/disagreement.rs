@@ -8,9 +8,10 @@ use crate::durable;
 use crate::error::{AppError, ErrorReport, diagnostic};
 use crate::log_failure;
 use crate::plan::command::{Invocation, listed, service};
-use crate::plan::restore::lacking;
+use crate::plan::restore::{RetiredReason, lacking};
 use crate::recovery::report::{RecoveryReport, ResetOptions};
 use crate::recovery::retired;
+use crate::shell;
 use crate::sql::remote::copy::{self, Standing};
 use crate::sql::remote::lineage::CopyVerdict;
 use crate::sql::remote::{servers, set_aside};
@@ -25,6 +26,11 @@ enum SharedRefusal {
         Nothing was changed"
     )]
     Diverged(Invocation),
+    #[error(
+        "this old copy is not part of the database's history, so returning to it would replace the later writes of all \
+        servers. Nothing was changed"
+    )]
+    UndoDiverged { copy_back: String, force: String },
     #[error("the database is empty, so there is no data to accept. Nothing was changed")]
     Empty(Invocation),
     #[error("other servers are using the database, and would go on with different data: {}", .0)]
@@ -40,6 +46,9 @@ diagnostic! { SharedRefusal {
         replace the database's data all the same: {}",
         invocation.server("--rejoin"),
         invocation.server("--cluster-reset --force")
+    ),
+    Self::UndoDiverged { copy_back, force } => NewerDataElsewhere(
+        "to add its keys to the present data, start the server and run: {copy_back}. To replace the database's data all the same: {force}"
     ),
     Self::Empty(invocation) => DatastoreUnfit(
         "check datastore-endpoint. To fill the database with this server's data: {}", invocation.server("--cluster-reset")
@@ -70,6 +79,26 @@ pub(in crate::launcher) async fn check_reset(
         Standing::Contained => Err(SharedRefusal::NothingToReset(config.invocation.clone()).into()),
         Standing::Diverged => Err(SharedRefusal::Diverged(config.invocation.clone()).into()),
     }
+}
+
+/// Returns whether an undo would return to a copy whose history the database does not share, and refuses that unless
+/// it is forced.
+pub(in crate::launcher) fn check_undo(
+    config: &Config,
+    data: &DataDir,
+    options: &ResetOptions,
+) -> Result<bool, AppError> {
+    let old = retired::find(data, options.undo_to.as_deref())?.map(|(old, _)| old);
+    let Some(old) = old.filter(|old| old.reason == Some(RetiredReason::CopyReplaced)) else { return Ok(false) };
+    if options.force {
+        return Ok(true);
+    }
+    let name = old.path.file_name().unwrap_or_default().to_string_lossy();
+    Err(SharedRefusal::UndoDiverged {
+        copy_back: config.invocation.command(&format!("etcd-snapshot copy-back {} --all", shell::word(&old.path))),
+        force: config.invocation.server(&format!("--undo-reset={name} --force")),
+    }
+    .into())
 }
 
 /// Before a migration to another datastore: checks that no other server runs, and fetches what they have written.

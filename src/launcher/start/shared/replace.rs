@@ -17,13 +17,14 @@ use crate::host::files::read_small;
 use crate::job::blocking;
 use crate::launcher::start::machine::Waiting;
 use crate::log_failure;
-use crate::recovery::{replay, retired};
+use crate::recovery::replay;
+use crate::recovery::retired::{self, MissingWrites};
 use crate::sql::engine::handle::Engine;
 use crate::sql::engine::refusal::Refusal;
 use crate::sql::remote::copy;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::image::{self, ImageManifest, UploadedImage};
-use crate::sql::remote::lineage::CopyHistory;
+use crate::sql::remote::lineage::{CopyHistory, CopyVerdict};
 use crate::sql::remote::tables::{JournalLock, Position, Tables};
 
 /// How often the last writes of other servers are fetched before the operation goes on without them.
@@ -36,6 +37,8 @@ pub(in crate::launcher) enum Replacement {
     Reset,
     /// A snapshot, or retired data.
     Restore,
+    /// A copy that was retired because the database's history did not continue it.
+    DivergedCopy,
     /// Data from another datastore. The database must be empty.
     Migration,
 }
@@ -49,6 +52,8 @@ struct Intent {
     position: Position,
     cluster: Option<u64>,
     keeps_data: bool,
+    /// The new data has its own history, and the previous data's later writes were not replaced on purpose.
+    is_diverged: bool,
     /// The image that may already have replaced the database's data.
     sent: Option<ImageManifest>,
 }
@@ -104,7 +109,8 @@ pub(in crate::launcher) async fn begin_replacing(
     let before = copy::history(&data.etcd_member()).ok();
     let position = before.as_ref().map(|before| before.position).unwrap_or_default();
     let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::Reset);
-    Ok(Intent { position, cluster, keeps_data, sent: None }.write(data)?)
+    Ok(Intent { position, cluster, keeps_data, is_diverged: replacement == Replacement::DivergedCopy, sent: None }
+        .write(data)?)
 }
 
 /// Prepares a restore that was staged while this server ran. Returns why that is not possible, if it is not.
@@ -226,13 +232,26 @@ impl Sender<'_> {
         } else {
             locked?;
         }
-        let previous = previous.and_then(|member| copy::history(&member).ok());
+        let mut previous = previous.and_then(|member| copy::history(&member).ok());
+        if self.intent.is_diverged {
+            if let Some(CopyVerdict::Ahead(writes)) = previous.take().map(|previous| self.present.judge(&previous)) {
+                retired::mark_newest(self.data, MissingWrites { writes })?;
+            }
+            previous = Some(self.present.clone());
+        }
+        let same_data_as = previous.as_ref().filter(|_| self.intent.keeps_data).map(|previous| previous.position);
         let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_default();
         for cluster in former_cluster.into_iter().chain(previous.map(|previous| previous.cluster)) {
             lineage.add_former_cluster(cluster);
         }
+        // A reset on another server whose data this one contains is superseded, too.
+        let superseded = tables.newest().await?;
+        let kept_there = image::manifest(tables, superseded.seq).await?.and_then(|manifest| manifest.same_data_as);
+        if kept_there.is_some_and(|kept| lineage.contains(kept) == Some(true)) {
+            lineage.add(superseded, self.present.revision);
+        }
         lineage.add(uploaded.manifest.position, self.present.revision);
-        uploaded.manifest.lineage = lineage;
+        (uploaded.manifest.lineage, uploaded.manifest.same_data_as) = (lineage, same_data_as);
         self.intent.sent = Some(uploaded.manifest.clone());
         self.intent.write(self.data)?;
         uploaded.replace_everything(tables, self.present.cluster).await?;
