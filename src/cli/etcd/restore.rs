@@ -32,6 +32,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL: Duration = Duration::from_secs(600);
 /// How long the command waits for the next server of a shared database to load the restored data.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a server that seemed to be stopped.
+const STOPPED_TIMEOUT: Duration = Duration::from_secs(8);
 /// The ID that stands for the last restore.
 const LAST: &str = "last";
 const UNKNOWN: &str = "it is not known whether the restore was cancelled; see quorate status";
@@ -392,7 +394,10 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
             !is_learner && matches!(role, MemberRole::Leader | MemberRole::Voter)
         };
         let is_loaded = sharing.iter().all(|node| is_serving(&status, node)) || changed.elapsed() >= SHARING_TIMEOUT;
-        if seen.iter().filter(is_voter).count() >= expected && is_loaded {
+        // A server that had only just started may have been taken for a stopped one.
+        let has_all = awaited.sharing.stopped.iter().all(|node| is_serving(&status, node))
+            || changed.elapsed() >= STOPPED_TIMEOUT;
+        if seen.iter().filter(is_voter).count() >= expected && is_loaded && has_all {
             return Ok(status);
         }
     }
