@@ -89,6 +89,7 @@ async fn reset(
         lost_cas::recover(config, data).await?;
         let report = if binary::datastore(config, data).is_shared() {
             swap::resume(data)?;
+            shared::check_ownership(config, data, options).await?;
             shared::accept_database(config, data, options.dry_run).await?
         } else {
             rejoin::retire_for_others(config, data, options.dry_run).await?
@@ -309,6 +310,9 @@ async fn run_locked(
     check_shared(config, data, kind, operation.options).await?;
     // The other servers of a shared database take over whatever is in it afterwards.
     if target(config, data, operation.options)?.is_shared() {
+        if kind != OperationKind::Migration {
+            shared::check_ownership(config, data, operation.options).await?;
+        }
         let replacement = match kind {
             OperationKind::Migration => Replacement::Migration,
             OperationKind::Reset => Replacement::Reset,

@@ -366,3 +366,30 @@ fn reset_on_the_wrong_server_can_be_repeated_on_the_right_one() {
     assert!(older.retire().iter().all(|old| !old.join("missing-writes.json").exists()));
     older.stop();
 }
+
+#[test]
+fn mistyped_database_name_does_not_overwrite_another_cluster() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = [
+        server(&database, "n1", TOKEN),
+        server_at(&database.endpoint("other"), "n2", "token: the-password-of-another-cluster\n"),
+    ];
+    start_all(&mut nodes);
+    let [mut mistyped, mut other] = nodes;
+    mistyped.access().put_value("owner", "n1").unwrap();
+    other.access().put_value("owner", "n2").unwrap();
+    let restore = format!("--cluster-reset-restore-path={}", super::save(&mistyped));
+    mistyped.stop();
+    let config = fs::read_to_string(mistyped.config_path()).unwrap();
+    fs::write(mistyped.config_path(), config.replace("/cluster\"", "/other\"")).unwrap();
+
+    mistyped.run_server_with(&["--cluster-reset", &restore]).fails(Code::WrongToken, &["datastore-endpoint"]);
+    mistyped.run_server_with(&["--rejoin"]).fails(Code::WrongToken, &["datastore-endpoint"]);
+    assert_eq!((value(&other, "owner"), mistyped.retire()), ("n2".to_owned(), Vec::new()));
+    other.stop();
+
+    // A new machine with the right token may restore.
+    let snapshot = mistyped.server_dir().join("db/snapshots").join(restore.rsplit('=').next().unwrap());
+    super::restore(&server(&database, "n3", TOKEN), snapshot.to_str().unwrap());
+}

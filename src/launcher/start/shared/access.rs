@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::config::Config;
 use crate::config::datastore::SharedConfig;
 use crate::datadir::{DataDir, DataDirError};
@@ -14,7 +16,10 @@ use crate::host::files::read_small;
 use crate::job::blocking;
 use crate::launcher::start::machine::Waiting;
 use crate::launcher::systemd;
+use crate::pki::bootstrap::{BootstrapRecord, PREFIX};
+use crate::pki::seal::Seal;
 use crate::recovery::set_aside;
+use crate::sql::api::proto::RangeRequest;
 use crate::sql::engine::handle::Engine;
 use crate::sql::engine::refusal::Refusal;
 use crate::sql::engine::shared::Settings;
@@ -182,4 +187,19 @@ pub(super) async fn catch_up(config: &Config, data: &DataDir, database: &Databas
         engine.stop().await;
     }
     Ok(())
+}
+
+/// Reads the cluster's sealed CAs, and stops the engine.
+pub(super) async fn read_seals(engine: Engine) -> Result<Vec<Seal>, SharedError> {
+    // The last character of the prefix is a slash: `0` follows it.
+    let end = format!("{}0", PREFIX.trim_end_matches('/'));
+    let request = RangeRequest {
+        key: Bytes::from_static(PREFIX.as_bytes()),
+        range_end: end.into(),
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    let found = engine.range(&request).await;
+    engine.stop().await;
+    Ok(found?.0.kvs.iter().filter_map(|pair| BootstrapRecord::seal_in(&pair.value)).collect())
 }

@@ -1,18 +1,23 @@
 //! The operator's choices when this server's copy and the shared database disagree, and the checks that keep a reset
 //! or a migration from dropping what other servers have written.
 
-use super::access::{self, SharedError, catch_up, cluster_in, on_copy};
+use super::access::{self, Database, SharedError, catch_up, cluster_in, on_copy, open_copy, read_seals};
 use crate::config::Config;
 use crate::datadir::{DataDir, SQLITE_FILE};
 use crate::durable;
 use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::etcd::settings::Addresses;
+use crate::job::blocking;
 use crate::log_failure;
+use crate::pki;
 use crate::plan::command::{Invocation, listed, service};
 use crate::plan::restore::{RetiredReason, lacking};
 use crate::recovery::report::{RecoveryReport, ResetOptions};
 use crate::recovery::retired;
 use crate::shell;
-use crate::sql::remote::copy::{self, Standing};
+use crate::sql::engine::refusal::Refusal;
+use crate::sql::remote::copy::{self, CopySpec, Standing};
+use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::lineage::CopyVerdict;
 use crate::sql::remote::{servers, set_aside};
 use crate::sql::store::StoreError;
@@ -31,6 +36,8 @@ enum SharedRefusal {
         servers. Nothing was changed"
     )]
     UndoDiverged { copy_back: String, force: String },
+    #[error("the database at {0} holds another cluster, and this server's token is not its token. Nothing was changed")]
+    OtherCluster(String),
     #[error("the database is empty, so there is no data to accept. Nothing was changed")]
     Empty(Invocation),
     #[error("other servers are using the database, and would go on with different data: {}", .0)]
@@ -50,6 +57,10 @@ diagnostic! { SharedRefusal {
     Self::UndoDiverged { copy_back, force } => NewerDataElsewhere(
         "to add its keys to the present data, start the server and run: {copy_back}. To replace the database's data all the same: {force}"
     ),
+    Self::OtherCluster(_) => WrongToken(
+        "check the host and the database name in datastore-endpoint. If they are right, set token-file to that cluster's \
+        token, or add --force"
+    ),
     Self::Empty(invocation) => DatastoreUnfit(
         "check datastore-endpoint. To fill the database with this server's data: {}", invocation.server("--cluster-reset")
     ),
@@ -57,6 +68,50 @@ diagnostic! { SharedRefusal {
         "stop them first: {}. To leave them running on the database, add --force", service("stop")
     ),
 }}
+
+/// Refuses to work on a database that holds an unrelated cluster, unless this server has its token.
+pub(in crate::launcher) async fn check_ownership(
+    config: &Config,
+    data: &DataDir,
+    options: &ResetOptions,
+) -> Result<(), AppError> {
+    let database = access::database(config)?;
+    copy::check_single_primary(&*database).await?;
+    if options.force {
+        return Ok(());
+    }
+    let is_ours = match is_ours(config, data, &database).await {
+        // A restore is the way out of that.
+        Err(failure) if matches!(failure.of_database(), Some(DatabaseError::DamagedImage(_))) => true,
+        is_ours => is_ours?,
+    };
+    if is_ours { Ok(()) } else { Err(SharedRefusal::OtherCluster(database.place()).into()) }
+}
+
+async fn is_ours(config: &Config, data: &DataDir, database: &Database) -> Result<bool, SharedError> {
+    let Some(cluster) = cluster_in(database).await? else { return Ok(true) };
+    let recorded = crate::cluster::file::load(data).ok().flatten();
+    let recorded = recorded.and_then(|record| u64::from_str_radix(&record.cluster_id, 16).ok());
+    let own = copy::history(&data.etcd_member()).ok();
+    for known in recorded.into_iter().chain(own.as_ref().map(|own| own.cluster)) {
+        if known == cluster || copy::descends_from(&mut *database.clone().tables(), known).await? {
+            return Ok(true);
+        }
+    }
+    if own.is_some_and(|own| own.lineage.descends_from(cluster)) {
+        return Ok(true);
+    }
+    let scratch = durable::new_dir(&data.db().join("other-cluster"))?;
+    let spec = CopySpec { member: scratch.path(), name: &config.node_name, peer_urls: &[Addresses::peer_url(config)] };
+    copy::ensure(database, spec).await?;
+    let seals = read_seals(open_copy(scratch.path(), database).await?).await?;
+    let tokens: Vec<_> = config.token.clone().into_iter().chain(pki::token::read(data).ok().flatten()).collect();
+    let opens = move || {
+        let passwords = tokens.iter().filter_map(|token| pki::token::parse(token.reveal()).ok());
+        passwords.into_iter().any(|token| seals.iter().any(|seal| seal.open(token.password).is_ok()))
+    };
+    Ok(blocking(opens).await.map_err(|_| Refusal::Stopped)?)
+}
 
 /// Refuses a reset without a snapshot, unless the database is only behind this server's copy.
 pub(in crate::launcher) async fn check_reset(
@@ -149,7 +204,6 @@ pub(in crate::launcher) async fn accept_database(
     is_dry_run: bool,
 ) -> Result<RecoveryReport, AppError> {
     let (database, member) = (access::database(config)?, data.etcd_member());
-    copy::check_single_primary(&*database).await?;
     if cluster_in(&database).await?.is_none() {
         return Err(SharedRefusal::Empty(config.invocation.clone()).into());
     }

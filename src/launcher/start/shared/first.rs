@@ -1,9 +1,7 @@
 //! Starts a server that has no copy of the shared database. A known member simply fetches one. A new server opens the
 //! cluster's CAs with the token, or starts the cluster if the database is empty.
 
-use bytes::Bytes;
-
-use super::access::{self, Database, SharedError, cluster_in, on_copy, open_own_copy, wait_for};
+use super::access::{self, Database, SharedError, cluster_in, on_copy, open_own_copy, read_seals, wait_for};
 use crate::cluster::record::ClusterRecord;
 use crate::config::Config;
 use crate::config::datastore::SharedConfig;
@@ -17,7 +15,6 @@ use crate::pki::bootstrap::{BootstrapRecord, PREFIX, RecordKey};
 use crate::pki::seal::Seal;
 use crate::pki::{self, CaBundle, PkiError};
 use crate::random::random;
-use crate::sql::api::proto::RangeRequest;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::{copy, set_aside};
 
@@ -129,22 +126,12 @@ impl First<'_> {
             return Ok(Found::Nothing);
         }
         self.data.prepare_etcd()?.iter().for_each(log_fix);
-        on_copy(self.data, self.read_seals(database)).await
+        on_copy(self.data, self.copy_and_read_seals(database)).await
     }
 
-    async fn read_seals(&self, database: &Database) -> Result<Found, SharedError> {
+    async fn copy_and_read_seals(&self, database: &Database) -> Result<Found, SharedError> {
         let Some(engine) = open_own_copy(self.config, self.name, database).await? else { return Ok(Found::Nothing) };
-        // The last character of the prefix is a slash: `0` follows it.
-        let end = format!("{}0", PREFIX.trim_end_matches('/'));
-        let request = RangeRequest {
-            key: Bytes::from_static(PREFIX.as_bytes()),
-            range_end: end.into(),
-            serializable: true,
-            ..RangeRequest::default()
-        };
-        let found = engine.range(&request).await;
-        engine.stop().await;
-        let seals: Vec<Seal> = found?.0.kvs.iter().filter_map(|pair| BootstrapRecord::seal_in(&pair.value)).collect();
+        let seals = read_seals(engine).await?;
         if seals.is_empty() { Err(SharedError::NoSeal) } else { Ok(Found::Seals(seals)) }
     }
 
