@@ -317,7 +317,8 @@ async fn run_locked(
             OperationKind::Migration => Replacement::Migration,
             OperationKind::Reset => Replacement::Reset,
             OperationKind::Undo if shared::check_undo(config, data, operation.options)? => Replacement::DivergedCopy,
-            _ => Replacement::Restore,
+            OperationKind::Undo => Replacement::Undo,
+            OperationKind::Restore => Replacement::Restore,
         };
         shared::begin_replacing(config, data, replacement).await?;
         // What fails after the data was replaced here is finished by the next start.

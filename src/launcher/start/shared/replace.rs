@@ -21,11 +21,12 @@ use crate::recovery::replay;
 use crate::recovery::retired::{self, MissingWrites};
 use crate::sql::engine::handle::Engine;
 use crate::sql::engine::refusal::Refusal;
-use crate::sql::remote::copy;
+use crate::sql::remote::copy::{self, Standing};
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::image::{self, ImageManifest, UploadedImage};
 use crate::sql::remote::lineage::{CopyHistory, CopyVerdict};
 use crate::sql::remote::tables::{JournalLock, Position, Tables};
+use crate::sql::store::StoreError;
 
 /// How often the last writes of other servers are fetched before the operation goes on without them.
 const MAX_CATCH_UP_TRIES: u32 = 3;
@@ -35,8 +36,10 @@ const MAX_CATCH_UP_TRIES: u32 = 3;
 pub(in crate::launcher) enum Replacement {
     /// This server's present data.
     Reset,
-    /// A snapshot, or retired data.
+    /// A snapshot.
     Restore,
+    /// Retired data.
+    Undo,
     /// A copy that was retired because the database's history did not continue it.
     DivergedCopy,
     /// Data from another datastore. The database must be empty.
@@ -87,12 +90,13 @@ pub(in crate::launcher) async fn begin_replacing(
     replacement: Replacement,
 ) -> Result<(), AppError> {
     let database = access::database(config)?;
-    let has_data = cluster_in(&database).await?.is_some();
-    if has_data && replacement == Replacement::Migration {
+    let cluster = cluster_in(&database).await?;
+    if cluster.is_some() && replacement == Replacement::Migration {
         return Err(SharedError::Occupied.into());
     }
-    if has_data
+    if let Some(cluster) = cluster
         && data.datastore().is_none_or(Datastore::is_shared)
+        && (replacement == Replacement::Restore || is_only_behind(data, &database, cluster).await?)
         && let Err(failure) = on_copy(data, catch_up(config, data, &database)).await
     {
         match failure.of_database() {
@@ -111,6 +115,15 @@ pub(in crate::launcher) async fn begin_replacing(
     let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::Reset);
     Ok(Intent { position, cluster, keeps_data, is_diverged: replacement == Replacement::DivergedCopy, sent: None }
         .write(data)?)
+}
+
+/// Whether catching up would lose nothing. Otherwise it would set the copy aside, which is the very data that a reset
+/// is meant to keep, and which an undo would take for the newest retired data.
+async fn is_only_behind(data: &DataDir, database: &Database, cluster: u64) -> Result<bool, SharedError> {
+    match copy::history(&data.etcd_member()) {
+        Ok(own) => Ok(copy::standing(&mut *database.clone().tables(), cluster, &own).await? == Standing::Contained),
+        Err(error) => Ok(matches!(error, StoreError::Missing(_))),
+    }
 }
 
 /// Prepares a restore that was staged while this server ran. Returns why that is not possible, if it is not.
