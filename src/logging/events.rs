@@ -48,6 +48,11 @@ pub const EVENTS: &[(&str, &str)] = &[
         "database-waiting",
         "The database that servers share does not answer; the start or the restore goes on when it does.",
     ),
+    (
+        "replacement-abandoned",
+        "A reset, restore or migration on a shared database was interrupted, and other servers have written since. The database keeps its data.",
+    ),
+    ("copy-missing", "The local copy of a shared database is missing, and the server fetches a new one."),
     ("database-begun", "The database in `datastore-endpoint` was empty, and this server begins the cluster in it."),
     ("token-lost", "The file `server/token` was gone, and the server has a new token."),
     ("cas-recovered", "The CAs of this server were gone, and are back; `from` says who had them."),

@@ -41,6 +41,7 @@ pub fn collect(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
         let why = match verdict {
             CopyVerdict::Ahead(writes) => format!("it has {} that the database lacks", lacking(writes)),
             CopyVerdict::Damaged => "it is damaged".to_owned(),
+            CopyVerdict::Abandoned => "the restore that made it was interrupted".to_owned(),
             CopyVerdict::Contained => "you asked for a new copy".to_owned(),
             CopyVerdict::Unknown | CopyVerdict::Unrelated => "it may have writes that the database lacks".to_owned(),
         };

@@ -190,7 +190,7 @@ async fn settle_data(
         // What the others say of its cluster counts once there is one.
         return Ok((DiskState { remembered: Some(journal.after.clone()), ..look()? }, Settled::default()));
     }
-    shared::finish_replacing(config, data).await?;
+    shared::resume_replacing(config, data).await?;
     if binary::datastore(config, data).is_shared() {
         // The database is the source of truth, so no other server has to be asked.
         return Ok((settle_copy(config, data, look()?).await?, Settled::default()));

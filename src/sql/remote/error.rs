@@ -62,7 +62,7 @@ diagnostic! { DatabaseError {
     Self::Refused { .. } => DatabaseRefused("check user, password and rights in datastore-endpoint"),
     Self::Misconfigured { next, .. } => DatabaseRefused("{next}"),
     Self::Tls { next, .. } => DatabaseUnreachable("{next}"),
-    Self::ReadOnly(_) => DatabaseRefused("name the primary in datastore-endpoint, or all hosts"),
+    Self::ReadOnly(_) => DatabaseRefused("make the database writable, or name the primary in datastore-endpoint"),
     Self::Full(_) => NoSpace("free space where the database is"),
     Self::Unprepared(_) => DatabaseMissing(
         "if a dump is being loaded, wait for it. If the tables were dropped, restart this server to see the ways to \

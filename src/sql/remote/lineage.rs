@@ -60,6 +60,8 @@ pub enum CopyVerdict {
     Unknown,
     /// The copy cannot be read.
     Damaged,
+    /// It is the result of an interrupted restore, and never reached the database.
+    Abandoned,
     /// The copy belongs to a different cluster.
     Unrelated,
 }

@@ -393,3 +393,33 @@ fn mistyped_database_name_does_not_overwrite_another_cluster() {
     let snapshot = mistyped.server_dir().join("db/snapshots").join(restore.rsplit('=').next().unwrap());
     super::restore(&server(&database, "n3", TOKEN), snapshot.to_str().unwrap());
 }
+
+/// The next start, however much later, used to finish the restore and drop what the other server had written.
+#[test]
+fn killed_restore_is_abandoned_if_another_server_has_written_since() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    start_all(&mut nodes);
+    let [restoring, other] = &mut nodes;
+    restoring.access().put_value("state", "saved").unwrap();
+    let path = format!("--cluster-reset-restore-path={}", super::save(restoring));
+    let kill_restore = |node: &mut Node| {
+        node.stop();
+        let mut command = node.server_command();
+        let killed =
+            command.args(["--cluster-reset", &path]).env("FAILPOINTS", "shared::replace=return(kill)").output();
+        assert_eq!(killed.unwrap().status.code(), None);
+    };
+    kill_restore(restoring);
+    other.access().put_value("state", "later").unwrap();
+    restoring.start_ready();
+    assert!(restoring.has_event("replacement-abandoned"));
+    assert_eq!((value(restoring, "state"), value(other, "state")), ("later".to_owned(), "later".to_owned()));
+
+    other.stop();
+    kill_restore(restoring);
+    restoring.start_ready();
+    assert_eq!(value(restoring, "state"), "saved");
+    restoring.stop();
+}

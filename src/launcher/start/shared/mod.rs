@@ -9,5 +9,5 @@ pub(in crate::launcher) use disagreement::{
     accept_database, check_ownership, check_reset, check_undo, prepare_to_leave,
 };
 pub(super) use first::{CopyState, First, find_data, write_address};
-pub(super) use replace::before_trial;
 pub(in crate::launcher) use replace::{Replacement, begin_replacing, finish_replacing};
+pub(super) use replace::{before_trial, resume_replacing};

@@ -12,7 +12,8 @@ use crate::config::Config;
 use crate::datadir::{self, DataDir, Datastore, SQLITE_FILE};
 use crate::datastore;
 use crate::durable;
-use crate::error::{AppError, ErrorReport};
+use crate::error::{AppError, ErrorReport, system_error};
+use crate::faults;
 use crate::host::files::read_small;
 use crate::job::blocking;
 use crate::launcher::start::machine::Waiting;
@@ -25,6 +26,7 @@ use crate::sql::remote::copy::{self, Standing};
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::image::{self, ImageManifest, UploadedImage};
 use crate::sql::remote::lineage::{CopyHistory, CopyVerdict};
+use crate::sql::remote::set_aside;
 use crate::sql::remote::tables::{JournalLock, Position, Tables};
 use crate::sql::store::StoreError;
 
@@ -57,6 +59,8 @@ struct Intent {
     keeps_data: bool,
     /// The new data has its own history, and the previous data's later writes were not replaced on purpose.
     is_diverged: bool,
+    /// The database's newest entry when a command began the operation. `None` if the running server began it.
+    database_at: Option<Position>,
     /// The image that may already have replaced the database's data.
     sent: Option<ImageManifest>,
 }
@@ -111,10 +115,15 @@ pub(in crate::launcher) async fn begin_replacing(
     }
     // Damaged data has no position.
     let before = copy::history(&data.etcd_member()).ok();
-    let position = before.as_ref().map(|before| before.position).unwrap_or_default();
-    let (cluster, keeps_data) = (before.map(|before| before.cluster), replacement == Replacement::Reset);
-    Ok(Intent { position, cluster, keeps_data, is_diverged: replacement == Replacement::DivergedCopy, sent: None }
-        .write(data)?)
+    let intent = Intent {
+        position: before.as_ref().map(|before| before.position).unwrap_or_default(),
+        cluster: before.map(|before| before.cluster),
+        keeps_data: matches!(replacement, Replacement::Reset | Replacement::Migration),
+        is_diverged: replacement == Replacement::DivergedCopy,
+        database_at: Some(database.tables().newest().await.map_err(SharedError::from)?),
+        sent: None,
+    };
+    Ok(intent.write(data)?)
 }
 
 /// Whether catching up would lose nothing. Otherwise it would set the copy aside, which is the very data that a reset
@@ -131,12 +140,30 @@ pub(in crate::launcher::start) async fn before_trial(config: &Config, data: &Dat
     if !data.datastore().is_some_and(Datastore::is_shared) {
         return None;
     }
-    begin_replacing(config, data, Replacement::Restore).await.err().map(|failure| failure.to_report())
+    let begun = async {
+        begin_replacing(config, data, Replacement::Restore).await?;
+        // A start is the normal way to finish this one, and the other servers write until then.
+        let intent = Intent::read(data).unwrap_or_default();
+        Ok::<_, AppError>(Intent { database_at: None, ..intent }.write(data)?)
+    };
+    begun.await.err().map(|failure| failure.to_report())
 }
 
-/// Sends the new data to the database, after the operation or at the next start. Waits for the database.
+/// Sends the new data to the database at the end of the command. Waits for the database.
 pub(in crate::launcher) async fn finish_replacing(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    faults::point("shared::replace").map_err(system_error("send the data to the database"))?;
     let Some(intent) = Intent::read(data) else { return Ok(()) };
+    publish(config, data, Intent { database_at: None, ..intent }).await
+}
+
+/// Finishes an interrupted operation at a start. If other servers have written since a command was interrupted, which
+/// may be days ago, the operation is abandoned instead.
+pub(in crate::launcher::start) async fn resume_replacing(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    let Some(intent) = Intent::read(data) else { return Ok(()) };
+    publish(config, data, intent).await
+}
+
+async fn publish(config: &Config, data: &DataDir, intent: Intent) -> Result<(), AppError> {
     let member = data.etcd_member();
     let present = match member.join(SQLITE_FILE).exists().then(|| copy::history(&member)) {
         // Only the data from before the operation can be damaged.
@@ -152,7 +179,8 @@ pub(in crate::launcher) async fn finish_replacing(config: &Config, data: &DataDi
     let mut waiting = Waiting::default();
     let manifest = loop {
         match sender.send().await {
-            Ok(manifest) => break manifest,
+            Ok(Some(manifest)) => break manifest,
+            Ok(None) => return abandon(data, &database, &sender.intent).await,
             Err(failure) if failure.may_pass() => wait_for(&failure, &mut waiting).await,
             Err(failure) => return Err(failure.into()),
         }
@@ -168,6 +196,24 @@ pub(in crate::launcher) async fn finish_replacing(config: &Config, data: &DataDi
     Ok(())
 }
 
+/// Sets the new data aside, so that this server fetches a copy of what the database has.
+async fn abandon(data: &DataDir, database: &Database, intent: &Intent) -> Result<(), AppError> {
+    tracing::warn!(
+        event = "replacement-abandoned",
+        "a reset, restore or migration was interrupted, and other servers have written since; the database keeps its data"
+    );
+    let (member, datastore) = (data.etcd_member(), database.datastore());
+    let verdict = if intent.keeps_data { CopyVerdict::Ahead(0) } else { CopyVerdict::Abandoned };
+    let set_aside = async {
+        copy::mark(&member, datastore)?;
+        Ok(set_aside::keep(&member, datastore, verdict)?)
+    };
+    on_copy(data, set_aside).await?;
+    // With the flag, this start would report the operation as complete.
+    durable::remove_file(&data.reset_flag())?;
+    Ok(durable::remove_file(&data.replacing()).map(drop)?)
+}
+
 struct Sender<'a> {
     data: &'a DataDir,
     database: &'a Database,
@@ -180,7 +226,8 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    async fn send(&mut self) -> Result<ImageManifest, SharedError> {
+    /// Returns `None` if the database has moved on since an interrupted command.
+    async fn send(&mut self) -> Result<Option<ImageManifest>, SharedError> {
         self.tries += 1;
         let tables = &mut *self.database.clone().tables();
         tables.prepare().await?;
@@ -188,7 +235,12 @@ impl Sender<'_> {
         if let Some(sent) = &self.intent.sent
             && copy::has_entry(tables, sent.position).await?
         {
-            return Ok(sent.clone());
+            return Ok(Some(sent.clone()));
+        }
+        if let Some(then) = self.intent.database_at
+            && tables.newest().await? != then
+        {
+            return Ok(None);
         }
         let uploaded = match self.uploaded.take() {
             Some(uploaded) => uploaded,
@@ -199,7 +251,7 @@ impl Sender<'_> {
         // After a conflict, some of the uploaded rows may be missing.
         let is_conflict = |failure: &SharedError| matches!(failure.of_database(), Some(DatabaseError::Conflict(_)));
         self.uploaded = Some(uploaded).filter(|_| !replaced.as_ref().is_err_and(is_conflict));
-        replaced
+        replaced.map(Some)
     }
 
     async fn upload(&self, tables: &mut dyn Tables) -> Result<UploadedImage, SharedError> {
@@ -266,7 +318,7 @@ impl Sender<'_> {
         lineage.add(uploaded.manifest.position, self.present.revision);
         (uploaded.manifest.lineage, uploaded.manifest.same_data_as) = (lineage, same_data_as);
         self.intent.sent = Some(uploaded.manifest.clone());
-        self.intent.write(self.data)?;
+        Intent { sent: self.intent.sent.clone(), ..Intent::read(self.data).unwrap_or_default() }.write(self.data)?;
         uploaded.replace_everything(tables, self.present.cluster).await?;
         Ok(uploaded.manifest)
     }
