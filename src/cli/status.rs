@@ -473,6 +473,8 @@ mod tests {
             o.copied = Some(ErrorReport { code: Code::MemberCloned, message, because: Vec::new(), next, exit_code: 4 });
         },
         |o| o.kept = vec![("/d/server/db/etcd-old-1".into(), 3)],
+        |o| o.differing_copies = vec!["node2".into()],
+        |o| o.clone_url = Some("https://10.0.0.2:2379".into()),
         |o| o.servers = servers("xvv"),
         |o| o.servers = servers("xxx"),
         |o| {
