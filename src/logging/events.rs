@@ -95,7 +95,10 @@ pub const EVENTS: &[(&str, &str)] = &[
         "data-retired",
         "Data that is not that of the cluster any more was moved to `to`; the server joins again as a new member.",
     ),
-    ("data-set-aside", "Old data was moved to `to`, before a new cluster or in favour of a new copy of a shared database."),
+    (
+        "data-set-aside",
+        "Old data was moved to `to`, before a new cluster or in favour of a new copy of a shared database.",
+    ),
     ("peer-url-changed", "This server's address has changed, and its peer URL is updated."),
     (
         "client-certificate-renewed",

@@ -146,6 +146,19 @@ impl UploadedImage {
         trim_journal(tables, position.seq - 1, position.seq).await?;
         tables.commit().await
     }
+
+    /// Like [`Self::replace_everything`], but it touches no row of the previous history, so appends cannot make it
+    /// fail. The other servers go on appending until they notice the new entry, and then report those writes as
+    /// missing from the cluster. The caller must trim the journal afterwards.
+    pub async fn overtake(&self, tables: &mut dyn Tables, cluster: u64) -> Outcome<()> {
+        let position = self.manifest.position;
+        if tables.newest().await?.seq >= position.seq {
+            return Err(DatabaseError::Conflict(tables.place()));
+        }
+        tables.restart_journal(&JournalEntry { position, data: Draft::default().finish(0) }).await?;
+        self.complete(tables, cluster).await?;
+        tables.commit().await
+    }
 }
 
 /// Chooses the position of data that replaces the database's: beyond anything that other servers can reach meanwhile.

@@ -283,6 +283,7 @@ impl Tables for Link {
 
     async fn lock(&mut self, lock: JournalLock) -> Outcome<()> {
         let statements = match (self.kind(), lock) {
+            (_, JournalLock::Nothing) => String::new(),
             (Kind::Postgres, JournalLock::Turn) => format!("SELECT pg_advisory_xact_lock({TURN_LOCK})"),
             (Kind::Postgres, JournalLock::Replace) => "LOCK TABLE quorate_journal IN EXCLUSIVE MODE".to_owned(),
             // The last row and the gap after it stop appends. Two servers that both held that gap would deadlock, so

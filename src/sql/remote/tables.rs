@@ -115,6 +115,8 @@ pub enum JournalLock {
     Turn,
     /// To replace all data. This also stops servers of earlier versions.
     Replace,
+    /// Only starts the transaction. On Galera, an append on another node aborts a transaction that has locks.
+    Nothing,
 }
 
 /// A shared database.

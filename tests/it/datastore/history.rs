@@ -423,3 +423,26 @@ fn killed_restore_is_abandoned_if_another_server_has_written_since() {
     assert_eq!(value(restoring, "state"), "saved");
     restoring.stop();
 }
+
+/// On Galera, every write on another node aborts a transaction that has locked the journal.
+#[test]
+fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Mariadb) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    start_all(&mut nodes);
+    let [restoring, other] = &mut nodes;
+    restoring.access().put_value("state", "saved").unwrap();
+    let path = format!("--cluster-reset-restore-path={}", super::save(restoring));
+    other.access().put_value("state", "later").unwrap();
+    restoring.stop();
+
+    let mut command = restoring.server_command();
+    let restored = command.args(["--cluster-reset", &path]).env("FAILPOINTS", "shared::conflict=return").output();
+    assert!(restored.unwrap().status.success());
+    assert_eq!(database.execute("cluster", "SELECT count(*) FROM quorate_journal WHERE seq < 4294967296"), "0");
+    restoring.start_ready();
+    restoring.access().put_value("after", "1").unwrap();
+    assert_eq!((count_keys(other, "after"), value(other, "state")), (1, "saved".to_owned()));
+    nodes.iter_mut().for_each(Node::stop);
+}

@@ -32,6 +32,8 @@ use crate::sql::store::StoreError;
 
 /// How often the last writes of other servers are fetched before the operation goes on without them.
 const MAX_CATCH_UP_TRIES: u32 = 3;
+/// After this many conflicts, the data is replaced without locking the journal.
+const MAX_LOCKED_CONFLICTS: u32 = 2;
 
 /// What replaces the database's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +177,7 @@ async fn publish(config: &Config, data: &DataDir, intent: Intent) -> Result<(), 
         return Ok(());
     };
     let database = access::database(config)?;
-    let mut sender = Sender { data, database: &database, intent, present, uploaded: None, tries: 0 };
+    let mut sender = Sender { data, database: &database, intent, present, uploaded: None, tries: 0, conflicts: 0 };
     let mut waiting = Waiting::default();
     let manifest = loop {
         match sender.send().await {
@@ -214,6 +216,15 @@ async fn abandon(data: &DataDir, database: &Database, intent: &Intent) -> Result
     Ok(durable::remove_file(&data.replacing()).map(drop)?)
 }
 
+/// Deletes what is left of the history before the image `seq`, so that no server can continue that history.
+async fn finish_trimming(tables: &mut dyn Tables, seq: i64) -> Result<(), DatabaseError> {
+    // Whoever has stored a later image trims the journal, too.
+    if tables.newest_image().await?.is_some_and(|image| image.seq == seq) {
+        image::trim_journal(tables, seq - 1, seq).await?;
+    }
+    Ok(())
+}
+
 struct Sender<'a> {
     data: &'a DataDir,
     database: &'a Database,
@@ -223,6 +234,7 @@ struct Sender<'a> {
     /// Kept between attempts, because the upload can take minutes.
     uploaded: Option<UploadedImage>,
     tries: u32,
+    conflicts: u32,
 }
 
 impl Sender<'_> {
@@ -235,6 +247,7 @@ impl Sender<'_> {
         if let Some(sent) = &self.intent.sent
             && copy::has_entry(tables, sent.position).await?
         {
+            finish_trimming(tables, sent.position.seq).await?;
             return Ok(Some(sent.clone()));
         }
         if let Some(then) = self.intent.database_at
@@ -250,8 +263,14 @@ impl Sender<'_> {
         tables.release().await;
         // After a conflict, some of the uploaded rows may be missing.
         let is_conflict = |failure: &SharedError| matches!(failure.of_database(), Some(DatabaseError::Conflict(_)));
-        self.uploaded = Some(uploaded).filter(|_| !replaced.as_ref().is_err_and(is_conflict));
-        replaced.map(Some)
+        if replaced.as_ref().is_err_and(is_conflict) {
+            self.conflicts += 1;
+        } else {
+            self.uploaded = Some(uploaded);
+        }
+        let manifest = replaced?;
+        finish_trimming(tables, manifest.position.seq).await?;
+        Ok(Some(manifest))
     }
 
     async fn upload(&self, tables: &mut dyn Tables) -> Result<UploadedImage, SharedError> {
@@ -285,13 +304,14 @@ impl Sender<'_> {
             Some(member) if !self.intent.keeps_data => self.follow(member).await?,
             _ => None,
         };
-        let locked = tables.lock(JournalLock::Replace).await;
+        let is_overtaking = self.conflicts >= MAX_LOCKED_CONFLICTS;
+        let locked = tables.lock(if is_overtaking { JournalLock::Nothing } else { JournalLock::Replace }).await;
         if let Some(engine) = following {
             engine.learn(i64::MAX);
             engine.stop().await;
             locked?;
             let (known, newest) = (engine.last_entry(), tables.newest().await?.seq);
-            if known < newest && self.tries < MAX_CATCH_UP_TRIES {
+            if known < newest && self.tries < MAX_CATCH_UP_TRIES && !is_overtaking {
                 return Err(DatabaseError::Silent(tables.place()).into());
             }
         } else {
@@ -319,7 +339,12 @@ impl Sender<'_> {
         (uploaded.manifest.lineage, uploaded.manifest.same_data_as) = (lineage, same_data_as);
         self.intent.sent = Some(uploaded.manifest.clone());
         Intent { sent: self.intent.sent.clone(), ..Intent::read(self.data).unwrap_or_default() }.write(self.data)?;
-        uploaded.replace_everything(tables, self.present.cluster).await?;
+        if is_overtaking {
+            uploaded.overtake(tables, self.present.cluster).await?;
+        } else {
+            faults::point("shared::conflict").map_err(|_| DatabaseError::Conflict(tables.place()))?;
+            uploaded.replace_everything(tables, self.present.cluster).await?;
+        }
         Ok(uploaded.manifest)
     }
 
