@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
@@ -12,6 +12,8 @@ use super::clients::{self, Ledger};
 use super::cluster::{SimulatedPeer, SimulatedServer};
 use super::database::{Contents, Memory, State};
 use super::dice::Dice;
+use crate::sql::api::proto::{DeleteRangeRequest, PutRequest};
+use crate::sql::engine::handle::Engine;
 use crate::sql::remote::copy;
 use crate::sql::remote::lineage::CopyVerdict;
 use crate::sql::remote::set_aside::{PREFIX, VERDICT};
@@ -68,7 +70,8 @@ impl Simulation {
             (4..=6, Some(engine)) => {
                 self.tasks.spawn(async move { drop(engine.store_image(&mut *server.route.clone().tables()).await) });
             }
-            (7 | 8, Some(engine)) => {
+            (7, Some(engine)) => self.interrupt_compaction(&server, engine).await,
+            (8, Some(engine)) => {
                 self.tasks.spawn(async move { drop(engine.compact(engine.header().revision - 3, false).await) });
             }
             (_, Some(engine)) if leader < index => {
@@ -95,9 +98,27 @@ impl Simulation {
         cut(&self.servers, &|_| false);
     }
 
+    /// Drops the server's connection while it deletes compacted rows. It then deletes all groups and compacts again, so
+    /// any row that the first compaction has left behind outlives its tombstone and is back after the restart.
+    async fn interrupt_compaction(&mut self, server: &SimulatedServer, engine: Engine) {
+        if engine.compact(engine.header().revision, false).await.is_ok() {
+            server.route.is_cut.store(true, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            server.route.is_cut.store(false, Ordering::Relaxed);
+            let groups = DeleteRangeRequest { key: "group/".into(), range_end: "group0".into(), prev_kv: false };
+            let _ = engine.delete_range(groups).await;
+            let _ = engine.put(PutRequest { key: "compacted".into(), ..PutRequest::default() }).await;
+            let _ = engine.compact(engine.header().revision, true).await;
+            server.restart.notify_one();
+        }
+    }
+
     /// Waits until the server serves the database's data.
     async fn converge(&mut self, server: &SimulatedServer, life: u64) {
+        let begun = Instant::now();
         loop {
+            let state = (server.life(), server.engine().is_some());
+            assert!(begun.elapsed() < DEADLINE / 4, "{:?} does not converge: {state:?}", server.member);
             self.check_tasks();
             if let Some(engine) = server.engine().filter(|_| server.life() >= life)
                 && clients::check_read(&engine, &self.memory).await
