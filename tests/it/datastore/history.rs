@@ -312,7 +312,7 @@ fn copied_data_directory_is_reported() {
     let mut nodes = ["n1", "n1"].map(|name| server(&database, name, TOKEN));
     nodes[0].start_ready();
     nodes[0].stop();
-    let [from, to] = nodes.each_ref().map(|node| node.server_dir());
+    let [from, to] = nodes.each_ref().map(Node::server_dir);
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
     start_all(&mut nodes);

@@ -96,7 +96,9 @@ fn no_acknowledged_write_is_lost_under_random_faults_and_failovers() {
     println!("kills, freezes, cuts, standby outages, database freezes and failovers: {counts:?}");
     for ledger in writers.map(Writer::stop) {
         println!("{} writes, longest gap {:?}", ledger.acknowledged, ledger.longest_gap);
-        nodes.iter().for_each(|node| ledger.verify(&node.access()));
+        for node in &nodes {
+            ledger.verify(&node.access());
+        }
     }
     have_the_same(&nodes[0], &nodes[1]);
     have_the_same(&nodes[0], &nodes[2]);
@@ -122,7 +124,9 @@ fn servers_are_upgraded_one_at_a_time(kind: Kind) {
     let Some(database) = Database::start(kind) else { return };
     let options = format!("{TOKEN}etcd-arg: snapshot-count=50\n");
     let mut nodes = ["n1", "n2", "n3"].map(|name| server(&database, name, &options));
-    nodes.iter_mut().for_each(|node| start_released(node, &released));
+    for node in &mut nodes {
+        start_released(node, &released);
+    }
     let writers = [0, 1, 2].map(|first| {
         Writer::start((first..first + 3).map(|index| nodes[index % 3].access()).collect(), 31 + first as u64)
     });
@@ -132,7 +136,9 @@ fn servers_are_upgraded_one_at_a_time(kind: Kind) {
         let before = newest_image();
         eventually("another image", || (newest_image() != before).then_some(()));
         node.stop();
-        writers.iter().for_each(|writer| writer.wait_for_more(20));
+        for writer in &writers {
+            writer.wait_for_more(20);
+        }
         node.start_ready();
     }
     let manifests = || database.execute("cluster", "SELECT count(*) FROM quorate_image WHERE part = -2");
