@@ -259,7 +259,7 @@ pub fn routes(api: &Api, most: usize) -> axum::Router {
     let snapshot = {
         let api = api.clone();
         post(move || async move {
-            match api.snapshots() {
+            match api.snapshots().await {
                 Ok(parts) => streamed::<proto::SnapshotResponse>("SnapshotResponse", parts).await,
                 Err(status) => failure(&status),
             }

@@ -24,10 +24,13 @@ use crate::sql::VERSION;
 use crate::sql::engine::refusal::Refusal;
 use crate::sql::engine::shared::RAFT_TERM;
 use crate::sql::engine::spool::SpoolReader;
+use crate::sql::log::{Level, log};
 use crate::version::Version;
 
 /// How long a client may leave its snapshot stream unread. The rest of the snapshot occupies the disk meanwhile.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a snapshot waits for the shared database. The launcher waits 5 s for the first byte.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Snapshots = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
@@ -37,7 +40,13 @@ fn signed(bytes: u64) -> i64 {
 
 impl Api {
     /// Streams the database as a snapshot of etcd. Reading, hashing and sending run concurrently.
-    pub fn snapshots(&self) -> Result<Snapshots, Status> {
+    pub async fn snapshots(&self) -> Result<Snapshots, Status> {
+        // The snapshot should have what other servers have acknowledged. During an outage, the copy is worth saving anyway.
+        if !matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, self.engine.confirm()).await, Ok(Ok(()))) {
+            let revision = self.engine.header().revision;
+            let message = "cannot check that the local copy is up to date, so the snapshot may lack the latest writes";
+            log(Level::Warn, message, &[("revision", &revision)]);
+        }
         let (sender, receiver) = mpsc::channel(4);
         let sending = tokio::spawn(send_snapshot(self.engine.stream_image()?, sender));
         // A stream without its checksum must end with an error.
@@ -141,7 +150,7 @@ impl Maintenance for Api {
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Snapshots>, Status> {
-        Ok(Response::new(self.snapshots()?))
+        Ok(Response::new(self.snapshots().await?))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {

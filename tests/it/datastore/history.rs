@@ -446,3 +446,19 @@ fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
     assert_eq!((count_keys(other, "after"), value(other, "state")), (1, "saved".to_owned()));
     nodes.iter_mut().for_each(Node::stop);
 }
+
+/// A snapshot was taken from the local copy, even if that had not fetched the other server's writes yet.
+#[test]
+fn snapshot_contains_what_another_server_has_acknowledged() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    start_all(&mut nodes);
+    for number in 0..5 {
+        let key = format!("acknowledged/{number}");
+        nodes[0].access().put_value(&key, "1").unwrap();
+        let snapshot = super::save(&nodes[1]);
+        nodes[1].quorate(&["etcd-snapshot", "get", &snapshot, &key]).succeeds();
+    }
+    nodes.iter_mut().for_each(Node::stop);
+}
