@@ -20,6 +20,10 @@ pub struct TokenState {
     /// The rotation that was begun last, until it is decided.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingRotation>,
+    /// The generation of a newer token that this server has seen in a shared database, but does not have. A restore
+    /// removes that evidence from the database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +79,11 @@ mod tests {
         durable::create_dir_all(&data.server(), 0o700).unwrap();
         assert_eq!(TokenState::load(&data).unwrap(), TokenState::default());
         let password = Secret::new("new-password".into());
-        let state = TokenState { generation: 2, pending: Some(PendingRotation::new(3, "id".into(), &password)) };
+        let state = TokenState {
+            generation: 2,
+            pending: Some(PendingRotation::new(3, "id".into(), &password)),
+            replaced_by: None,
+        };
         state.write(&data).unwrap();
         let read = TokenState::load(&data).unwrap();
         assert_eq!((&read, read.pending.as_ref().unwrap().password()), (&state, password));

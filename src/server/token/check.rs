@@ -51,7 +51,27 @@ pub(super) async fn settle(
         let shares_database = service.context.binary.datastore.is_shared();
         let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1 && !shares_database);
         // On a shared database, a server can run indefinitely without any server that could give it the new token.
-        trust.token.set_revoked(shares_database && matches!(action, BootstrapAction::Outdated { .. }));
+        let replaced_by = match action {
+            _ if !shares_database => None,
+            BootstrapAction::Outdated { generation, .. } => Some(generation),
+            // The token file was updated by hand.
+            BootstrapAction::Keep { generation, .. } if Some(generation) >= state.replaced_by => None,
+            _ => state.replaced_by,
+        };
+        trust.token.set_revoked(replaced_by.is_some());
+        if replaced_by != state.replaced_by {
+            write_state(service, TokenState { replaced_by, ..state.clone() }).await?;
+        }
+        if let (Some(generation), BootstrapAction::Keep { .. } | BootstrapAction::Replace { .. }) =
+            (replaced_by, &action)
+        {
+            // After a restore. No seal may remain that the revoked token opens; a server with the new token stores one.
+            if listing.count > 0 {
+                client.keep_one_key(PREFIX, &key_of("none"), None, listing.revision).await?;
+            }
+            publish(service, None);
+            return Err(TokenError::Outdated { generation, why: None });
+        }
         let (record, is_new) = match &action {
             BootstrapAction::OutdatedCas => return Err(TokenError::OutdatedCas),
             BootstrapAction::Replace { generation } => {
@@ -177,7 +197,7 @@ pub(super) async fn finish(service: &TokenService, rotation: PendingRotation) ->
             pki::token::remember(&data)?;
             pki::token::replace(&data, &password)?;
             faults::point("token::written").on("write", &data.token_state())?;
-            TokenState { generation: rotation.generation, pending: None }.write(&data)
+            TokenState { generation: rotation.generation, ..TokenState::default() }.write(&data)
         })
         .await?
     };

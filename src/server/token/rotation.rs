@@ -59,7 +59,7 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
         return Err(TokenError::OutdatedCas);
     }
     let newest = listing.records.iter().map(|(_, record)| record.generation).max().unwrap_or(0);
-    let generation = newest.max(state.generation).saturating_add(1);
+    let generation = newest.max(state.generation).max(state.replaced_by.unwrap_or(0)).saturating_add(1);
     // Sealed with the new token.
     trust.token = TokenHolder::new(password.clone())?.current();
     let record = seal(&trust, generation).await?;

@@ -49,6 +49,8 @@ fn server_that_missed_a_token_rotation_does_not_bring_back_the_old_token() {
         node.quorate_with(&[("QUORATE_TOKEN", &old)], &["member", "list", &url])
     };
     status_with_old_token(&two).succeeds();
+    two.access().put("kept").unwrap();
+    let before_rotation = super::save(&two);
     stop_and_wait_until_unlisted(&mut two, &one);
     let notified = json_of(&one, "token rotate")["servers"].clone();
     assert_eq!((&notified[0]["node"], &notified[0]["failure"]["code"]), (&json!("n2"), &json!("server-unreachable")));
@@ -57,6 +59,11 @@ fn server_that_missed_a_token_rotation_does_not_bring_back_the_old_token() {
     one.stop();
     two.start_ready();
     two.wait_code(Code::TokenOutdated, &[]);
+    status_with_old_token(&two).fails(Code::WrongToken, &[]);
+    // The restore brings back the seal that the old token opens.
+    two.quorate(&["etcd", "snapshot-restore", "--yes", "--name", &before_rotation]).succeeds();
+    let seals = || two.etcdctl(&["get", "/quorate/bootstrap/", "--prefix", "--keys-only"]);
+    eventually("the old seal to be removed", || seals().is_empty().then_some(()));
     status_with_old_token(&two).fails(Code::WrongToken, &[]);
     one.start_ready();
     two.wait_event("token-learned", &[]);
