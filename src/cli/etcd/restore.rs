@@ -374,7 +374,7 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
     let (expected, timeout, sharing) = (awaited.voters, awaited.timeout, &awaited.sharing.running);
     let runtime = runtime()?;
     let mut seen = Vec::new();
-    let mut changed = clock::monotonic();
+    let (mut changed, mut has_explained) = (clock::monotonic(), false);
     while changed.elapsed() < timeout {
         std::thread::sleep(POLL);
         let Ok(status) = runtime.block_on(target.get::<ServerStatus>("/v1/status", REQUEST_TIMEOUT)) else { continue };
@@ -393,7 +393,14 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
         let is_voter = |(_, role, is_learner): &&(String, MemberRole, bool)| {
             !is_learner && matches!(role, MemberRole::Leader | MemberRole::Voter)
         };
-        let is_loaded = sharing.iter().all(|node| is_serving(&status, node)) || changed.elapsed() >= SHARING_TIMEOUT;
+        let loading: Vec<&str> = sharing.iter().map(String::as_str).filter(|node| !is_serving(&status, node)).collect();
+        let is_loaded = loading.is_empty() || changed.elapsed() >= SHARING_TIMEOUT;
+        if !is_loaded && !has_explained && changed.elapsed() >= REQUEST_TIMEOUT {
+            let (nodes, seconds) = (loading.join(", "), SHARING_TIMEOUT.as_secs());
+            let nodes = escape_control(&nodes);
+            output::print_stderr(&format!("waiting up to {seconds} s for {nodes} to load the restored data\n"));
+            has_explained = true;
+        }
         // A server that had only just started may have been taken for a stopped one.
         let has_all = awaited.sharing.stopped.iter().all(|node| is_serving(&status, node))
             || changed.elapsed() >= STOPPED_TIMEOUT;
