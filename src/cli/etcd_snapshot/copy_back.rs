@@ -305,8 +305,11 @@ fn note_leftover(config: &Config, given: &Path) {
     let is_given = |old: &RetiredData| old.path.canonicalize().ok() == given.canonicalize().ok();
     if retired::list(&config.data()).iter().any(|old| old.missing.is_some() && is_given(old)) {
         output::note(&format!(
-            "quorate: each key of that data exists now; `quorate status` names the data until it is deleted: rm -r {}\n",
-            shell::word(given)
+            "quorate: every key of that data exists now, but lost deletions are not repeated, and lost updates are only \
+            copied with --overwrite. Before you delete the data, save a snapshot and compare: {} latest {dir}\n\
+            quorate: `quorate status` reports the data until you delete it: rm -r {dir}\n",
+            config.invocation.command("etcd-snapshot diff"),
+            dir = shell::word(given)
         ));
     }
 }
