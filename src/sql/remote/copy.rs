@@ -95,7 +95,7 @@ pub async fn cluster(tables: &mut dyn Tables) -> Outcome<Option<u64>> {
     if let Some(image) = tables.newest_image().await? {
         return Ok(Some(image.cluster));
     }
-    let page = tables.entries_after(0).await?;
+    let page = tables.next_entry(0).await?;
     let Some(first) = page.entries.first().filter(|first| first.position.seq == 1) else {
         // The first entry is deleted only after an image is complete, so one may have appeared just now.
         let image = tables.newest_image().await?.ok_or_else(|| DatabaseError::DamagedImage(tables.place()))?;
@@ -166,7 +166,7 @@ pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> R
 /// Returns `None` if the journal continues the copy, and otherwise what discarding the copy would lose.
 async fn examine(tables: &mut dyn Tables, cluster: u64, copy: &CopyHistory) -> Outcome<Option<CopyVerdict>> {
     let known = copy.position;
-    let verdict = match successors(known, tables.entries_after(known.seq).await?) {
+    let verdict = match successors(known, tables.next_entry(known.seq).await?) {
         _ if known.seq == 0 && copy.revision > 1 => CopyVerdict::Ahead(0),
         Ok(_) if known.seq > 0 || copy.cluster == cluster => return Ok(None),
         _ if known.seq == 0 => CopyVerdict::Contained,

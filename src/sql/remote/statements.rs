@@ -22,6 +22,7 @@ use crate::datadir::Datastore;
 
 /// The time that another server gets to finish creating the tables.
 const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+const MIN_PAGE_ROWS: usize = 8;
 const MAX_PAGE_ROWS: usize = 256;
 const MAX_PAGE_BYTES: i64 = 16 << 20;
 /// Larger rows are only listed with a page and fetched one by one, so that no statement returns more than 16 MiB.
@@ -128,6 +129,44 @@ impl Link {
         Ok(self.run(Statement::read(&text, &values).bulk()).await?.rows)
     }
 
+    /// Fetches the entries after `seq` until they add up to `max_bytes`.
+    async fn page(&mut self, seq: i64, max_bytes: i64) -> Outcome<JournalPage> {
+        let mut limit = self.page_rows.min(MAX_PAGE_ROWS);
+        let mut rows = self.list_rows(seq, limit).await?;
+        // One entry can have more parts than a page has rows.
+        while rows.len() == limit && !rows.iter().any(|row| row.number(0) > seq && row.number(1) == 0) {
+            limit *= 4;
+            rows = self.list_rows(seq, limit).await?;
+        }
+        let mut page = JournalPage { has_more: rows.len() == limit, ..JournalPage::default() };
+        let (mut bytes, mut entry) = (0, Vec::new());
+        self.page_rows = limit.saturating_mul(2);
+        for (index, row) in rows.iter_mut().enumerate() {
+            let position = Position { seq: row.number(0), mark: row.number(2) };
+            if position.seq == seq {
+                page.anchor = Some(position.mark);
+                continue;
+            }
+            let is_full = bytes >= max_bytes && entry.is_empty();
+            let Some(data) = (if is_full { None } else { self.data_of(row).await? }) else {
+                // MySQL reads a large value to find its length, so avoid listing many more of them than are used.
+                self.page_rows = (index + 2).max(MIN_PAGE_ROWS);
+                page.has_more = true;
+                break;
+            };
+            bytes += row.number(3);
+            if entry.is_empty() {
+                entry = data;
+            } else {
+                entry.extend(data);
+            }
+            if row.number(1) == 0 {
+                page.entries.push(JournalEntry { position, data: std::mem::take(&mut entry).into() });
+            }
+        }
+        Ok(page)
+    }
+
     /// Returns `None` if the row was deleted after it was listed.
     async fn data_of(&mut self, listed: &mut Row) -> Outcome<Option<Vec<u8>>> {
         const TEXT: &str = "SELECT data FROM quorate_journal WHERE seq = ? AND part = ? AND mark = ?";
@@ -211,40 +250,12 @@ impl Tables for Link {
     }
 
     async fn entries_after(&mut self, seq: i64) -> Outcome<JournalPage> {
-        let mut limit = self.page_rows.min(MAX_PAGE_ROWS);
-        let mut rows = self.list_rows(seq, limit).await?;
-        // One entry can have more parts than a page has rows.
-        while rows.len() == limit && !rows.iter().any(|row| row.number(0) > seq && row.number(1) == 0) {
-            limit *= 4;
-            rows = self.list_rows(seq, limit).await?;
-        }
-        let mut page = JournalPage { has_more: rows.len() == limit, ..JournalPage::default() };
-        let (mut bytes, mut entry) = (0, Vec::new());
-        self.page_rows = limit.saturating_mul(2);
-        for (index, row) in rows.iter_mut().enumerate() {
-            let position = Position { seq: row.number(0), mark: row.number(2) };
-            if position.seq == seq {
-                page.anchor = Some(position.mark);
-                continue;
-            }
-            let is_full = bytes >= MAX_PAGE_BYTES && entry.is_empty();
-            let Some(data) = (if is_full { None } else { self.data_of(row).await? }) else {
-                // MySQL reads a large value to find its length, so avoid listing many more of them than are used.
-                self.page_rows = (index + 2).max(8);
-                page.has_more = true;
-                break;
-            };
-            bytes += row.number(3);
-            if entry.is_empty() {
-                entry = data;
-            } else {
-                entry.extend(data);
-            }
-            if row.number(1) == 0 {
-                page.entries.push(JournalEntry { position, data: std::mem::take(&mut entry).into() });
-            }
-        }
-        Ok(page)
+        self.page(seq, MAX_PAGE_BYTES).await
+    }
+
+    async fn next_entry(&mut self, seq: i64) -> Outcome<JournalPage> {
+        self.page_rows = MIN_PAGE_ROWS;
+        self.page(seq, 1).await
     }
 
     async fn append(&mut self, after: Position, mark: i64, data: &[u8]) -> Outcome<bool> {

@@ -149,6 +149,11 @@ pub trait Tables: Send {
     /// A limited number of the entries after `seq`.
     async fn entries_after(&mut self, seq: i64) -> Outcome<JournalPage>;
 
+    /// Like [`Self::entries_after`], for a caller that needs only the first entry.
+    async fn next_entry(&mut self, seq: i64) -> Outcome<JournalPage> {
+        self.entries_after(seq).await
+    }
+
     /// Appends the entry that follows `after`. Returns false if `after` is missing or already has a successor.
     async fn append(&mut self, after: Position, mark: i64, data: &[u8]) -> Outcome<bool>;
 
