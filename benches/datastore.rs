@@ -112,7 +112,7 @@ fn snapshots(etcd: &Etcd) {
     };
     let with_etcdctl = |node: &Node| {
         let (path, begun) = (node.dir.path().join("snapshot.db"), Instant::now());
-        node.etcdctl(&["--command-timeout=10m", "snapshot", "save", path.to_str().unwrap()]);
+        node.etcdctl(&["snapshot", "save", path.to_str().unwrap()]);
         let took = begun.elapsed();
         std::fs::remove_file(path).unwrap();
         took
