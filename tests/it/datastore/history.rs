@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
 
-use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all};
+use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all, start_two};
 use crate::kit::database::{Database, Kind, Proxy, Setup};
 use crate::kit::{Etcd, Node, Ports, Timed, eventually};
 
@@ -33,8 +33,7 @@ fn value(node: &Node, key: &str) -> String {
 fn server_stops_when_another_has_written_over_its_lost_entry(kind: Kind) {
     let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     let [ahead, behind] = &mut nodes;
     behind.stop();
     let replicated = database.execute("cluster", "SELECT max(seq) FROM quorate_journal");
@@ -147,8 +146,7 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
 fn reset_after_loading_a_dump_keeps_the_newer_copy_of_another_server(kind: Kind) {
     let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     let [older, newer] = &mut nodes;
     let dump = database.dump("cluster");
     older.access().put_value("both", "1").unwrap();
@@ -350,8 +348,7 @@ fn server_waits_while_two_hosts_accept_writes() {
 fn reset_on_the_wrong_server_can_be_repeated_on_the_right_one() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     let [older, newer] = &mut nodes;
     let dump = database.dump("cluster");
     older.access().put_value("both", "1").unwrap();
@@ -399,8 +396,7 @@ fn mistyped_database_name_does_not_overwrite_another_cluster() {
 fn killed_restore_is_abandoned_if_another_server_has_written_since() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     let [restoring, other] = &mut nodes;
     restoring.access().put_value("state", "saved").unwrap();
     let path = format!("--cluster-reset-restore-path={}", super::save(restoring));
@@ -429,8 +425,7 @@ fn killed_restore_is_abandoned_if_another_server_has_written_since() {
 fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     let [restoring, other] = &mut nodes;
     restoring.access().put_value("state", "saved").unwrap();
     let path = format!("--cluster-reset-restore-path={}", super::save(restoring));
@@ -452,8 +447,7 @@ fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
 fn snapshot_contains_what_another_server_has_acknowledged() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    start_all(&mut nodes);
+    let mut nodes = start_two(&database);
     for number in 0..5 {
         let key = format!("acknowledged/{number}");
         nodes[0].access().put_value(&key, "1").unwrap();

@@ -27,6 +27,13 @@ pub fn start_all(nodes: &mut [Node]) {
     nodes.iter_mut().for_each(Node::wait_ready);
 }
 
+/// Starts the servers n1 and n2 on this database, and waits until both are ready.
+pub fn start_two(database: &Database) -> [Node; 2] {
+    let mut nodes = ["n1", "n2"].map(|name| server(database, name, TOKEN));
+    start_all(&mut nodes);
+    nodes
+}
+
 macro_rules! on_each {
     ($($test:ident)+) => {
         mod postgres { $(#[test] fn $test() { super::$test(crate::kit::database::Kind::Postgres); })+ }
