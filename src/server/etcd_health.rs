@@ -28,7 +28,7 @@ use crate::sql::remote::tables::SharedDatabase as _;
 
 /// The poll interval of a ready child.
 const POLL_HEALTHY: Duration = Duration::from_secs(5);
-/// The same on a shared database, so that a hung commit is reported within ten seconds.
+/// The poll interval of a ready child on a shared database. It is shorter so that a hung commit is reported within ten seconds.
 const POLL_SHARED: Duration = Duration::from_secs(3);
 /// The poll interval of another child: from this …
 const POLL_MIN: Duration = Duration::from_millis(10);

@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL: Duration = Duration::from_secs(600);
 /// How long the command waits for the next server of a shared database to load the restored data.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a server that seemed to be stopped.
+/// How long the command waits for a server of a shared database that seemed to be stopped.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(8);
 /// The ID that stands for the last restore.
 const LAST: &str = "last";

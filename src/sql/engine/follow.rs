@@ -21,7 +21,7 @@ use crate::sql::remote::tables::{Freshness, Outcome, Tables};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a read waits for the database. This is etcd's limit for a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
-/// The same during a known outage, so that the launcher gets the reason before its own timeout of 5 s.
+/// How long a read waits during a known outage, so that the launcher gets the reason before its own timeout of 5 s.
 const READ_TIMEOUT_IN_OUTAGE: Duration = Duration::from_secs(3);
 
 impl Shared {

@@ -64,6 +64,7 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
 fn space_is_freed_at_the_first_try() {
     let _timed = Timed::start();
     let node = node().arg("--etcd-quota-backend-bytes=4MiB").arg("--etcd-auto-defrag=false");
+    // The delay imitates a busy machine, on which the reported size lags behind the commit.
     let mut node = node.env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
     node.start_ready();
     let (access, value) = (node.access(), "x".repeat(950 << 10));
@@ -80,6 +81,7 @@ fn space_is_freed_at_the_first_try() {
 #[test]
 fn a_defragmentation_finishes_the_compaction_before_it() {
     let _timed = Timed::start();
+    // The delay imitates a busy machine, on which the reported size lags behind the commit.
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
     node.start_ready();
     let access = node.access();

@@ -18,7 +18,7 @@ use x509_parser::time::ASN1Time;
 
 use crate::pki::tls::provider;
 
-/// The same limit as in rustls.
+/// The most intermediate certificates in a chain. rustls has the same limit.
 const MAX_INTERMEDIATES: u32 = 6;
 
 #[derive(Debug)]
