@@ -164,8 +164,12 @@ impl Hub {
     }
 
     /// Gives committed changes to the watches that are up to date.
-    pub fn publish(&self, changes: Vec<SharedChange>) {
+    ///
+    /// `show_to_readers` runs under the same lock. A client that has read a revision therefore cannot create a watch
+    /// that starts before it, and a client that has received an event can read its revision.
+    pub fn publish(&self, changes: Vec<SharedChange>, show_to_readers: impl FnOnce()) {
         let mut state = self.state.lock();
+        show_to_readers();
         for change in changes {
             state.publish(&change);
             state.remember(change);
@@ -526,7 +530,7 @@ mod tests {
         let version =
             Version { revision, created: revision, changes: 1, lease: 0, row: 0, size: 0, is_deletion: false };
         let event = Event { key: vec![key].into(), version, value: Bytes::new(), previous: None };
-        hub.publish(vec![Arc::new(Change { revision, events: vec![event] })]);
+        hub.publish(vec![Arc::new(Change { revision, events: vec![event] })], || ());
     }
 
     fn watch(key: u8, start: i64) -> Wanted {

@@ -81,7 +81,7 @@ impl Writer {
             Ok(done) => done,
             Err(refusal) => return answer_all(requests, Err(refusal)).map(|()| None),
         };
-        self.settle(&committed, begun);
+        let is_written = self.publish(committed, begun);
         if let Some(entry) = entry {
             let (previous, position) = (remote.journal.position(), entry.position);
             remote.journal.advance_to_own(position);
@@ -89,7 +89,9 @@ impl Writer {
             following.written.send_replace(position.seq);
         }
         answer_all(requests, Ok(()))?;
-        self.publish(committed);
+        if is_written {
+            self.measure();
+        }
         Ok(None)
     }
 
@@ -169,9 +171,9 @@ impl Writer {
         let begun = clock::monotonic();
         let committed = batch.commit()?;
         remote.journal.advance(last);
-        self.settle(&committed, begun);
+        self.publish(committed, begun);
         self.announce_applied(first, entries);
-        self.publish(committed);
+        self.measure();
         Ok(())
     }
 

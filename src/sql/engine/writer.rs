@@ -209,17 +209,20 @@ impl Writer {
         self.queue.fill(&mut batch, &mut requests);
         match batch.commit() {
             Ok(committed) => {
-                self.settle(&committed, begun);
+                let is_written = self.publish(committed, begun);
                 answer_all(requests, Ok(()))?;
-                self.publish(committed);
+                if is_written {
+                    self.measure();
+                }
                 Ok(())
             }
             Err(refusal) => answer_all(requests, Err(refusal)),
         }
     }
 
-    /// Makes a committed batch visible to readers.
-    pub(super) fn settle(&mut self, committed: &Committed, begun: Instant) {
+    /// Makes a committed batch visible to readers and watches, which must happen before its requests are answered.
+    /// Returns whether the batch wrote anything.
+    pub(super) fn publish(&mut self, committed: Committed, begun: Instant) -> bool {
         if committed.is_written {
             self.shared.commits.add(begun.elapsed());
             if self.shared.log_pages() > checkpoint::PAGES {
@@ -229,7 +232,8 @@ impl Writer {
         }
         self.next_row = committed.next_row;
         self.shared.silent_changes.store(committed.silent_changes, Ordering::Relaxed);
-        self.shared.revision.store(committed.revision, Ordering::Release);
+        let show_to_readers = || self.shared.revision.store(committed.revision, Ordering::Release);
+        self.shared.hub.publish(committed.changes, show_to_readers);
         for news in &committed.news {
             match *news {
                 News::Alarm(member, kind, is_raised) => self.shared.alarms.set(member, kind, is_raised),
@@ -240,20 +244,61 @@ impl Writer {
                 }
             }
         }
+        committed.is_written
     }
 
-    /// Sends a committed batch to the watches.
-    pub(super) fn publish(&self, committed: Committed) {
-        self.shared.hub.publish(committed.changes);
-        if committed.is_written {
-            self.measure();
-        }
-    }
-
-    fn measure(&self) {
+    /// Updates the size of the database for the quota and for `status`.
+    pub(super) fn measure(&self) {
         if let Ok((all, used)) = store::size(&self.connection) {
             self.shared.size.0.store(all, Ordering::Relaxed);
             self.shared.size.1.store(used, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::sql::api::proto::PutRequest;
+    use crate::sql::engine::command::Command;
+    use crate::sql::engine::hub::Hub;
+    use crate::sql::engine::shared::Settings;
+    use crate::sql::store::{Identity, Store};
+
+    /// A put whose answer is the revision after which a new watch would start at that moment.
+    struct PutThenWatch {
+        hub: Arc<Hub>,
+        reply: oneshot::Sender<i64>,
+    }
+
+    impl Request for PutThenWatch {
+        fn evaluate(&mut self, batch: &mut Batch<'_>) {
+            let put = Command::Put(PutRequest { key: "key".into(), ..PutRequest::default() });
+            batch.attempt(|batch| put.apply(batch)).unwrap();
+        }
+
+        fn answer(self: Box<Self>, _: Result<(), Refusal>) {
+            self.reply.send(self.hub.revision()).unwrap();
+        }
+
+        fn is_wanted(&self) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn new_watch_starts_after_every_acknowledged_write() {
+        let dir = tempfile::tempdir().unwrap();
+        Store::create(dir.path(), Identity { cluster_id: 1, member_id: 1 }, |_| Ok(())).unwrap();
+        let settings = Settings { quota: None, shortest_lease: 1, election_timeout: Duration::ZERO };
+        let engine = Engine::open(dir.path(), settings).unwrap();
+        let (reply, answer) = oneshot::channel();
+        let request = PutThenWatch { hub: engine.hub().clone(), reply };
+        assert_eq!(engine.submit(Box::new(request), answer).await.unwrap(), 2);
+        engine.stop().await;
     }
 }
