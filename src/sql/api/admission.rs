@@ -9,8 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
-use axum::middleware::Next;
+use axum::extract::Request;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
@@ -41,8 +40,12 @@ pub struct Admission {
     max_txn_ops: usize,
 }
 
-/// The middleware.
-pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
+/// Passes the request to `next` if it is within the limits, and rejects it otherwise.
+pub async fn admit<F: Future<Output = Response>>(
+    admission: &Admission,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let (mut head, mut body) = request.into_parts();
     let call = Call::of(head.uri.path(), &head.headers);
     let is_exempt = head.extensions.get::<ClusterCaller>().is_some();
@@ -61,13 +64,13 @@ pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, ne
         }
     };
     head.extensions.insert(reservation.clone());
-    let response = next.run(Request::from_parts(head, checked)).await;
+    let response = next(Request::from_parts(head, checked)).await;
     response.map(|body| hold_until_sent(body, call.kind, reservation))
 }
 
 impl Admission {
-    pub fn new(max_message_bytes: usize, max_txn_ops: usize) -> Arc<Self> {
-        Arc::new(Self { budget: RequestBudget::new(max_message_bytes), max_message_bytes, max_txn_ops })
+    pub fn new(max_message_bytes: usize, max_txn_ops: usize) -> Self {
+        Self { budget: RequestBudget::new(max_message_bytes), max_message_bytes, max_txn_ops }
     }
 
     /// Returns the body that the handler reads in place of `body`.

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -27,7 +27,7 @@ use crate::sql::engine::handle::Engine;
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct LeaderMonitor {
     engine: Engine,
     /// True while there has been no leader for [`NO_LEADER_TIMEOUT`].
@@ -35,7 +35,7 @@ pub struct LeaderMonitor {
 }
 
 impl LeaderMonitor {
-    /// Starts a task that runs until the last clone of the monitor is dropped. Returns `None` for SQLite, which always has a leader.
+    /// Starts a task that runs until the monitor is dropped. Returns `None` for SQLite, which always has a leader.
     pub fn start(engine: &Engine) -> Option<Self> {
         engine.servers()?;
         let (sender, is_overdue) = watch::channel(false);
@@ -58,18 +58,18 @@ fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
-/// The middleware.
-pub async fn require(State(monitor): State<LeaderMonitor>, request: Request, next: Next) -> Response {
+/// Passes the request to `next`, unless it requires a leader and there is none. SQLite has no `monitor`.
+pub async fn require(monitor: Option<&LeaderMonitor>, request: Request, next: Next) -> Response {
     let call = Call::of(request.uri().path(), request.headers());
     let name = if call.protocol == Protocol::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
-    if request.headers().get(name).is_none_or(|value| value != "true") {
+    let Some(monitor) = monitor.filter(|_| request.headers().get(name).is_some_and(|value| value == "true")) else {
         return next.run(request).await;
-    }
+    };
     if monitor.engine.leader() == 0 {
         return call.reject(no_leader());
     }
     // The leader may have returned since the monitor's last check, so only later changes count for this call.
-    let mut is_overdue = monitor.is_overdue;
+    let mut is_overdue = monitor.is_overdue.clone();
     is_overdue.mark_unchanged();
     let response = next.run(request).await;
     let has_failed = !response.status().is_success() || response.headers().contains_key(Status::GRPC_STATUS);

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{from_fn, from_fn_with_state, map_response};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use tonic::service::Routes;
 
@@ -63,17 +64,16 @@ impl Api {
             .add_service(sized!(AuthServer))
             .add_service(health_service);
         let services = services.prepare().into_axum_router();
-        let mut router = services
+        let guards = Guards {
+            admission: Admission::new(most, self.limits.txn_operations),
+            leader: LeaderMonitor::start(&self.engine),
+        };
+        services
             .merge(self.plain_routes())
             .merge(gateway::routes(self, most))
             .merge(peers::routes(self))
             .fallback(unknown)
-            .layer(map_response(keep_room))
-            .layer(from_fn(explain));
-        if let Some(monitor) = LeaderMonitor::start(&self.engine) {
-            router = router.layer(from_fn_with_state(monitor, leader::require));
-        }
-        router.layer(from_fn_with_state(Admission::new(most, self.limits.txn_operations), admission::admit))
+            .layer(from_fn_with_state(Arc::new(guards), intercept))
     }
 
     /// `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
@@ -88,17 +88,31 @@ impl Api {
     }
 }
 
-/// The reason for each method that this server does not have, also of a service that it has in part.
-async fn explain(request: axum::extract::Request, next: axum::middleware::Next) -> Response {
-    let path = request.uri().path().to_owned();
-    let response = next.run(request).await;
+/// The checks that every request on the client port must pass.
+struct Guards {
+    admission: Admission,
+    leader: Option<LeaderMonitor>,
+}
+
+/// Runs around every handler. This is a single layer because axum clones all inner layers for each request.
+async fn intercept(State(guards): State<Arc<Guards>>, request: Request, next: Next) -> Response {
+    let uri = request.uri().clone();
+    let handle = |request| {
+        let response = leader::require(guards.leader.as_ref(), request, next);
+        response.map(|response| explain_unimplemented(uri.path(), keep_room(response)))
+    };
+    admission::admit(&guards.admission, request, handle).await
+}
+
+/// Adds a reason to the response of a gRPC method that this server does not implement.
+fn explain_unimplemented(path: &str, response: Response) -> Response {
     let header = |name| response.headers().get(name).map(HeaderValue::as_bytes);
     let is_silent = header(STATUS) == Some(b"12") && header(MESSAGE).is_none_or(<[u8]>::is_empty);
-    if is_silent { unimplemented(&path) } else { response }
+    if is_silent { unimplemented(path) } else { response }
 }
 
 /// Other paths are no services.
-async fn unknown(request: axum::extract::Request) -> Response {
+async fn unknown(request: Request) -> Response {
     let path = request.uri().path();
     let is_grpc = Call::of(path, request.headers()).protocol == Protocol::Grpc;
     match missing(path) {
@@ -125,8 +139,8 @@ fn unimplemented(path: &str) -> Response {
     tonic::Status::unimplemented(missing(path).unwrap_or_else(|| "unknown service or method".to_owned())).into_http()
 }
 
-/// Until the body is sent, or the client has gone.
-async fn keep_room(mut response: Response) -> Response {
+/// Keeps the memory of a large response reserved until its body is sent or the client has disconnected.
+fn keep_room(mut response: Response) -> Response {
     let Some(room) = response.extensions_mut().remove::<Taken>() else { return response };
     response.map(|body| {
         // The connection buffers a whole message, and drops its parts as they are sent.
