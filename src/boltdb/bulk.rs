@@ -5,7 +5,7 @@
 //! "parent must have at least 2 children").
 //!
 //! The meta pages come first in a file but describe its end. A file gets them last, by seeking back. A stream gets them first, from a
-//! [`LayoutPlanner`] that was given the same keys and the lengths of the values.
+//! [`LayoutPlanner`] that was given the lengths of the same keys and values.
 //!
 //! bbolt needs no pages that are full, no free pages and no list of them (`NoFreelistSync`, as etcd sets it).
 
@@ -145,26 +145,30 @@ impl Layout {
 
 /// Computes the layout that a [`BulkWriter`] will produce, without needing the values.
 #[derive(Debug)]
-pub struct LayoutPlanner(BulkWriter<io::Sink>);
+pub struct LayoutPlanner {
+    writer: BulkWriter<io::Sink>,
+    dummy_key: Vec<u8>,
+}
 
 impl Default for LayoutPlanner {
     fn default() -> Self {
-        Self(BulkWriter::after_meta_pages(io::sink(), Mode::Plan))
+        Self { writer: BulkWriter::after_meta_pages(io::sink(), Mode::Plan), dummy_key: Vec::new() }
     }
 }
 
 impl LayoutPlanner {
-    /// Like [`BulkWriter::pair`], with the length of the value.
-    pub fn pair(&mut self, key: &[u8], value_length: usize) -> io::Result<()> {
-        self.0.begin_pair(key, value_length)
+    /// Like [`BulkWriter::pair`], with only the lengths of the key and the value.
+    pub fn pair(&mut self, key_length: usize, value_length: usize) -> io::Result<()> {
+        self.dummy_key.resize(key_length, 0);
+        self.writer.begin_pair(&self.dummy_key, value_length)
     }
 
     pub fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
-        self.0.end_bucket(name)
+        self.writer.end_bucket(name)
     }
 
     pub fn finish(mut self) -> io::Result<Layout> {
-        self.0.write_root()
+        self.writer.write_root()
     }
 }
 
@@ -379,7 +383,7 @@ mod tests {
         let mut planner = LayoutPlanner::default();
         for (name, pairs) in buckets {
             for (key, size) in pairs {
-                planner.pair(key, *size).unwrap();
+                planner.pair(key.len(), *size).unwrap();
             }
             planner.end_bucket(name).unwrap();
         }

@@ -439,12 +439,22 @@ pub fn scan(
 /// The same for all rows with the size of their values, which are not read: SQLite would copy each that is selected.
 pub fn scan_keys(
     connection: &Connection,
+    each: impl FnMut(&Row<'_>, u32) -> rusqlite::Result<bool>,
+) -> rusqlite::Result<()> {
+    scan_keys_in(connection, 0..i64::MAX, each)
+}
+
+/// Like [`scan_keys`], for the rows with these IDs.
+pub fn scan_keys_in(
+    connection: &Connection,
+    ids: std::ops::Range<i64>,
     mut each: impl FnMut(&Row<'_>, u32) -> rusqlite::Result<bool>,
 ) -> rusqlite::Result<()> {
     let mut statement = connection.prepare_cached(
-        "SELECT id, rev, sub, kind, creation, version, lease, key, length(value) FROM log ORDER BY id",
+        "SELECT id, rev, sub, kind, creation, version, lease, key, length(value) FROM log \
+         WHERE id >= ?1 AND id < ?2 ORDER BY id",
     )?;
-    let mut rows = statement.query([])?;
+    let mut rows = statement.query([ids.start, ids.end])?;
     while let Some(row) = rows.next()? {
         if !each(&read(row, &[])?, row.get(8)?)? {
             break;

@@ -1,6 +1,7 @@
 //! Receives the snapshot stream of etcd through a bounded queue into a file, and compares its hash with the one that
 //! etcd sends last.
 
+use etcd_client::SnapshotResponse;
 use tokio::sync::mpsc;
 
 use crate::etcd::client::EtcdClient;
@@ -29,13 +30,13 @@ pub(super) async fn receive(
         () = job.cancelled() => return Err(SaveError::Cancelled),
     };
     let size = next.as_ref().map_or(0, |first| first.blob().len() as u64 + first.remaining_bytes() + SHA256);
-    let (queue, waiting) = mpsc::channel::<Vec<u8>>(QUEUED_CHUNKS);
+    let (queue, waiting) = mpsc::channel(QUEUED_CHUNKS);
     let writer = spawn_low_priority(move || write_stream(sink, size, waiting));
     let mut received: u64 = 0;
     while let Some(message) = next {
         received += message.blob().len() as u64;
         progress(received, (received + message.remaining_bytes()).max(expected));
-        if queue.send(message.blob().to_vec()).await.is_err() {
+        if queue.send(message).await.is_err() {
             // The writer has ended with the reason.
             break;
         }
@@ -54,12 +55,16 @@ pub(super) async fn receive(
 }
 
 /// The last 32 bytes are the hash of all before.
-fn write_stream(mut sink: Sink, size: u64, mut waiting: mpsc::Receiver<Vec<u8>>) -> Result<(Sink, String), SaveError> {
+fn write_stream(
+    mut sink: Sink,
+    size: u64,
+    mut waiting: mpsc::Receiver<SnapshotResponse>,
+) -> Result<(Sink, String), SaveError> {
     sink.begin(size)?;
     let mut check = TrailerCheck::new();
-    while let Some(bytes) = waiting.blocking_recv() {
-        sink.write(&bytes)?;
-        check.update(&bytes);
+    while let Some(message) = waiting.blocking_recv() {
+        sink.write(message.blob())?;
+        check.update(message.blob());
     }
     let total = check.total();
     match check.finish() {

@@ -11,6 +11,7 @@ use rusqlite::Connection;
 
 use super::checkpoint;
 use super::handle::Engine;
+use super::image_plan::TwinReaders;
 use super::refusal::Refusal;
 use super::shared::{RAFT_TERM, Shared};
 use super::spool::{self, SpoolReader, SpoolWriter};
@@ -55,7 +56,9 @@ impl Engine {
         let (mut writer, reader) = spool::spool(dir.clone(), Box::new(must_hurry));
         let produce = move || {
             let streamed = shared.values.connection(&shared.store).and_then(|connection| {
-                write_stream(&connection, &mut writer, estimate).map_err(|failure| failure.at(&dir))?;
+                // This fails if the database file was deleted, and the snapshot then makes do with one connection.
+                let twin = shared.store.connect().ok();
+                write_stream(&connection, twin, &mut writer, estimate).map_err(|failure| failure.at(&dir))?;
                 shared.values.give_back(connection);
                 Ok(())
             });
@@ -96,12 +99,13 @@ fn scratch_dir(shared: &Shared) -> PathBuf {
     Some(shared.store.dir()).filter(|dir| dir.is_dir()).map_or_else(std::env::temp_dir, Path::to_path_buf)
 }
 
-enum Failure {
+#[derive(Debug)]
+pub(super) enum ImageError {
     Read(rusqlite::Error),
     Write(io::Error),
 }
 
-impl Failure {
+impl ImageError {
     fn at(self, path: &Path) -> StoreError {
         let path = path.to_path_buf();
         match self {
@@ -111,13 +115,13 @@ impl Failure {
     }
 }
 
-impl From<rusqlite::Error> for Failure {
+impl From<rusqlite::Error> for ImageError {
     fn from(error: rusqlite::Error) -> Self {
         Self::Read(error)
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for ImageError {
     fn from(error: io::Error) -> Self {
         Self::Write(error)
     }
@@ -135,7 +139,7 @@ fn write_file<T>(
     connection: &Connection,
     mut file: &File,
     read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
-) -> Result<(u64, T), Failure> {
+) -> Result<(u64, T), ImageError> {
     let reading = connection.unchecked_transaction()?;
     let mut writer = BulkWriter::new(file)?;
     write_buckets(&reading, &mut writer)?;
@@ -146,10 +150,15 @@ fn write_file<T>(
     Ok((size, found))
 }
 
-fn write_stream(connection: &Connection, spool: &mut SpoolWriter, estimate: u64) -> Result<(), Failure> {
-    let reading = connection.unchecked_transaction()?;
+fn write_stream(
+    connection: &Connection,
+    twin: Option<Connection>,
+    spool: &mut SpoolWriter,
+    estimate: u64,
+) -> Result<(), ImageError> {
+    let mut readers = TwinReaders::begin(connection, twin)?;
     let mut last_heartbeat = clock::monotonic();
-    let layout = plan(&reading, || {
+    let layout = plan(&mut readers, || {
         faults::point("sql::plan-snapshot")?;
         if last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
             last_heartbeat = clock::monotonic();
@@ -159,27 +168,19 @@ fn write_stream(connection: &Connection, spool: &mut SpoolWriter, estimate: u64)
     })?;
     spool.begin(layout.size());
     let mut writer = BulkWriter::streaming(spool, layout)?;
-    write_buckets(&reading, &mut writer)?;
-    writer.finish_stream()?;
-    Ok(reading.finish()?)
+    write_buckets(readers.main(), &mut writer)?;
+    Ok(writer.finish_stream()?)
 }
 
 /// Computes the layout of [`write_buckets`] without reading the values. Calls `progress` for each row.
-fn plan(reading: &Connection, mut progress: impl FnMut() -> io::Result<()>) -> Result<Layout, Failure> {
+fn plan(readers: &mut TwinReaders<'_>, mut progress: impl FnMut() -> io::Result<()>) -> Result<Layout, ImageError> {
     let mut planner = LayoutPlanner::default();
     for bucket in BUCKETS {
         if bucket == "key" {
-            let (mut key, mut record, mut planned) = (Vec::new(), Vec::new(), Ok(()));
-            store::scan_keys(reading, |row, value_length| {
-                keyspace::encode(&row.change(), &mut key, &mut record);
-                let length = record.len() + keyspace::encoded_value_length(value_length);
-                planned = planner.pair(&key, length).and_then(|()| progress());
-                Ok(planned.is_ok())
-            })?;
-            planned?;
+            readers.measure_records(|size| planner.pair(size.key, size.value).and_then(|()| progress()))?;
         } else {
-            for (key, value) in small_bucket(reading, bucket)? {
-                planner.pair(&key, value.len())?;
+            for (key, value) in small_bucket(readers.main(), bucket)? {
+                planner.pair(key.len(), value.len())?;
             }
         }
         planner.end_bucket(bucket)?;
@@ -187,7 +188,7 @@ fn plan(reading: &Connection, mut progress: impl FnMut() -> io::Result<()>) -> R
     Ok(planner.finish()?)
 }
 
-fn write_buckets(reading: &Connection, writer: &mut BulkWriter<impl Write>) -> Result<(), Failure> {
+fn write_buckets(reading: &Connection, writer: &mut BulkWriter<impl Write>) -> Result<(), ImageError> {
     for bucket in BUCKETS {
         if bucket == "key" {
             let (mut key, mut record, mut written) = (Vec::new(), Vec::new(), Ok(()));
