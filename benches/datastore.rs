@@ -1,5 +1,8 @@
 //! `make bench`: the datastores SQLite, PostgreSQL and MariaDB next to an etcd and, if it could be built here, kine, the datastore of k3s, with
 //! the same requests over TLS. Nothing is asserted.
+//!
+//! To check for regressions, set `QUORATE_BENCH_BASELINE` to an earlier quorate executable. Its throughput is then
+//! measured in turns with the others.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
 
@@ -8,7 +11,7 @@ mod kit;
 #[path = "measure/mod.rs"]
 mod measure;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -47,16 +50,31 @@ fn is_wanted(name: &str) -> bool {
     std::env::args().skip(1).find(|arg| !arg.starts_with('-')).is_none_or(|only| name.contains(&only))
 }
 
+fn baseline_executable() -> Option<PathBuf> {
+    std::env::var_os("QUORATE_BENCH_BASELINE").map(PathBuf::from)
+}
+
+impl Server {
+    fn of(name: &'static str, node: &Node) -> Self {
+        Self { name, access: node.access(), pid: node.child_pid().unwrap() }
+    }
+}
+
 fn main() {
     let etcd = Etcd::find("3.6").unwrap_or_else(Etcd::usual);
     println!("SQLite next to etcd {}: {RUNS} runs each, in turns, medians\n", etcd.version());
     let mut sqlite = Node::new(&etcd).arg("--datastore-endpoint=sqlite://");
     let mut plain = Node::new(&etcd);
-    for node in [&mut sqlite, &mut plain] {
+    let mut baseline = baseline_executable().map(|executable| {
+        let mut node = Node::new(&etcd).arg("--datastore-endpoint=sqlite://");
+        node.executable = executable;
+        node
+    });
+    for node in [&mut sqlite, &mut plain].into_iter().chain(&mut baseline) {
         node.start_ready();
     }
-    let server = |name, node: &Node| Server { name, access: node.access(), pid: node.child_pid().unwrap() };
-    let mut servers = vec![server("quorate", &sqlite), server("etcd", &plain)];
+    let mut servers = vec![Server::of("quorate", &sqlite), Server::of("etcd", &plain)];
+    servers.extend(baseline.iter().map(|node| Server::of("baseline", node)));
     // Its own parameters, with the other level of durability.
     let kines = ["FULL", "NORMAL"].map(|sync| {
         let parameters = "_journal_mode=WAL&_busy_timeout=30000&_txlock=immediate&_stmt_cache_size=20&cache=shared";
@@ -80,11 +98,13 @@ fn main() {
     for server in servers.iter().filter(|_| is_wanted("compaction")) {
         compactions(server);
     }
-    for node in [&mut sqlite, &mut plain] {
+    for node in [&mut sqlite, &mut plain].into_iter().chain(&mut baseline) {
         node.stop();
     }
-    for kind in [Kind::Postgres, Kind::Mariadb].into_iter().filter(|kind| is_wanted(kind.word())) {
-        shared(&etcd, kind);
+    for kind in [Kind::Postgres, Kind::Mariadb] {
+        if is_wanted(kind.word()) || is_wanted("idle") {
+            shared(&etcd, kind);
+        }
     }
     for arg in ["--datastore-endpoint=sqlite://", "--datastore-endpoint="].iter().filter(|_| is_wanted("starts")) {
         starts(Node::new(&etcd).arg(arg));
@@ -132,16 +152,21 @@ fn snapshots(etcd: &Etcd) {
 fn shared(etcd: &Etcd, kind: Kind) {
     let Some(database) = Database::start_with(kind, Setup { is_durable: true, ..Setup::default() }) else { return };
     println!("\n{kind:?}, which syncs each commit");
-    let mut nodes = [0, 1].map(|_| {
-        let endpoint = database.endpoint("quorate");
-        Node::new(etcd)
-            .listening()
-            .config(&format!("token: a-long-password-for-a-test\ndatastore-endpoint: \"{endpoint}\"\n"))
-    });
-    nodes.iter_mut().for_each(Node::start);
-    nodes.iter_mut().for_each(Node::wait_ready);
-    let access = nodes[0].access();
-    let mut servers = vec![Server { name: "quorate", access: access.clone(), pid: nodes[0].child_pid().unwrap() }];
+    let start_two = |name: &str, executable: PathBuf| {
+        let endpoint = database.endpoint(name);
+        let config = format!("token: a-long-password-for-a-test\ndatastore-endpoint: \"{endpoint}\"\n");
+        [0, 1].map(|_| {
+            let mut node = Node::new(etcd).listening().config(&config);
+            node.executable.clone_from(&executable);
+            node.start_ready();
+            node
+        })
+    };
+    let mut pairs = vec![("quorate", start_two("quorate", kit::executable()))];
+    pairs.extend(baseline_executable().map(|executable| ("baseline", start_two("baseline", executable))));
+    // The clients use the server that started last and is therefore not the leader, which is the slower case.
+    let mut servers: Vec<Server> = pairs.iter().map(|(name, [_, follower])| Server::of(name, follower)).collect();
+    let access = servers[0].access.clone();
     let kine = Kine::start(&database.endpoint_of_kine(), &access);
     if let Some(kine) = &kine {
         servers.push(Server { name: "kine", access: kine.access.clone(), pid: kine.process.id().cast_signed() });
@@ -149,11 +174,16 @@ fn shared(etcd: &Etcd, kind: Kind) {
     for (name, clients) in [("create 1 KiB, 1 client", 1), ("create, 64 clients", 64)] {
         compare(&format!("{}: {name}", kind.word()), &servers, |server, run| load(server, run, clients, 100, 0));
     }
-    let took = events(&nodes[0].access(), &nodes[1].access(), 100, Duration::ZERO);
-    println!("an event reaches a watcher at the other server in {:.1} ms", spread(&took).1);
-    let took = events(&nodes[0].access(), &nodes[1].access(), RUNS, Duration::from_secs(60));
-    println!("    after an idle minute in {:.1} ms", spread(&took).1);
-    nodes.iter_mut().for_each(Node::stop);
+    for (name, [leader, follower]) in &pairs {
+        let took = events(&follower.access(), &leader.access(), 1000, Duration::ZERO);
+        println!("{name}: an event reaches a watcher at the other server in {:.2} ms", spread(&took).1);
+    }
+    if is_wanted("idle") {
+        let [leader, follower] = &pairs[0].1;
+        let took = events(&follower.access(), &leader.access(), RUNS, Duration::from_secs(60));
+        println!("quorate: after an idle minute in {:.1} ms", spread(&took).1);
+    }
+    pairs.iter_mut().flat_map(|(_, nodes)| nodes).for_each(Node::stop);
 }
 
 /// From a write through one server to its event at another one.
