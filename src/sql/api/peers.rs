@@ -35,8 +35,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the connection to the leader is checked, which also keeps it from being closed as idle.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The least time between two notifications to a server. Each costs that server a query.
-const NOTIFY_INTERVAL: Duration = Duration::from_millis(2);
 const FORWARD_PATH: &str = "/quorate/forward";
 /// Carries the receiver's `forward_key`, which only those who can read the database know.
 const KEY_HEADER: &str = "quorate-forward-key";
@@ -54,7 +52,7 @@ pub fn status_route(engine: &Engine) -> axum::Router {
 }
 
 async fn learn(State(api): State<Api>, Path(seq): Path<i64>) -> StatusCode {
-    api.engine.learn(seq);
+    api.engine.receive_notification(seq).await;
     StatusCode::NO_CONTENT
 }
 
@@ -114,11 +112,10 @@ async fn notify(url: String, tls: TlsFiles, mut written: watch::Receiver<i64>) {
             };
             open.post(&path, "", Bytes::new()).await
         });
-        let is_sent = matches!(sent.await, Ok(Some(_)));
-        if !is_sent {
+        if !matches!(sent.await, Ok(Some(_))) {
             connection = None;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        tokio::time::sleep(if is_sent { NOTIFY_INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }
 

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::availability::{Activity, HEARTBEAT_INTERVAL};
 use super::following::{Following, MAX_WAITING_READS, WaitingRead};
+use super::forwarding::BUSY_REPLY_INTERVAL;
 use super::handle::{Engine, Job};
 use super::refusal::Refusal;
 use super::shared::Shared;
@@ -65,6 +66,15 @@ impl Engine {
         };
         let timeout = if following.trouble().is_some() { READ_TIMEOUT_IN_OUTAGE } else { READ_TIMEOUT };
         tokio::time::timeout(timeout, confirmed).await.unwrap_or_else(|_| Err(following.why_late()))
+    }
+
+    /// Handles another server's notification that it has appended the entry `seq`.
+    pub async fn receive_notification(&self, seq: i64) {
+        // A server that is busy forwarding gets the entry with the leader's next reply, which saves a query.
+        if self.shared.following.as_ref().is_some_and(|following| following.forwarding.expects_reply()) {
+            tokio::time::sleep(BUSY_REPLY_INTERVAL).await;
+        }
+        self.learn(seq);
     }
 
     /// Tells the writer that the entry `seq` exists. It does not wait, and does nothing if the writer is overloaded,

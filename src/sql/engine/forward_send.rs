@@ -1,5 +1,8 @@
 //! The sending side of forwarding: the writer hands its waiting requests to the leader, and commits them itself if the
 //! leader does not reply in time.
+//!
+//! A server forwards only while other servers write too. A single writer has nobody to race with, so it saves the
+//! round trip to the leader.
 
 use std::time::Duration;
 
@@ -10,18 +13,22 @@ use super::forward_messages::{ForwardReply, ForwardRequest, WireCommand, WireEnt
 use super::handle::{REQUEST_TIMEOUT, Request};
 use super::refusal::Refusal;
 use super::writer::{MAX_BYTES, MAX_REQUESTS, Remote, Requests, Writer, answer_all};
+use crate::clock;
 use crate::sql::log::{Level, log};
 use crate::sql::remote::lineage::CopyHistory;
 
 /// Giving up early is safe, so this is short enough for a lease of two seconds to survive a frozen leader.
 pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a server keeps forwarding after it has seen a write of another server.
+const OTHER_WRITERS_TTL: Duration = Duration::from_secs(1);
 
 impl Writer {
-    /// Gets `first` and the other waiting requests committed, by the leader if possible.
+    /// Gets `first` and the other waiting requests committed, either by the leader or directly.
     pub(super) fn forward_or_commit(&mut self, remote: &mut Remote, first: Box<dyn Request>) -> Result<(), Refusal> {
         let shared = self.shared.clone();
         let Some(following) = &shared.following else { return Ok(()) };
-        let leader = following.forwarding.leader.borrow().clone();
+        let has_other_writers = remote.others_wrote_at.is_some_and(|at| at.elapsed() < OTHER_WRITERS_TTL);
+        let leader = following.forwarding.leader.borrow().clone().filter(|_| has_other_writers);
         let Some(leader) = leader.filter(|_| first.forwardable().is_some() && following.trouble().is_none()) else {
             return self.commit_shared(remote, vec![first], None).map(drop);
         };
@@ -38,8 +45,15 @@ impl Writer {
         let may_still_reply = waited.is_err();
         if let Some(mut reply) = waited.ok().and_then(decode) {
             let results = std::mem::take(&mut reply.results);
+            let (seq, revision) = (remote.journal.position().seq, shared.revision());
             return match self.reach(remote, reply) {
                 Ok(true) => {
+                    // This batch accounts for at most one entry, and for one revision for each command.
+                    let revisions = usize::try_from(shared.revision() - revision).unwrap_or_default();
+                    if remote.journal.position().seq > seq + 1 || revisions > count {
+                        remote.others_wrote_at = Some(clock::monotonic());
+                    }
+                    following.forwarding.note_reply();
                     deliver(requests, results, member_id);
                     Ok(())
                 }

@@ -6,12 +6,14 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::clock;
 use crate::sql::remote::tables::{JournalEntry, Position};
 
 /// Keys in the bucket `Identity` of an entry, which earlier versions ignore. Their value is a [`BatchId`].
@@ -20,6 +22,8 @@ pub(super) const CANCELLED: &[u8] = b"cancelled";
 /// How much of the end of the journal the leader keeps in memory for its replies.
 const MAX_RECENT_ENTRIES: usize = 1024;
 const MAX_RECENT_BYTES: usize = 8 << 20;
+/// A server that has had a reply within this time is likely to get the next one just as soon.
+pub(super) const BUSY_REPLY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A connection to the leader.
 pub trait Forwarder: Send + Sync {
@@ -55,6 +59,7 @@ pub(super) struct Forwarding {
     /// For each sender, the last batch that an entry has cancelled.
     cancelled: Mutex<HashMap<u64, u64>>,
     recent: Mutex<RecentEntries>,
+    last_reply: Mutex<Option<Instant>>,
 }
 
 /// Consecutive entries at the end of the local copy.
@@ -85,6 +90,16 @@ impl Forwarding {
 
     pub(super) fn was_cancelled(&self, id: BatchId) -> bool {
         self.cancelled.lock().get(&id.sender).is_some_and(|last| *last >= id.number)
+    }
+
+    /// Records that the leader has replied to a forwarded batch.
+    pub(super) fn note_reply(&self) {
+        *self.last_reply.lock() = Some(clock::monotonic());
+    }
+
+    /// Whether another reply, which would bring the newest entries, is likely within [`BUSY_REPLY_INTERVAL`].
+    pub(super) fn expects_reply(&self) -> bool {
+        self.last_reply.lock().is_some_and(|at| at.elapsed() < BUSY_REPLY_INTERVAL)
     }
 
     /// Remembers an entry that the copy has applied after `previous`.

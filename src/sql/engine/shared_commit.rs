@@ -148,9 +148,14 @@ impl Writer {
             let page = remote.journal.successors()?;
             self.apply(remote, page.entries)?;
             if !page.has_more {
-                return Ok(remote.journal.position() != before);
+                break;
             }
         }
+        let has_advanced = remote.journal.position() != before;
+        if has_advanced {
+            remote.others_wrote_at = Some(clock::monotonic());
+        }
+        Ok(has_advanced)
     }
 
     /// Applies entries that are known to follow the copy's last entry.

@@ -64,6 +64,7 @@ pub(super) fn start(shared: Arc<Shared>, journal: Option<Journal>) -> Result<Eng
         journal,
         runtime: Handle::current(),
         contended_at: None,
+        others_wrote_at: None,
         last_forwarded: BatchId { sender, number: 0 },
     });
     let queue = JobQueue { jobs: queue, next: None, announced: 0 };
@@ -98,6 +99,8 @@ pub(super) struct Remote {
     pub(super) runtime: Handle,
     /// When other servers last kept this one from appending.
     pub(super) contended_at: Option<Instant>,
+    /// When this server last applied writes that came from another server's clients.
+    pub(super) others_wrote_at: Option<Instant>,
     pub(super) last_forwarded: BatchId,
 }
 

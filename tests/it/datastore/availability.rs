@@ -195,13 +195,19 @@ fn write_forwarded_to_a_frozen_leader_is_applied_once() {
         node.access().put_value("probe", "1")?;
         Some(database.execute("cluster", "SELECT mark FROM quorate_journal ORDER BY seq DESC LIMIT 1"))
     };
-    eventually("writes through the leader", || (last_mark(follower)? == last_mark(leader)?).then_some(()));
+    let is_forwarded = || (last_mark(follower)? == last_mark(leader)?).then_some(());
+    eventually("writes through the leader", is_forwarded);
+    let leaders_mark = last_mark(leader).unwrap();
+    eventually("the only writer to commit by itself", || last_mark(follower).filter(|mark| *mark != leaders_mark));
 
+    // The follower forwards again as soon as it has seen a write of another server.
+    leader.access().put_value("probe", "2").unwrap();
+    follower.access().ask(async |client| client.get("probe", None).await.ok()).unwrap();
     let frozen = Pid::from_raw(leader.signal_child(Signal::SIGSTOP));
     let put = follower.access().put_value("once", "1");
     kill(frozen, Signal::SIGCONT).unwrap();
     assert!(put.is_some(), "{}", follower.log());
-    eventually("writes through the leader again", || (last_mark(follower)? == last_mark(leader)?).then_some(()));
+    eventually("writes through the leader again", is_forwarded);
     let version = leader.access().ask(async |client| Some(client.get("once", None).await.ok()?.kvs()[0].version()));
     assert_eq!(version, Some(1));
     nodes.iter_mut().for_each(Node::stop);
