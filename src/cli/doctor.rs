@@ -70,7 +70,7 @@ fn configuration(of_server: Loaded, for_command: Option<&ConfigErrors>) -> Vec<C
     let mut found: Vec<CheckRow> = match config.as_ref().err().or(for_command) {
         None => vec![CheckRow::ok("configuration", "no mistakes")],
         Some(errors) => {
-            let next = crate::error::Diagnostic::next_step(errors);
+            let next = crate::error::ErrorReport::of(errors).next;
             errors
                 .problems
                 .iter()

@@ -12,7 +12,7 @@ use crate::client::{ControlError, ControlTarget, Credentials};
 use crate::config::Config;
 use crate::datadir::DataDir;
 use crate::datadir::starting::{self, StartState};
-use crate::error::{AppError, Code, Diagnostic, Exit, diagnostic, with_given_flags};
+use crate::error::{AppError, Code, Diagnostic, Exit, diagnostic, verbatim, with_given_flags};
 use crate::pki;
 use crate::text::escape_control;
 
@@ -42,7 +42,7 @@ diagnostic! { OutcomeUnknown {
 struct NoToken;
 
 diagnostic!(NoToken => Usage(
-    "use --etcd-token-file, or the variable QUORATE_ETCD_TOKEN. A server of the cluster prints it: quorate token show"
+    verbatim("use --etcd-token-file, or the variable QUORATE_ETCD_TOKEN. A server of the cluster prints it: quorate token show")
 ));
 
 /// The server that runs on the data directory.
@@ -80,12 +80,8 @@ impl Diagnostic for Starting {
     }
 
     fn next_step(&self) -> Option<String> {
-        Some(
-            self.0
-                .next
-                .as_deref()
-                .map_or_else(|| "see its log: journalctl -u quorate-server -e".into(), escape_control),
-        )
+        let next = self.0.next.as_deref().unwrap_or("see its log: journalctl -u quorate-server -e");
+        Some(verbatim(&escape_control(next)))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::cli::request::{block_on, call_server, target};
 use crate::client::ControlTarget;
 use crate::clock;
 use crate::config::RawOptions;
-use crate::error::{AppError, Code, Exit, diagnostic};
+use crate::error::{AppError, Code, Diagnostic as _, Exit, diagnostic};
 use crate::plan::rolling::StepState;
 use crate::text::{escape_control, format_bytes};
 
@@ -137,7 +137,7 @@ fn check(status: &RollingStatus) -> Result<(), AppError> {
     let failed = failed.or_else(|| status.steps.iter().find(|step| step.state == Some(StepState::Stopped)));
     let Some(RollingStep { node, failure, .. }) = failed else { return Ok(()) };
     let (code, message, next) = failure.as_ref().map_or((Code::OperationStopped, String::new(), None), |report| {
-        (report.code, escape_control(&report.message), report.next.clone())
+        (report.code, escape_control(&report.message), report.next_step())
     });
     let first = format!("{}: {message}", escape_control(node));
     Err(NotOnAll { done: count_done(status), all: status.steps.len(), first, code, next }.into())

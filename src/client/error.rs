@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::config::server_url::ServerUrl;
-use crate::error::{Code, Diagnostic, ErrorReport, Exit, diagnostic};
+use crate::error::{Code, Diagnostic, ErrorReport, Exit, diagnostic, verbatim};
 use crate::pki::PkiError;
 
 #[derive(Debug, thiserror::Error)]
@@ -68,11 +68,11 @@ diagnostic! { RemoteError {
     ),
     Self::NotQuorate { .. } => NotAQuorateServer("use the URL of a quorate server: https://HOST:9345"),
     Self::NotReady { .. } => EtcdNotServing("see there what it waits for: systemctl status quorate-server"),
-    Self::WrongCaHash { .. } => WrongCaHash("copy the token from a server of the cluster (quorate token show), and check the URL"),
+    Self::WrongCaHash { .. } => WrongCaHash(verbatim("copy the token from a server of the cluster (quorate token show), and check the URL")),
     Self::NotTrusted { .. } => ServerNotTrusted("check the URL, and what listens there; nothing secret was sent to it"),
     Self::CasReplaced { .. } => CasReplaced(
-        "there: quorate token show. Here: put this token into the configuration, mv the directory `server` of the data directory away, \
-        and start this server: it joins again"
+        verbatim("there: quorate token show. Here: put this token into the configuration, mv the directory `server` of the data directory away, \
+        and start this server: it joins again")
     ),
     Self::NotValidNow { .. } => CertificateNotValidNow("compare the clocks of both machines: timedatectl"),
     Self::Itself { .. } => ServerIsThisServer(

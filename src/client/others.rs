@@ -15,7 +15,7 @@ use crate::client::trust::ClientTls;
 use crate::cluster::file;
 use crate::cluster::record::{ClusterRecord, ServerRecord};
 use crate::config::server_url::ServerUrl;
-use crate::error::{AppError, diagnostic};
+use crate::error::{AppError, diagnostic, verbatim};
 use crate::job::blocking;
 use crate::plan::membership::recorded_node;
 
@@ -52,7 +52,7 @@ enum NotAsked {
     Timeout(Duration),
 }
 
-diagnostic!(NotAsked => NoAnswer("check that it runs: quorate status there"));
+diagnostic!(NotAsked => NoAnswer(verbatim("check that it runs: quorate status there")));
 
 /// The other servers of the cluster of a server: as it knows them while it runs, or as this node remembers them.
 pub async fn others(target: &ControlTarget) -> Result<Vec<ServerRecord>, AppError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::api::settings::{NewSettings, SettingsOrder, SettingsSaved};
 use crate::client::others::{self, node_of};
 use crate::client::target::ControlTarget;
-use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::error::{AppError, ErrorReport, diagnostic, verbatim};
 
 /// Longer than a server takes to reload.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -20,7 +20,7 @@ pub enum NotSaved {
 }
 
 diagnostic! { NotSaved {
-    Self::Refused { why, .. } => {why.code}({ why.next.clone().unwrap_or_else(|| "quorate status there".into()) }),
+    Self::Refused { why, .. } => {why.code}(verbatim(why.next.as_deref().unwrap_or("quorate status there"))),
     Self::Divided { .. } => OutcomeUnknown("save them again when all servers answer"),
 }}
 

@@ -13,7 +13,7 @@ use crate::config::problem::{self, ConfigProblem, OptionOrigin, log_filter_probl
 use crate::config::raw::{self, RawOptions, command};
 use crate::config::{build, checks, datastore, files, shared_database, value_types};
 use crate::environment;
-use crate::error::{Code, Diagnostic};
+use crate::error::{Code, Diagnostic, Verbatim};
 use crate::host::HostFacts;
 use crate::shell::quote;
 use crate::text::escape_control;
@@ -279,7 +279,7 @@ impl Diagnostic for ConfigErrors {
 
     fn next_step(&self) -> Option<String> {
         let these = if self.problems.len() == 1 { "it" } else { "them" };
-        Some(format!("fix {these}, then check with: {}", self.check))
+        Some(format!("fix {these}, then check with: {}", Verbatim(&self.check)))
     }
 }
 

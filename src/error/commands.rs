@@ -1,5 +1,10 @@
-//! The commands in next steps: they must work on this server exactly as printed, so they repeat the flags that name it.
+//! Completes the commands in next steps, so that they work exactly as printed.
+//!
+//! A command in a next step is for this server, and gets the flags that select this server, such as `--data-dir`. The author of a message
+//! wraps any other command in [`Verbatim`]. The words around a command never affect the result.
 
+use std::fmt;
+use std::ops::Range;
 use std::sync::OnceLock;
 
 /// Commands with verbs of their own: `quorate member list`.
@@ -18,9 +23,27 @@ pub const VERBS: [&str; 10] = [
     "env",
 ];
 
-/// What is done on another server, whose flags are not known here.
-const ELSEWHERE: [&str; 5] = ["there", "on ", "from a server", "another server", "each server"];
-const HERE: [&str; 2] = ["on this server", "on this node"];
+/// These two characters enclose [`Verbatim`] text. Unicode reserves them for use inside a program, and [`with_given_flags`] removes them.
+const VERBATIM_START: char = '\u{fdd0}';
+const VERBATIM_END: char = '\u{fdd1}';
+
+/// A part of a next step that must not get the flags of this process: a command for another server, or text that is already complete.
+///
+/// Use it only in text that passes through [`with_given_flags`], such as the next step of a `Diagnostic` or the `next` field of a log line.
+#[derive(Clone, Copy, Debug)]
+pub struct Verbatim<T>(pub T);
+
+impl<T: fmt::Display> fmt::Display for Verbatim<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{VERBATIM_START}{}{VERBATIM_END}", self.0)
+    }
+}
+
+/// Marks a whole next step as [`Verbatim`].
+#[must_use]
+pub fn verbatim(step: &str) -> String {
+    Verbatim(step).to_string()
+}
 
 /// The flags that this process was given, each with a leading space: those of every command, and the others of `quorate server`.
 static GIVEN: OnceLock<(String, String)> = OnceLock::new();
@@ -38,59 +61,75 @@ pub fn repeat_snapshot_flag(dir: &str) {
     let _ = DIR.set(dir.to_owned());
 }
 
-/// A next step of this process.
+/// Returns a next step as it is printed: with the flags of this process in each command that is not [`Verbatim`].
 #[must_use]
 pub fn with_given_flags(step: &str) -> String {
-    match GIVEN.get() {
-        Some((common, server)) => with_flags(step, common, server, DIR.get().map_or("", String::as_str)),
-        None => step.to_owned(),
-    }
+    let (common, server) = GIVEN.get().map_or(("", ""), |(common, server)| (common.as_str(), server.as_str()));
+    GivenFlags { common, server, dir: DIR.get().map_or("", String::as_str) }.complete(step)
 }
 
-/// Adds the flags to each command for this server that has none of them yet.
-fn with_flags(step: &str, common: &str, server: &str, dir: &str) -> String {
-    let mut completed = String::with_capacity(step.len());
-    for clause in step.split_inclusive("; ").flat_map(|part| part.split_inclusive(". ")) {
-        let is_elsewhere =
-            ELSEWHERE.iter().any(|word| starts_word(clause, word)) && !HERE.iter().any(|word| clause.contains(word));
-        let names_server = ["--config", "--data-dir", "--etcd-server"].iter().any(|flag| clause.contains(flag));
-        if is_elsewhere || names_server {
-            completed.push_str(clause);
-            continue;
-        }
-        let mut rest = clause;
-        while let Some(at) = rest.find("quorate ") {
-            let (before, command) = rest.split_at(at);
-            let is_word = !before.ends_with(|c: char| c.is_alphanumeric() || "-/.".contains(c));
-            let length = if is_word { verb_length(command) } else { None };
-            let (verb, after) = command.split_at(length.unwrap_or("quorate ".len()));
-            completed.push_str(before);
-            completed.push_str(verb);
-            rest = after;
-            if verb == "quorate server" {
-                // It may have been made with them, or be reported again.
-                let has_them = !server.is_empty() && rest.starts_with(server);
-                if !has_them {
-                    completed.push_str(common);
-                    completed.push_str(server);
-                }
-            } else if length.is_some() {
-                // Before all others: what follows an option may be its value.
-                completed.push_str(common);
-                if verb.starts_with("quorate etcd-snapshot ") && !clause.contains("--dir") {
-                    completed.push_str(dir);
-                }
+/// The flags to repeat, each with a leading space.
+#[derive(Clone, Copy, Debug, Default)]
+struct GivenFlags<'a> {
+    /// For every command.
+    common: &'a str,
+    /// For `quorate server`.
+    server: &'a str,
+    /// For `quorate etcd-snapshot`.
+    dir: &'a str,
+}
+
+impl GivenFlags<'_> {
+    fn complete(self, step: &str) -> String {
+        let mut completed = String::with_capacity(step.len());
+        let mut depth = 0_usize;
+        for part in step.split_inclusive([VERBATIM_START, VERBATIM_END]) {
+            let text = part.trim_end_matches([VERBATIM_START, VERBATIM_END]);
+            if depth == 0 {
+                self.append_with_flags(text, &mut completed);
+            } else {
+                completed.push_str(text);
             }
+            depth = if part.ends_with(VERBATIM_START) { depth + 1 } else { depth.saturating_sub(1) };
+        }
+        completed
+    }
+
+    fn append_with_flags(self, text: &str, completed: &mut String) {
+        let mut rest = text;
+        while let Some(verb) = find_command(rest) {
+            let (before, after) = rest.split_at(verb.end);
+            let arguments = &after[..find_command(after).map_or(after.len(), |next| next.start)];
+            completed.push_str(before);
+            // The flags come before the arguments, because the word after an option may be its value.
+            completed.push_str(&self.missing(&before[verb], arguments));
+            rest = after;
         }
         completed.push_str(rest);
     }
-    completed
+
+    /// Returns the flags that a command lacks. A command that was built with `plan::command::Invocation` already has them.
+    fn missing(self, verb: &str, arguments: &str) -> String {
+        let has_common = !self.common.is_empty() && arguments.contains(self.common);
+        let common = if has_common { "" } else { self.common };
+        let more = if verb == "quorate server" && !has_common && !arguments.starts_with(self.server) {
+            self.server
+        } else if verb.starts_with("quorate etcd-snapshot ") && !arguments.contains(" --dir=") {
+            self.dir
+        } else {
+            ""
+        };
+        [common, more].concat()
+    }
 }
 
-/// Whether `word` is in `text`, and not as the end of another word.
-fn starts_word(text: &str, word: &str) -> bool {
-    text.match_indices(word)
-        .any(|(at, _)| !text.get(..at).is_some_and(|before| before.ends_with(char::is_alphanumeric)))
+/// Returns the position of the first `quorate VERB` or `quorate GROUP VERB` in `text`.
+fn find_command(text: &str) -> Option<Range<usize>> {
+    text.match_indices("quorate ").find_map(|(start, _)| {
+        let (before, command) = text.split_at(start);
+        let is_word = !before.ends_with(|c: char| c.is_alphanumeric() || "-/.".contains(c));
+        verb_length(command).filter(|_| is_word).map(|length| start..start + length)
+    })
 }
 
 /// The length of `quorate VERB`, or `quorate GROUP VERB`; `None` if the text is no command.
@@ -115,6 +154,8 @@ fn verb_length(text: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
+    const FLAGS: GivenFlags<'_> = GivenFlags { common: " -D", server: " -S", dir: "" };
+
     #[test]
     fn commands_for_this_server_repeat_its_flags() {
         for (step, expected) in [
@@ -136,17 +177,10 @@ mod tests {
             ),
             ("quorate doctor on this server", "quorate doctor -D on this server"),
             ("wait for it. Then: quorate space", "wait for it. Then: quorate space -D"),
-            // It has them.
-            ("quorate space --data-dir=/x", "quorate space --data-dir=/x"),
-            ("quorate status --etcd-server=https://n2:9345", "quorate status --etcd-server=https://n2:9345"),
-            // Other servers have other flags.
-            ("on n2: quorate status; here: quorate doctor", "on n2: quorate status; here: quorate doctor -D"),
-            ("see quorate status on n2", "see quorate status on n2"),
-            ("see quorate doctor there, and repeat", "see quorate doctor there, and repeat"),
-            (
-                "copy it from a server of the cluster (quorate token show)",
-                "copy it from a server of the cluster (quorate token show)",
-            ),
+            // The command already has the flags.
+            ("quorate member remove n3 -D, then quorate status", "quorate member remove n3 -D, then quorate status -D"),
+            ("quorate status, then quorate space -D", "quorate status -D, then quorate space -D"),
+            ("quorate server -D -S --rejoin", "quorate server -D -S --rejoin"),
             // No commands.
             ("stop the quorate server first", "stop the quorate server first"),
             ("start quorate again", "start quorate again"),
@@ -155,19 +189,45 @@ mod tests {
             ("quorate ", "quorate "),
             ("", ""),
         ] {
-            assert_eq!(with_flags(step, " -D", " -S", ""), expected);
+            assert_eq!(FLAGS.complete(step), expected);
         }
+        let plain = "see quorate status; quorate server --x";
+        assert_eq!(GivenFlags::default().complete(plain), plain);
         assert_eq!(
-            with_flags("see quorate status; quorate server --x", "", "", ""),
-            "see quorate status; quorate server --x"
-        );
-        let listed = "quorate etcd-snapshot ls shows all; quorate status";
-        assert_eq!(
-            with_flags(listed, " -D", "", " --dir=/x"),
+            GivenFlags { dir: " --dir=/x", ..FLAGS }.complete("quorate etcd-snapshot ls shows all; quorate status"),
             "quorate etcd-snapshot ls -D --dir=/x shows all; quorate status -D"
         );
-        let once = with_flags("quorate server --undo-reset", "", " --node-ip=::1", "");
+        let only_server = GivenFlags { server: " --node-ip=::1", ..GivenFlags::default() };
+        let once = only_server.complete("quorate server --undo-reset");
         assert_eq!(once, "quorate server --node-ip=::1 --undo-reset");
-        assert_eq!(with_flags(&once, "", " --node-ip=::1", ""), once, "reported again");
+        assert_eq!(only_server.complete(&once), once);
+    }
+
+    /// Words such as "on" and "there" used to mark a command as remote, so rewording a hint changed its data directory.
+    #[test]
+    fn wording_does_not_affect_the_flags() {
+        for template in [
+            "take it on a server that votes, or wait until this one does: {}",
+            "if there is no space, run {}",
+            "{} lists each server",
+            "copy the token from a server or another server ({})",
+            "run {} on this server",
+            "run {}, or choose another directory with --data-dir or --config",
+        ] {
+            let with = |command: &str| template.replace("{}", command);
+            assert_eq!(FLAGS.complete(&with("quorate status")), with("quorate status -D"));
+            assert_eq!(FLAGS.complete(&with(&verbatim("quorate status"))), with("quorate status"));
+        }
+    }
+
+    #[test]
+    fn verbatim_text_can_be_nested_and_mixed_with_local_commands() {
+        let relayed = Verbatim(format!("quorate space, {}, quorate env", Verbatim("quorate doctor")));
+        let step = format!("quorate status, {relayed}, quorate defrag");
+        assert_eq!(
+            FLAGS.complete(&step),
+            "quorate status -D, quorate space, quorate doctor, quorate env, quorate defrag -D"
+        );
+        assert_eq!(GivenFlags::default().complete(&verbatim("quorate env")), "quorate env");
     }
 }

@@ -9,7 +9,7 @@ mod commands;
 
 pub use code::Code;
 pub use code::Exit;
-pub use commands::{GROUPS, VERBS, repeat_flags, repeat_snapshot_flag, with_given_flags};
+pub use commands::{GROUPS, VERBS, Verbatim, repeat_flags, repeat_snapshot_flag, verbatim, with_given_flags};
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -117,7 +117,8 @@ impl Diagnostic for ErrorReport {
     }
 
     fn next_step(&self) -> Option<String> {
-        self.next.clone()
+        // The process that made the report has added its own flags.
+        self.next.as_deref().map(verbatim)
     }
 
     fn reported(&self) -> Option<(&str, &[String])> {
@@ -136,7 +137,7 @@ macro_rules! log_failure {
             code = report.code.name(),
             error = report.message,
             because = report.because_line(),
-            next = report.next,
+            next = $crate::error::Diagnostic::next_step(&report),
             $($field)*
         );
     }};
@@ -277,7 +278,7 @@ pub trait Diagnostic: Error + Send + Sync + 'static {
         self.code().exit()
     }
 
-    /// What the operator should do or type next.
+    /// What the operator should do or type next. Pass it through [`with_given_flags`] before showing it, as [`ErrorReport::of`] does.
     fn next_step(&self) -> Option<String> {
         None
     }

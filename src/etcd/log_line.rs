@@ -10,7 +10,7 @@ use tracing::Level;
 
 use crate::child::output::{LogFormat, LogLine};
 use crate::clock;
-use crate::error::{ErrorReport, diagnostic};
+use crate::error::{ErrorReport, diagnostic, with_given_flags};
 
 /// Maximum length of the reason for an exit, in characters.
 const MAX_REASON_BYTES: usize = 400;
@@ -143,7 +143,10 @@ fn refusal(line: &str) -> Option<ErrorReport> {
     }
     let fields: Map<String, Value> = serde_json::from_str(line).ok()?;
     let is_fatal = fields.get("level").is_some_and(|level| level == "fatal");
-    serde_json::from_str(fields.get(ErrorReport::FIELD).filter(|_| is_fatal)?.as_str()?).ok()
+    let report = fields.get(ErrorReport::FIELD).filter(|_| is_fatal)?.as_str()?;
+    let report: ErrorReport = serde_json::from_str(report).ok()?;
+    // The child process does not know the flags of the launcher.
+    Some(ErrorReport { next: report.next.as_deref().map(with_given_flags), ..report })
 }
 
 /// The other member in a message about one.

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::config::Config;
 use crate::datadir::DataDir;
 use crate::datadir::starting::{self, StartState};
-use crate::error::{AppError, Code, Diagnostic, in_one_line};
+use crate::error::{AppError, Code, Diagnostic, ErrorReport, in_one_line};
 use crate::etcd::binary;
 use crate::etcd::data_state::{data_state, has_data};
 use crate::host::disk::disk_usage;
@@ -75,7 +75,7 @@ pub async fn examine(config: &Config, data: &DataDir, running: Option<&ServerSta
 fn failed(check: &'static str, error: &impl Diagnostic) -> CheckRow {
     let because: Vec<String> = crate::error::causes(error).map(ToString::to_string).collect();
     let what = if because.is_empty() { error.to_string() } else { format!("{error}: {}", because.join(": ")) };
-    CheckRow::bad(check, what, error.next_step())
+    CheckRow::bad(check, what, ErrorReport::of(error).next)
 }
 
 fn server(data: &DataDir, running: Option<&ServerStatus>, starting: Option<&StartState>) -> CheckRow {

@@ -160,13 +160,10 @@ struct EventFields {
 impl EventFields {
     /// In the commands of the message and of the next step.
     fn repeat_flags(&mut self) {
-        let next = match self.fields.get_mut("next") {
-            Some(Value::String(next)) => Some(next),
-            _ => None,
-        };
-        for text in next.into_iter().chain([&mut self.message]).filter(|text| text.contains("quorate ")) {
-            *text = with_given_flags(text);
+        if let Some(Value::String(next)) = self.fields.get_mut("next") {
+            *next = with_given_flags(next);
         }
+        self.message = with_given_flags(&self.message);
     }
 
     fn put(&mut self, field: &Field, value: Value) {

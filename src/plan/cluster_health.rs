@@ -251,7 +251,7 @@ fn no_quorum(down: &[&ServerSeen], invocation: &Invocation) -> Problem {
 fn bring_back(down: &[&ServerSeen], invocation: &Invocation) -> String {
     let (silent, _) = by_launcher(down);
     if let Some(foreign) = down.iter().find(|server| matches!(server.launcher, LauncherSeen::Foreign(_))) {
-        return join_again(foreign.node());
+        return join_again(foreign.node(), invocation);
     }
     match silent.first() {
         Some(first) => format!(
@@ -266,10 +266,11 @@ fn bring_back(down: &[&ServerSeen], invocation: &Invocation) -> String {
 }
 
 /// A first server that has lost its disk begins another cluster if `cluster-init` is still in its configuration.
-fn join_again(node: &str) -> String {
+fn join_again(node: &str, invocation: &Invocation) -> String {
     format!(
         "if it has lost its data, let it join this cluster again. In its configuration, `server` with the URL of another server replaces \
-         `cluster-init`, and `token` is what quorate token show prints here. Then {} (if it has another `data-dir`, with that)",
+         `cluster-init`, and `token` is what {} prints here. Then {} (if it has another `data-dir`, with that)",
+        invocation.command("token show"),
         on(
             node,
             "systemctl stop quorate-server && mv /var/lib/quorate/server /var/lib/quorate/server-other && systemctl start quorate-server"
@@ -297,9 +298,10 @@ fn unreachable(server: &ServerSeen, invocation: &Invocation) -> Problem {
         (LauncherSeen::Answers, None) => {
             (format!("etcd on {node} is not reachable, but its launcher is: {why}"), heal(server, invocation))
         }
-        (LauncherSeen::Foreign(why), _) => {
-            (format!("{node} has another cluster: its certificate is not of this one ({why})"), join_again(node))
-        }
+        (LauncherSeen::Foreign(why), _) => (
+            format!("{node} has another cluster: its certificate is not of this one ({why})"),
+            join_again(node, invocation),
+        ),
         (LauncherSeen::Waits, _) => (
             format!("{node} runs, and has not started its etcd"),
             format!("see what it waits for: {}", on(node, &service("status"))),

@@ -212,8 +212,8 @@ pub(crate) fn note_of_kept_cas(data: &DataDir, seal: &Seal) -> Option<String> {
     let (theirs, ours) = (seal.open(password.reveal()).ok()?, CaBundle::load(data).ok()?);
     (theirs.server.key != ours.server.key).then(|| {
         "the snapshot is of a cluster with other CAs, and those of this cluster stay: clients need its certificates (quorate env). Clients keep \
-         theirs if the snapshot is restored on one new server, and the others join it: quorate server --cluster-reset \
-         --cluster-reset-restore-path=NAME"
+         theirs if the snapshot is restored on one new server with --cluster-reset --cluster-reset-restore-path=NAME, and the \
+         others join that server"
             .into()
     })
 }

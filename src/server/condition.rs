@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::child::handle::{ChildStatus, State};
 use crate::clock;
-use crate::error::Code;
+use crate::error::{Code, verbatim};
 use crate::etcd::log_line;
 use crate::faults;
 use crate::plan::cluster_health;
@@ -218,7 +218,7 @@ impl LoggedProblems {
             if before.is_some() || problem.code == Code::EtcdNotServing {
                 continue;
             }
-            let (code, next, message) = (problem.code.name(), problem.next.as_deref(), &problem.message);
+            let (code, next, message) = (problem.code.name(), problem.next.as_deref().map(verbatim), &problem.message);
             if problem.condition == Condition::Unhealthy {
                 tracing::error!(code, next, "{message}");
             } else {

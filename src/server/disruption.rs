@@ -14,7 +14,7 @@ use crate::client::post_to_all;
 use crate::clock;
 use crate::config::server_url::ServerUrl;
 use crate::datastore;
-use crate::error::{AppError, diagnostic};
+use crate::error::{AppError, diagnostic, verbatim};
 use crate::faults;
 use crate::plan::membership::Member;
 use crate::plan::rolling::{
@@ -52,7 +52,7 @@ pub enum NotDisrupted {
 diagnostic! { NotDisrupted {
     Self::Unfit(_) => MembersUnfit("see quorate status; repeat the command when all members serve"),
     Self::Busy => Busy("try again"),
-    Self::Stopped(_) => OperationStopped("see the reason there (quorate status), and repeat the command"),
+    Self::Stopped(_) => OperationStopped(verbatim("see the reason there (quorate status), and repeat the command")),
 }}
 
 /// A disruption that this server has allowed.

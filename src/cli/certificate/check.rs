@@ -14,7 +14,7 @@ use crate::client::ControlTarget;
 use crate::clock;
 use crate::config::RawOptions;
 use crate::datadir::DataDir;
-use crate::error::{AppError, Exit};
+use crate::error::{AppError, Exit, verbatim};
 use crate::pki;
 use crate::pki::program::{self, Examined};
 use crate::plan::finding::FEW_DAYS;
@@ -112,7 +112,7 @@ fn check_file(file: &Path, data: &DataDir, format: Format) -> Result<Exit, AppEr
         let problems: String = checked.problems.iter().map(|problem| format!("{problem}\n")).collect();
         output::print_stdout(&(table(&head, &[row], true, None).unwrap_or_default() + &problems))?;
         if !is_fine {
-            output::note("next: make a new one on a server: quorate certificate client NAME --owner USER\n");
+            output::note(&verbatim("next: make a new one on a server: quorate certificate client NAME --owner USER\n"));
         }
     }
     Ok(if is_fine { Exit::Done } else { Exit::Failed })

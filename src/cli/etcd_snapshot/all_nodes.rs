@@ -4,7 +4,7 @@ use crate::api::snapshots::LocalSnapshots;
 use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::output;
 use crate::client::others::Answer;
-use crate::error::diagnostic;
+use crate::error::{diagnostic, verbatim};
 use crate::text::escape_control;
 
 /// Some servers could not be asked.
@@ -14,7 +14,7 @@ pub(super) struct ListIncomplete {
     nodes: Vec<String>,
 }
 
-diagnostic!(ListIncomplete => ListIncomplete("see the messages above; run `quorate etcd-snapshot ls` there"));
+diagnostic!(ListIncomplete => ListIncomplete(verbatim("see the messages above; run `quorate etcd-snapshot ls` there")));
 
 /// Adds the snapshots that the servers have answered with to `items`, and reports each that has not.
 ///

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use hyper::body::Bytes;
 
 use crate::api::token::{AdoptRequest, AuthChallenge, AuthRequest, Proof, RotateRequest, SharedPassword, ShownToken};
-use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::error::{AppError, ErrorReport, diagnostic, verbatim};
 use crate::http::remote::session::{Challenge, RemoteAccess, Session};
 use crate::http::routes::stream::{self, Asked, OnDisconnect};
 use crate::job::blocking;
@@ -35,7 +35,7 @@ enum AuthError {
 }
 
 diagnostic! { AuthError [Failed] {
-    Self::WrongToken => WrongToken("use the content of server/token of a server of the cluster: quorate token show"),
+    Self::WrongToken => WrongToken(verbatim("use the content of server/token of a server of the cluster: quorate token show")),
     Self::TooMany => TooManyAttempts("wait a minute, and use the right token"),
     Self::Malformed => RequestRefused,
     Self::NoAuthority => CaMissing,

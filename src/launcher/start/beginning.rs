@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::cluster::record::ClusterRecord;
 use crate::config::Config;
 use crate::datadir::{DataDir, Datastore};
-use crate::error::{AppError, ErrorReport, system_error};
+use crate::error::{AppError, system_error};
 use crate::etcd::data_state::has_data;
 use crate::etcd::settings::{Identity, StartMode};
 use crate::http::remote::ServerTls;
@@ -218,7 +218,7 @@ async fn establish_trust(config: &Config, data: &DataDir, is_lone: bool) -> Resu
         }
         ensured => ensured,
     };
-    let ensured = ensured.map_err(|error| with_command(config, &error))?;
+    let ensured = ensured?;
     for expiry in &ensured.expiries {
         data.set_certificate_modes(&data.certificate(expiry.name))?.iter().for_each(log_fix);
     }
@@ -233,12 +233,4 @@ async fn ensure_certificates(
 ) -> Result<Result<CertificateStatus, PkiError>, WorkerPanicked> {
     let data = data.clone();
     blocking(move || pki::ensure(&data, &names, CaSource::Create, EtcdState::Stopped)).await
-}
-
-/// The error with the command as it has to be typed for this server.
-fn with_command(config: &Config, error: &PkiError) -> AppError {
-    let report = ErrorReport::of(error);
-    let renew = config.invocation.command("certificate renew-ca");
-    let next = report.next.map(|next| next.replace("quorate certificate renew-ca", &renew));
-    ErrorReport { next, ..report }.into()
 }

@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::config::server_url::ServerUrl;
 use crate::datadir::DataDir;
 use crate::durable;
-use crate::error::{AppError, Code, Diagnostic, ErrorReport, diagnostic, in_one_line, system_error};
+use crate::error::{AppError, Code, Diagnostic, ErrorReport, diagnostic, in_one_line, system_error, verbatim};
 use crate::etcd::peer;
 use crate::etcd::settings::{Addresses, Identity, StartMode};
 use crate::faults;
@@ -157,7 +157,7 @@ struct Before {
 /// Logs what is waited for, and shows it in systemd's status.
 fn wait_for(waiting: &mut Waiting, why: &str, next: Option<&str>) {
     if waiting.is_due(why) {
-        tracing::info!(event = "join-waiting", next, "{why}");
+        tracing::info!(event = "join-waiting", next = next.map(verbatim), "{why}");
         systemd::waiting_for(why, next);
     }
 }

@@ -13,7 +13,7 @@ use crate::config::server_url::ServerUrl;
 use crate::datadir::{DataDir, Datastore};
 use crate::datastore;
 use crate::durable;
-use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::error::{AppError, ErrorReport, diagnostic, verbatim};
 use crate::etcd::data_state::has_data;
 use crate::job::{blocking, first};
 use crate::launcher::start::join;
@@ -54,8 +54,8 @@ struct SharedCasLost {
 }
 
 diagnostic!(SharedCasLost => CaMissing(
-    "restore the directory from a backup; or move the data directory away, and start this server with the current token (quorate token show, \
-     on another server)"
+    verbatim("restore the directory from a backup; or move the data directory away, and start this server with the current token (quorate token show, \
+     on another server)")
 ));
 
 /// Brings them back, if one is missing and there is data. To be called with the lock held and no etcd running, before other servers are asked.

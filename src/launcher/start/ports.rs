@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::Config;
-use crate::error::{ErrorReport, diagnostic};
+use crate::error::{ErrorReport, Verbatim, diagnostic};
 use crate::etcd::settings::Addresses;
 use crate::host;
 use crate::log_failure;
@@ -38,9 +38,9 @@ diagnostic! { PortError {
         format!("{stop}, or set another --{option}") }
     ),
     Self::OfQuorate { option, data_dir, .. } => PortInUseByQuorate(
-        "check that server: quorate status --data-dir {}; it may have the only copy of its data. \
+        "check that server: {}; it may have the only copy of its data. \
         For another server on this machine set another --{option}",
-        quote(data_dir)
+        Verbatim(format!("quorate status --data-dir {}", quote(data_dir)))
     ),
     Self::Refused { option, .. } => ListenFailed("set another --{option} or --node-ip"),
 }}

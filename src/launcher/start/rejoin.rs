@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::config::server_url::ServerUrl;
 use crate::datadir::DataDir;
 use crate::durable::DirError;
-use crate::error::{AppError, ErrorReport, diagnostic};
+use crate::error::{AppError, ErrorReport, diagnostic, verbatim};
 use crate::etcd::data_state::{LogEnd, log_end, writes_after};
 use crate::http::remote::ServerTls;
 use crate::job::blocking;
@@ -66,7 +66,7 @@ fn serve(nodes: &[String]) -> String {
 }
 
 diagnostic! { ClusterConflict {
-    Self::Separate { other, invocation, .. } | Self::BothServe { other, invocation } => ClusterConflict(other.remedies(invocation)),
+    Self::Separate { other, invocation, .. } | Self::BothServe { other, invocation } => ClusterConflict(verbatim(&other.remedies(invocation))),
 }}
 
 /// `--rejoin`, and there is no cluster that this server could join.
@@ -302,7 +302,11 @@ impl Settling<'_> {
                 Rejoin::Wait(reason) => self.describe_wait(&reason),
             };
             if waiting.is_due(&why) {
-                tracing::warn!(event = "rejoin-waiting", next, "waiting before etcd is started: {why}");
+                tracing::warn!(
+                    event = "rejoin-waiting",
+                    next = next.as_deref().map(verbatim),
+                    "waiting before etcd is started: {why}"
+                );
                 systemd::waiting_for(&format!("waiting before etcd is started: {why}"), next.as_deref());
             }
             tokio::time::sleep(random::about(RETRY)).await;
@@ -386,7 +390,7 @@ impl Settling<'_> {
             WaitReason::OldCopy { node } => {
                 let next = format!(
                     "start the other servers. If they are gone for good, reset the cluster on {node}: {}",
-                    self.config.invocation.server("--cluster-reset")
+                    Invocation::default().server("--cluster-reset")
                 );
                 (format!("{node} knows entries that this data had and has lost: it is an old copy"), Some(next))
             }

@@ -12,7 +12,7 @@ use crate::cluster::record::{ClusterRecord, Removal, RemovedBy};
 use crate::cluster::removal::{self, Learned};
 use crate::config::Config;
 use crate::datadir::DataDir;
-use crate::error::{AppError, Code, Diagnostic, ErrorReport, Exit, system_error};
+use crate::error::{AppError, Code, Diagnostic, ErrorReport, Exit, Verbatim, system_error};
 use crate::faults;
 use crate::job::blocking;
 use crate::log_failure;
@@ -85,10 +85,11 @@ impl Diagnostic for RemovedFromCluster {
         } else if may_return {
             format!("it may return: set server to the URL of a server of the cluster, and start it again; or {own}")
         } else {
+            // Without a record, only its ID names it.
+            let name = if self.removal.is_some() { &self.node } else { &self.member };
             format!(
-                "its data is kept. To let it return: quorate member remove {} --may-return, on another server, and start this one again; or {own}",
-                // Without a record, only its ID names it.
-                crate::shell::quote(if self.removal.is_some() { &self.node } else { &self.member })
+                "its data is kept. To let it return: {}, on another server, and start this one again; or {own}",
+                Verbatim(format!("quorate member remove {} --may-return", crate::shell::quote(name)))
             )
         })
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::clock;
 use crate::config::{self, Config, TokenFileError};
 use crate::datadir::DataDir;
-use crate::error::diagnostic;
+use crate::error::{diagnostic, verbatim};
 use crate::etcd::data_state::has_data;
 use crate::faults;
 use crate::job::{WorkerPanicked, blocking};
@@ -87,7 +87,7 @@ fn warn_of_unusable(path: &Path, error: &dyn std::error::Error) {
     tracing::warn!(
         file = %path.display(),
         %error,
-        next = "put there what quorate token show prints on another server: without data, this server would need it to join",
+        next = verbatim("put there what quorate token show prints on another server: without data, this server would need it to join"),
         "the token file cannot be used; starting with the data and the token that are here"
     );
 }

@@ -1,7 +1,7 @@
 //! Why a server cannot join, as reported by the server that was asked.
 
 use crate::datadir::Datastore;
-use crate::error::diagnostic;
+use crate::error::{diagnostic, verbatim};
 use crate::etcd::peer::NOT_IN_CERTIFICATE;
 
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ diagnostic! { ClusterError {
     ),
     Self::TooFewVoters { .. } => QuorumAtRisk("see which are not reachable: quorate member list"),
     Self::CannotReplace { .. } => QuorumAtRisk(
-        "start the members that do not answer; if they are gone for good: quorate server --cluster-reset on a server that has data"
+        verbatim("start the members that do not answer; if they are gone for good: quorate server --cluster-reset on a server that has data")
     ),
     Self::Timeout { .. } => JoinTimeout(
         "see the members: quorate member list. If one is gone for good, etcd accepts no other before it is removed: quorate member remove NODE"

@@ -1,6 +1,6 @@
 //! Why the members are not listed or changed.
 
-use crate::error::{ErrorReport, diagnostic};
+use crate::error::{ErrorReport, diagnostic, verbatim};
 use crate::etcd::client::ClientError;
 use crate::etcd::members::MembershipError;
 use crate::plan::membership::{ClusterSize, RemovalEffect};
@@ -55,8 +55,8 @@ diagnostic! { MembersError [Membership] {
     Self::NotFound { .. } => MemberNotFound("see the members: quorate member list"),
     Self::Ambiguous { .. } => MemberAmbiguous("specify one of them by its ID"),
     Self::QuorumLost(_) => QuorumLost(
-        "start the servers that are missing. If they are lost for good: quorate server --cluster-reset on a \
-        server that remains"
+        verbatim("start the servers that are missing. If they are lost for good: quorate server --cluster-reset on a \
+        server that remains")
     ),
     Self::QuorumWouldBeLost { .. } => QuorumWouldBeLost(
         "start the servers that are unreachable, or remove those first; see quorate member list"
@@ -68,9 +68,9 @@ diagnostic! { MembersError [Membership] {
     Self::NotALearner { .. } | Self::CannotLead { .. } => MembershipRefused("see the members: quorate member list"),
     Self::NoSuccessor => NoSuccessor("see the members: quorate member list"),
     Self::SharesDatabase => DatastoreUnfit(
-        "stop the server that should leave (systemctl stop quorate-server), wait until quorate member list shows it as not running, and run \
-         quorate member remove NAME on another server"
+        verbatim("stop the server that should leave (systemctl stop quorate-server), wait until quorate member list shows it as not running, and run \
+         quorate member remove NAME on another server")
     ),
-    Self::Stopping => Stopping("quorate member list, on a server that runs"),
+    Self::Stopping => Stopping(verbatim("quorate member list, on a server that runs")),
     Self::Step(_) => OsError("see quorate status, and try again"),
 }}

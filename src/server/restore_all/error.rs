@@ -1,6 +1,6 @@
 //! Why a restore of all servers is refused, or is rolled back.
 
-use crate::error::{Code, ErrorReport, diagnostic};
+use crate::error::{Code, ErrorReport, Verbatim, diagnostic, verbatim};
 use crate::text::format_bytes;
 
 #[derive(Debug, thiserror::Error)]
@@ -50,24 +50,27 @@ diagnostic! { RestoreRefusal {
         ) }
     ),
     Self::TooManyExcluded { .. } => QuorumAtRisk(
-        "restore on one server, with the others stopped: quorate server --cluster-reset --cluster-reset-restore-path=NAME"
+        verbatim("restore on one server, with the others stopped: quorate server --cluster-reset --cluster-reset-restore-path=NAME")
     ),
     Self::UnknownNode(_) => MemberNotFound("see their names: quorate member list"),
-    Self::Busy { coordinator, .. } => Busy("wait for it; see quorate status on {coordinator}"),
+    Self::Busy { coordinator, .. } => Busy("wait for it; see {} on {coordinator}", Verbatim("quorate status")),
     Self::NotPrepared { node, report } => (report)(
-        { let next = report.next.clone().unwrap_or_else(|| "see quorate status".into());
+        { let next = verbatim(report.next.as_deref().unwrap_or("see quorate status"));
         // Without it, two restores would run at once.
         if report.code == Code::Busy { next } else { format!("on {node}: {next}; or restore without it, with --exclude {node}") } }
     ),
     Self::NoRoom { is_alone: true, .. } => NoSpace("see what uses the space (quorate status: old data and snapshots), and make room"),
     Self::NoRoom { node, .. } => NoSpace(
-        "see on {node} what uses the space (quorate status: old data and snapshots), and make room; or restore without it: --exclude {node}"
+        "see on {node} what uses the space ({}: old data and snapshots), and make room; or restore without it: --exclude {node}",
+        Verbatim("quorate status")
     ),
     Self::DataDiffers { .. } => RestoreCheckFailed("run the same version of quorate on all servers, and try again"),
     Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status"),
-    Self::OrderedElsewhere { node, operation } => OperationUnknown("on {node}: quorate etcd snapshot-restore --undo {operation}"),
+    Self::OrderedElsewhere { node, operation } => OperationUnknown(
+        "on {node}: {}", Verbatim(format!("quorate etcd snapshot-restore --undo {operation}"))
+    ),
     Self::NotOrderedHere => OperationUnknown(
-        "run this command on the server that ran the restore; quorate status lists the previous data there"
+        verbatim("run this command on the server that ran the restore; quorate status lists the previous data there")
     ),
     Self::NoDataFromBefore { .. } => NoEarlierData(
         "restore the newest snapshot from before it (quorate etcd-snapshot ls); etcd-old-retention says how much is kept"

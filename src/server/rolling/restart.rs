@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::config;
 use crate::environment;
-use crate::error::{AppError, Code};
+use crate::error::{AppError, Code, verbatim};
 use crate::etcd::binary;
 use crate::host::HostFacts;
 use crate::job::blocking;
@@ -97,7 +97,7 @@ async fn run(executable: &Path, arguments: &[OsString]) -> Result<Output, PartFa
         path: executable.to_path_buf(),
         why,
         code: code.unwrap_or(Code::InvalidConfiguration),
-        next: next.unwrap_or_else(|| "see quorate doctor there, and repeat the command".into()),
+        next: next.map_or_else(|| "see quorate doctor there, and repeat the command".into(), |next| verbatim(&next)),
     };
     let refused = |why: String| failed(why, None, None);
     let mut command = Command::new(executable);

@@ -1,6 +1,6 @@
 //! Why the bootstrap data or the token could not be changed.
 
-use crate::error::{ErrorReport, SystemError, diagnostic};
+use crate::error::{ErrorReport, SystemError, diagnostic, verbatim};
 use crate::etcd::client::ClientError;
 use crate::job::WorkerPanicked;
 use crate::pki::PkiError;
@@ -59,8 +59,8 @@ diagnostic! { TokenError [Pki, Worker, System] {
     Self::NotPresent => WrongToken,
     Self::Outdated { .. } => TokenOutdated("quorate token rotate, on any server of the cluster, if none of them has it any more"),
     Self::OutdatedCas => CaForeign(
-        "stop quorate on this server, move its data directory away, and start it with the current token (quorate token show, on another \
-         server); it then gets the data and the CAs from the database"
+        verbatim("stop quorate on this server, move its data directory away, and start it with the current token (quorate token show, on another \
+         server); it then gets the data and the CAs from the database")
     ),
     Self::NotRunning => ServerUnreachable("start it while another server is running; it then learns the new token"),
     Self::Undecided(_) => OutcomeUnknown("see which token is in use: quorate token show"),

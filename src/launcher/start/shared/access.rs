@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::config::datastore::SharedConfig;
 use crate::datadir::{DataDir, DataDirError};
 use crate::durable::DirError;
-use crate::error::{AppError, ErrorReport, diagnostic, system_error};
+use crate::error::{AppError, Diagnostic as _, ErrorReport, diagnostic, system_error};
 use crate::etcd::settings::Addresses;
 use crate::host::files::read_small;
 use crate::job::blocking;
@@ -140,7 +140,7 @@ pub(super) async fn wait_for(failure: &SharedError, waiting: &mut Waiting) {
     let report = ErrorReport::of(failure);
     if waiting.is_due(report.code.name()) {
         let why = report.because_line().map_or(report.message.clone(), |why| format!("{}: {why}", report.message));
-        tracing::warn!(event = "database-waiting", next = report.next, "waiting for the database: {why}");
+        tracing::warn!(event = "database-waiting", next = report.next_step(), "waiting for the database: {why}");
         systemd::waiting_for(&format!("waiting for the database: {why}"), report.next.as_deref());
     }
     tokio::time::sleep(RETRY_INTERVAL).await;

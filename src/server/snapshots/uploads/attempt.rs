@@ -265,7 +265,7 @@ impl UploadError {
 
 diagnostic! { UploadError {
     Self::Failed { source, cancel, .. } => UploadPending(
-        { let fix = source.next.as_deref().unwrap_or("quorate etcd-snapshot s3-check");
+        { let fix = source.next_step().unwrap_or_else(|| "quorate etcd-snapshot s3-check".into());
         format!(
         "{fix}; the upload is retried until it succeeds. Only deleting the snapshot ends that, and this is its only copy: {cancel}"
         ) }
