@@ -11,6 +11,8 @@ use crate::plan::retention::Policy;
 use crate::snapshot::manage::delete::{DeletedSnapshot, HeldSnapshot};
 use crate::snapshot::manage::prune::PrunedSnapshot;
 use crate::snapshot::manifest::Manifest;
+use crate::snapshot::status::SnapshotStatus;
+use crate::text::keyword::OpenEnum;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -64,7 +66,7 @@ pub struct LocalSnapshot {
     /// Seconds since 1970.
     pub created: u64,
     /// As in `ls -o json`.
-    pub status: String,
+    pub status: OpenEnum<SnapshotStatus>,
     /// Of one without a manifest, if it is known.
     pub revision: Option<i64>,
     /// Without its lineage; in a brief list without the sealed CAs.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::maintenance::MaintenanceMode;
 use crate::api::members::{MemberRole, Size};
 use crate::api::rolling::OwnPart;
+use crate::child::handle::State as ChildState;
 use crate::clock;
 use crate::config::Datastore;
 use crate::config::server_url::ServerUrl;
@@ -12,6 +13,7 @@ use crate::pki::Expiry;
 use crate::plan::condition::{Condition, Problem};
 use crate::recovery::drill::record::DrillOutcome;
 use crate::recovery::retired::RetiredData;
+use crate::text::keyword::OpenEnum;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ServerStatus {
@@ -161,8 +163,8 @@ pub struct LauncherStatus {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Child {
-    /// `stopped`, `starting`, `ready`, `stopping`, `backoff` or `failed`.
-    pub state: String,
+    /// `stopped`, `starting`, `learner`, `ready`, `stopping`, `backoff` or `failed`.
+    pub state: OpenEnum<ChildState>,
     /// Its process id, while it runs.
     pub pid: Option<i32>,
     pub version: String,

@@ -11,6 +11,7 @@ use crate::child::pinned::PinnedExecutable;
 use crate::datadir::DataDir;
 use crate::error::{AppError, ErrorReport, diagnostic};
 use crate::host::User;
+use crate::text::keyword::Keyword;
 
 const QUEUED_COMMANDS: usize = 16;
 
@@ -80,6 +81,14 @@ pub enum State {
     Backoff,
     /// Resting: it cannot be kept running. [`ChildStatus::failure`] says why.
     Failed,
+}
+
+impl Keyword for State {
+    const VARIANTS: &'static [Self] = &Self::ALL;
+
+    fn keyword(self) -> &'static str {
+        self.word()
+    }
 }
 
 impl State {

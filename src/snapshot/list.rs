@@ -15,38 +15,11 @@ use crate::plan::owner::Origin;
 use crate::plan::snapshot_name;
 use crate::snapshot::dir;
 use crate::snapshot::manifest::{self, Manifest, ManifestState};
+pub use crate::snapshot::status::SnapshotStatus;
 
 const MAX_THREADS: usize = 4;
 /// The number of manifests below which no thread is used.
 const FEW: usize = 256;
-
-/// The state of a snapshot, as far as known.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotStatus {
-    Good,
-    Unverified,
-    /// Verified once, but its size or modification time has changed since.
-    Changed,
-    Corrupt,
-    /// Shorter than its meta page says, or without one: probably an unfinished copy.
-    Partial,
-    /// Its manifest cannot be read: verifications and holds are unknown.
-    Unreadable,
-}
-
-impl SnapshotStatus {
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Good => "good",
-            Self::Unverified => "unverified",
-            Self::Changed => "changed",
-            Self::Corrupt => "corrupt",
-            Self::Partial => "partial",
-            Self::Unreadable => "unreadable",
-        }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
@@ -183,7 +156,7 @@ fn status_of(manifest: Option<&Manifest>, found: &fs::Metadata) -> Option<Snapsh
     let verification = manifest.and_then(|manifest| manifest.verification.as_ref())?;
     Some(if verification.size != found.len() || verification.modified != manifest::modified(found) {
         SnapshotStatus::Changed
-    } else if verification.status == "good" {
+    } else if verification.status == SnapshotStatus::Good {
         SnapshotStatus::Good
     } else {
         SnapshotStatus::Corrupt

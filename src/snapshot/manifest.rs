@@ -15,7 +15,9 @@ use crate::cluster::record::MemberIdentity;
 use crate::durable::{self, OnPath as _, PRIVATE_DIR, PRIVATE_FILE, WriteError};
 use crate::pki::seal::Seal;
 use crate::plan::retention::TimePoint;
+use crate::snapshot::status::SnapshotStatus;
 use crate::text::json_file;
+use crate::text::keyword::OpenEnum;
 
 /// The directory of manifests, in the snapshot directory.
 pub const DIR: &str = crate::datadir::DataDir::METADATA_NAME;
@@ -78,7 +80,7 @@ fn seal_if_readable<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
     /// `good` or `corrupt`.
-    pub status: String,
+    pub status: OpenEnum<SnapshotStatus>,
     /// RFC 3339.
     pub at: String,
     pub size: u64,

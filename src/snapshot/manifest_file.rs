@@ -23,9 +23,11 @@ pub enum Written {
 /// verification began: if it has changed meanwhile, nothing is recorded.
 pub fn write(path: &Path, before: &fs::Metadata, found: &Result<Verified, VerifyError>) -> Result<Written, WriteError> {
     let (status, finding) = match found {
-        Ok(_) => ("good", None),
-        Err(error @ (VerifyError::Corrupt { .. } | VerifyError::NoHash(_))) => ("corrupt", Some(error.to_string())),
-        Err(VerifyError::Open(error)) if error.is_damage() => ("corrupt", Some(error.to_string())),
+        Ok(_) => (SnapshotStatus::Good, None),
+        Err(error @ (VerifyError::Corrupt { .. } | VerifyError::NoHash(_))) => {
+            (SnapshotStatus::Corrupt, Some(error.to_string()))
+        }
+        Err(VerifyError::Open(error)) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
         Err(_) => return Ok(Written::Nothing),
     };
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(Written::Nothing) };

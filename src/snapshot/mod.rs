@@ -14,6 +14,7 @@ pub mod manage;
 pub mod manifest;
 pub mod manifest_file;
 pub mod save;
+pub mod status;
 pub mod store;
 pub mod stream;
 pub mod trailer;

@@ -1,6 +1,7 @@
 //! Formatting that several modules use: sizes, ages as kubectl shows them, text of users.
 
 pub mod duration;
+pub mod keyword;
 
 use serde::Serialize;
 use serde_json::Value;

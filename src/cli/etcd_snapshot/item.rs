@@ -13,6 +13,8 @@ use crate::clock;
 use crate::snapshot::list::Listed;
 use crate::snapshot::manage::stores::FoundSnapshot;
 use crate::snapshot::manifest::Manifest;
+use crate::snapshot::status::SnapshotStatus;
+use crate::text::keyword::OpenEnum;
 
 /// The year 9999, the last one of RFC 3339.
 const MAX_SECONDS: u64 = 253_402_300_799;
@@ -37,7 +39,7 @@ pub(super) struct SnapshotItem {
     /// The planned time of a scheduled one, in seconds since 1970.
     pub(super) slot: Option<u64>,
     pub(super) labels: BTreeMap<String, String>,
-    pub(super) status: String,
+    pub(super) status: OpenEnum<SnapshotStatus>,
     pub(super) verified_at: Option<String>,
     pub(super) held: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,20 +86,17 @@ impl SnapshotItem {
         let created = clock::rfc3339(UNIX_EPOCH + Duration::from_secs(listed.created));
         let manifest = listed.manifest.unwrap_or_else(|| Manifest { created, ..Manifest::default() });
         let item = Self::of_manifest(manifest, location.to_owned());
-        Self {
-            name: listed.name,
-            size: listed.size,
-            status: listed.status.word().into(),
-            taken_at: listed.created,
-            ..item
-        }
+        Self { name: listed.name, size: listed.size, status: listed.status.into(), taken_at: listed.created, ..item }
     }
 
     /// One that was just saved, or whose manifest is known.
     pub(super) fn of_manifest(manifest: Manifest, location: String) -> Self {
         // A snapshot that was never read completely has no hash, and zeros for its contents.
         let was_read = !manifest.sha256.is_empty();
-        let status = manifest.verification.as_ref().map_or_else(|| "unverified".into(), |found| found.status.clone());
+        let status = manifest
+            .verification
+            .as_ref()
+            .map_or_else(|| SnapshotStatus::Unverified.into(), |found| found.status.clone());
         Self {
             location,
             taken_at: clock::parse_rfc3339(&manifest.created).map(clock::unix_seconds).unwrap_or_default(),
@@ -130,7 +129,6 @@ impl SnapshotItem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::list::SnapshotStatus;
     use crate::snapshot::manifest::Verification;
 
     #[test]

@@ -9,7 +9,7 @@ use crate::config::{Config, RawOptions};
 use crate::error::{AppError, Exit, diagnostic};
 use crate::plan::retention::Policy;
 use crate::plan::snapshot_name::{InvalidPrefix, ON_DEMAND};
-use crate::snapshot::manage::prune::{self, PruneOrder, Pruned, PrunedSnapshot};
+use crate::snapshot::manage::prune::{self, PruneAction, PruneOrder, Pruned, PrunedSnapshot};
 use crate::text::{duration, escape_control};
 
 /// Deletes only snapshots with one base name that this server took (under any node name) and, in object storage, the scheduled
@@ -128,15 +128,15 @@ fn print_decisions(items: &[PrunedSnapshot], dry_run: bool) -> Result<(), AppErr
     for item in items {
         let shown = escape_control(if item.location.starts_with("s3://") { &item.location } else { &item.name });
         let reason = escape_control(&item.reason);
-        match &*item.action {
-            action if dry_run => output::print_stdout(&line(format!("{action} {shown}: {reason}")))?,
-            "drop" => output::print_result(&line(format!("{shown} deleted")))?,
-            "locked" => output::print_result(&line(format!("{shown} kept: {reason}")))?,
+        match item.action.known() {
+            _ if dry_run => output::print_stdout(&line(format!("{} {shown}: {reason}", item.action)))?,
+            Some(PruneAction::Drop) => output::print_result(&line(format!("{shown} deleted")))?,
+            Some(PruneAction::Locked) => output::print_result(&line(format!("{shown} kept: {reason}")))?,
             _ => {}
         }
     }
-    let of = |action: &str| items.iter().filter(|item| item.action == action).count();
-    let (deleted, failed) = (of("drop"), of("failed"));
+    let of = |action: PruneAction| items.iter().filter(|item| item.action == action).count();
+    let (deleted, failed) = (of(PruneAction::Drop), of(PruneAction::Failed));
     let kept = items.len() - deleted - failed;
     let failed = if failed == 0 { String::new() } else { format!(", {failed} could not be deleted") };
     let line = if dry_run {

@@ -9,6 +9,7 @@ use clap::ValueEnum;
 use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::output::{self, Column, table};
 use crate::clock;
+use crate::snapshot::status::SnapshotStatus;
 use crate::text::{ago, escape_control, format_bytes, short_age};
 
 /// The values of `--sort-by`.
@@ -57,7 +58,7 @@ fn rows(items: &[SnapshotItem]) -> Vec<Row<'_>> {
 fn is_copy(one: &SnapshotItem, other: &SnapshotItem) -> bool {
     let is_same = match (&one.sha256, &other.sha256) {
         (Some(one), Some(other)) => one == other,
-        _ => one.size == other.size || one.status != "good" || other.status != "good",
+        _ => one.size == other.size || one.status != SnapshotStatus::Good || other.status != SnapshotStatus::Good,
     };
     is_same && place(one) != place(other)
 }
@@ -103,7 +104,7 @@ impl<'i> Row<'i> {
     fn status(&self) -> String {
         let first = &self.first().status;
         let mut words = if self.items.iter().all(|item| item.status == *first) {
-            vec![first.clone()]
+            vec![first.to_string()]
         } else {
             self.items.iter().map(|item| format!("{} {}", place(item), item.status)).collect()
         };
@@ -249,7 +250,7 @@ fn records(items: &[SnapshotItem], columns: usize, now: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::list::{Listed, SnapshotStatus};
+    use crate::snapshot::list::Listed;
     use crate::snapshot::manifest::Manifest;
 
     const NOW: u64 = 1_795_296_318;

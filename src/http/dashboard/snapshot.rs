@@ -29,7 +29,9 @@ use crate::client::ControlTarget;
 use crate::clock;
 use crate::error::{AppError, ErrorReport};
 use crate::plan::restore::written_between;
+use crate::snapshot::status::SnapshotStatus;
 use crate::text::format_bytes;
+use crate::text::keyword::OpenEnum;
 
 /// The server reads the whole snapshot for some requests, or two of them.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -102,13 +104,13 @@ async fn ask<T: DeserializeOwned>(
 }
 
 /// Whether it can be restored: class, sentence.
-fn answer(status: &str) -> (&'static str, &'static str) {
-    match status {
-        "good" => ("good", "This snapshot is good, and can be restored."),
-        "unverified" => ("", "This snapshot was not verified yet; a restore does that first."),
-        "changed" => ("attention", "This snapshot has changed since it was verified."),
-        "partial" => ("broken", "This snapshot is incomplete, and cannot be restored."),
-        "unreadable" => ("attention", "What is known of this snapshot cannot be read."),
+fn answer(status: &OpenEnum<SnapshotStatus>) -> (&'static str, &'static str) {
+    match status.known() {
+        Some(SnapshotStatus::Good) => ("good", "This snapshot is good, and can be restored."),
+        Some(SnapshotStatus::Unverified) => ("", "This snapshot was not verified yet; a restore does that first."),
+        Some(SnapshotStatus::Changed) => ("attention", "This snapshot has changed since it was verified."),
+        Some(SnapshotStatus::Partial) => ("broken", "This snapshot is incomplete, and cannot be restored."),
+        Some(SnapshotStatus::Unreadable) => ("attention", "What is known of this snapshot cannot be read."),
         _ => ("broken", "This snapshot is corrupt, and cannot be restored."),
     }
 }

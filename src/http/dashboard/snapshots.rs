@@ -24,7 +24,9 @@ use crate::clock;
 use crate::config::s3;
 use crate::error::ErrorReport;
 use crate::snapshot::manifest::Manifest;
+use crate::snapshot::status::SnapshotStatus;
 use crate::text::format_bytes;
+use crate::text::keyword::OpenEnum;
 
 /// Rows of a page.
 const PAGE: usize = 50;
@@ -51,7 +53,7 @@ pub struct Row {
     pub node: String,
     pub copies: Vec<SnapshotCopy>,
     /// The best of its copies: that one can be restored.
-    pub status: String,
+    pub status: OpenEnum<SnapshotStatus>,
     pub held: bool,
     pub manifest: Option<Manifest>,
 }
@@ -61,7 +63,7 @@ pub struct SnapshotCopy {
     /// The server that has it, or [`BUCKET`].
     pub place: String,
     pub location: String,
-    pub status: String,
+    pub status: OpenEnum<SnapshotStatus>,
 }
 
 impl Row {
@@ -92,14 +94,15 @@ pub struct Found {
 const DAMAGED: usize = 3;
 
 /// From good to bad.
-fn badness(status: &str) -> usize {
-    ["good", "unverified", "changed", "partial", "unreadable", "corrupt"]
+fn badness(status: &OpenEnum<SnapshotStatus>) -> usize {
+    use SnapshotStatus::{Changed, Corrupt, Good, Partial, Unreadable, Unverified};
+    [Good, Unverified, Changed, Partial, Unreadable, Corrupt]
         .iter()
-        .position(|known| *known == status)
+        .position(|known| status == known)
         .unwrap_or(usize::MAX)
 }
 
-fn class(status: &str) -> &'static str {
+fn class(status: &OpenEnum<SnapshotStatus>) -> &'static str {
     match badness(status) {
         0 => "good",
         1 => "unknown",
@@ -114,7 +117,7 @@ fn merged(found: impl IntoIterator<Item = (String, LocalSnapshot)>) -> Vec<Row> 
     for (place, snapshot) in found {
         let LocalSnapshot { name, size, created, status, revision, manifest, location } = snapshot;
         let row = rows.entry(name.clone()).or_insert_with(|| Row { name, at: created, size, ..Row::default() });
-        if row.status.is_empty() || badness(&status) < badness(&row.status) {
+        if row.copies.is_empty() || badness(&status) < badness(&row.status) {
             row.status.clone_from(&status);
         }
         row.copies.push(SnapshotCopy { place, location, status });
@@ -188,7 +191,7 @@ fn selected<'r>(rows: &'r [Row], asked: &Parameters) -> Vec<&'r Row> {
         asked.get("name").is_none_or(|part| row.name.contains(part))
             && asked.get("server").is_none_or(|node| row.node == node)
             && asked.get("where").is_none_or(|place| row.copies.iter().any(|copy| copy.place == place))
-            && asked.get("status").is_none_or(|status| row.status == status)
+            && asked.get("status").is_none_or(|status| row.status.as_str() == status)
             && (asked.get("held").is_none() || row.held)
     };
     let mut found: Vec<&Row> = rows.iter().filter(is_wanted).collect();
@@ -214,7 +217,7 @@ fn order(asked: &Parameters) -> (&str, bool) {
 
 /// Whether all can be restored: class, sentence, and what to do.
 fn answer(rows: &[Row]) -> (&'static str, String, String) {
-    let of = |status: &str| rows.iter().filter(|row| row.status == status).count();
+    let of = |status: SnapshotStatus| rows.iter().filter(|row| row.status == status).count();
     let all = if rows.len() == 1 {
         "the only snapshot".to_owned()
     } else {
@@ -222,7 +225,11 @@ fn answer(rows: &[Row]) -> (&'static str, String, String) {
     };
     let is_are = |count: usize| if count == 1 { "is" } else { "are" };
     let has_have = |count: usize| if count == 1 { "has" } else { "have" };
-    for (status, what) in [("corrupt", "corrupt"), ("unreadable", "not readable"), ("partial", "incomplete")] {
+    for (status, what) in [
+        (SnapshotStatus::Corrupt, "corrupt"),
+        (SnapshotStatus::Unreadable, "not readable"),
+        (SnapshotStatus::Partial, "incomplete"),
+    ] {
         let bad = of(status);
         if bad > 0 {
             let title = match (bad, rows.len()) {
@@ -242,7 +249,7 @@ fn answer(rows: &[Row]) -> (&'static str, String, String) {
         };
         return ("attention", title, "Open it to delete the damaged copy alone.".into());
     }
-    let unverified = rows.len() - of("good");
+    let unverified = rows.len() - of(SnapshotStatus::Good);
     match (rows.len(), unverified) {
         (0, _) => ("attention", "There is no snapshot yet.".into(), "Take one now.".into()),
         (1, 0) => ("good", "The only snapshot is good, and can be restored.".into(), String::new()),
@@ -444,7 +451,7 @@ fn line(row: &Row, now: u64) -> Markup {
     }
 }
 
-pub fn status_of(status: &str) -> Markup {
+pub fn status_of(status: &OpenEnum<SnapshotStatus>) -> Markup {
     html! { span.is.(class(status)) { (status) } }
 }
 
@@ -498,7 +505,8 @@ mod tests {
         ];
         let rows = merged(found);
         let damaged = |row: &Row| row.damaged().map(|copy| copy.place.clone()).collect::<Vec<_>>();
-        let seen: Vec<_> = rows.iter().map(|row| (&*row.name, row.copies.len(), &*row.status, damaged(row))).collect();
+        let seen: Vec<_> =
+            rows.iter().map(|row| (&*row.name, row.copies.len(), row.status.as_str(), damaged(row))).collect();
         let expected = [("b", 1, "good", vec![]), ("a", 2, "good", vec!["n1".to_owned()]), ("c", 1, "corrupt", vec![])];
         assert_eq!(seen, expected);
         assert!(answer(&rows).1.starts_with("1 of 3 snapshots is corrupt"), "{}", answer(&rows).1);

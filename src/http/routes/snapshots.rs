@@ -93,7 +93,7 @@ pub(super) fn described(found: FoundSnapshot, dir: &Path, is_brief: bool) -> Loc
     LocalSnapshot {
         size: listed.size,
         created: listed.created,
-        status: listed.status.word().into(),
+        status: listed.status.into(),
         revision: if location.starts_with("s3://") { None } else { listed.revision(dir) },
         // Nothing that a list shows, and it may be long.
         manifest: listed.manifest.map(|manifest| {

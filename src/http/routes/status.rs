@@ -105,7 +105,7 @@ fn observe(
             started: clock::rfc3339(state.context.started),
         },
         etcd: Child {
-            state: child.state.word().into(),
+            state: child.state.into(),
             pid: child.pid,
             version: state.context.binary.version.to_string(),
             binary: binary(state).display().to_string(),

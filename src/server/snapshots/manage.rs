@@ -8,7 +8,7 @@ use crate::error::AppError;
 use crate::job::blocking;
 use crate::server::snapshots::service::{SnapshotService, dir, owner, refresh_history};
 use crate::snapshot::manage::delete::{self, Deleted};
-use crate::snapshot::manage::prune::{self, PruneOrder, Pruned};
+use crate::snapshot::manage::prune::{self, PruneAction, PruneOrder, Pruned};
 use crate::snapshot::manage::stores::SnapshotStores;
 use crate::snapshot::store::locate::Whose;
 
@@ -55,7 +55,7 @@ pub async fn prune(
 ) -> Result<Pruned, AppError> {
     let pruned = prune::prune(place, order).await;
     if !order.dry_run {
-        log(pruned.items.iter().filter(|item| item.action == "drop").map(|item| item.location.as_str()));
+        log(pruned.items.iter().filter(|item| item.action == PruneAction::Drop).map(|item| item.location.as_str()));
         refresh(service).await?;
     }
     Ok(pruned)

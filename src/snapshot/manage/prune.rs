@@ -1,6 +1,5 @@
 //! Deletes snapshots according to rules of retention.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,6 +16,7 @@ use crate::snapshot::list::{Listed, SnapshotStatus};
 use crate::snapshot::manage::stores::SnapshotStores;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::Store;
+use crate::text::keyword::{Keyword, OpenEnum};
 
 /// Which snapshots, and what is kept of them.
 #[derive(Clone, Debug)]
@@ -40,9 +40,32 @@ pub struct PrunedSnapshot {
     pub name: String,
     /// Its URL.
     pub location: String,
-    /// `keep`, `drop`, `locked` (kept by an object lock) or `failed`.
-    pub action: Cow<'static, str>,
+    pub action: OpenEnum<PruneAction>,
     pub reason: String,
+}
+
+/// What pruning did with a snapshot, or would do in a dry run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PruneAction {
+    Keep,
+    Drop,
+    /// An object lock prevented the deletion.
+    Locked,
+    /// The deletion failed.
+    Failed,
+}
+
+impl Keyword for PruneAction {
+    const VARIANTS: &'static [Self] = &[Self::Keep, Self::Drop, Self::Locked, Self::Failed];
+
+    fn keyword(self) -> &'static str {
+        match self {
+            Self::Keep => "keep",
+            Self::Drop => "drop",
+            Self::Locked => "locked",
+            Self::Failed => "failed",
+        }
+    }
 }
 
 /// What was decided and done before a failure, and the failure.
@@ -129,17 +152,17 @@ async fn one(
     }
     let dropped = dropped(&decided);
     let removed = if dry_run || dropped.is_empty() { None } else { Some(store.remove(&dropped).await?) };
-    let outcome = |name: &String| -> Option<(&'static str, String)> {
+    let outcome = |name: &String| -> Option<(PruneAction, String)> {
         let removed = removed.as_ref()?;
         if let Some((_, why)) = removed.kept.iter().find(|(kept, _)| kept == name) {
-            return Some(("locked", why.clone()));
+            return Some((PruneAction::Locked, why.clone()));
         }
-        (!removed.gone.contains(name)).then(|| ("failed", "could not be deleted".to_owned()))
+        (!removed.gone.contains(name)).then(|| (PruneAction::Failed, "could not be deleted".to_owned()))
     };
     let items = decided.into_iter().map(|(listed, verdict)| {
         let (action, reason) = match verdict {
-            RetentionDecision::Keep(reason) => ("keep", reason),
-            RetentionDecision::Drop(reason) => outcome(&listed.name).unwrap_or(("drop", reason)),
+            RetentionDecision::Keep(reason) => (PruneAction::Keep, reason),
+            RetentionDecision::Drop(reason) => outcome(&listed.name).unwrap_or((PruneAction::Drop, reason)),
         };
         PrunedSnapshot { location: store.location(&listed.name), name: listed.name, action: action.into(), reason }
     });

@@ -12,6 +12,7 @@ use crate::plan::snapshot_name::compose;
 use crate::snapshot::manifest::{self, Manifest, Verification};
 use crate::snapshot::save::error::SaveError;
 use crate::snapshot::save::request::{SaveRequest, step};
+use crate::snapshot::status::SnapshotStatus;
 use crate::snapshot::verify::Verified;
 
 /// A name this many seconds in the future comes from a wrong clock.
@@ -72,7 +73,7 @@ pub(super) fn write_manifest(
         lineage: request.lineage.clone(),
         alarms: facts.alarms.clone(),
         verification: Some(Verification {
-            status: "good".into(),
+            status: SnapshotStatus::Good.into(),
             at: clock::rfc3339(clock::now()),
             size: found.len(),
             modified: manifest::modified(&found),

@@ -115,7 +115,7 @@ fn one(name: &str, object: &Object, manifest: Option<Value>, found: Option<&Veri
     });
     let status = match (&found, &read) {
         _ if is_unreadable => SnapshotStatus::Unreadable,
-        (Some(found), _) if found.status == "good" => SnapshotStatus::Good,
+        (Some(found), _) if found.status == SnapshotStatus::Good => SnapshotStatus::Good,
         (Some(_), _) => SnapshotStatus::Corrupt,
         (None, Some(_)) if is_same => SnapshotStatus::Good,
         (None, Some(_)) => SnapshotStatus::Changed,

@@ -269,9 +269,9 @@ mod tests {
             finding("c", "1", "good", 0),
         ]));
         assert_eq!(ours.of("a", "1"), None, "it is another version now");
-        assert_eq!(ours.of("a", "2").unwrap().status, "corrupt");
-        assert_eq!(ours.of("b", "1").unwrap().status, "corrupt");
-        assert_eq!(ours.of("c", "1").unwrap().status, "good");
+        assert_eq!(ours.of("a", "2").unwrap().status.as_str(), "corrupt");
+        assert_eq!(ours.of("b", "1").unwrap().status.as_str(), "corrupt");
+        assert_eq!(ours.of("c", "1").unwrap().status.as_str(), "good");
     }
 
     #[test]

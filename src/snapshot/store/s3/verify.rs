@@ -9,6 +9,7 @@ use crate::clock;
 use crate::compression::ForeignFormat;
 use crate::error::diagnostic;
 use crate::snapshot::manifest::Verification;
+use crate::snapshot::status::SnapshotStatus;
 use crate::snapshot::store::s3::Bucket;
 use crate::snapshot::store::s3::download::{self, RemoteObject};
 use crate::snapshot::store::s3::error::S3Error;
@@ -138,8 +139,8 @@ pub async fn verify(
 #[must_use]
 pub fn finding(found: &InBucket, verified: &Result<Streamed, RemoteVerifyError>) -> Option<VerificationRecord> {
     let (status, finding) = match verified {
-        Ok(_) => ("good", None),
-        Err(error) if error.is_damage() => ("corrupt", Some(error.to_string())),
+        Ok(_) => (SnapshotStatus::Good, None),
+        Err(error) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
         Err(_) => return None,
     };
     let verification = Verification {

@@ -1,0 +1,82 @@
+//! Enums that are stored, or sent to other servers, as one word.
+//!
+//! A newer version may use words that this version does not know. [`OpenEnum`] keeps such a word, so that it is shown and written back unchanged.
+
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// An enum whose variants each have a stable word in JSON.
+pub trait Keyword: Copy + 'static {
+    const VARIANTS: &'static [Self];
+
+    fn keyword(self) -> &'static str;
+}
+
+/// A variant of `T`, or a word that only a newer version knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OpenEnum<T> {
+    Known(T),
+    Other(String),
+}
+
+impl<T: Keyword> OpenEnum<T> {
+    #[must_use]
+    pub fn known(&self) -> Option<T> {
+        match self {
+            Self::Known(variant) => Some(*variant),
+            Self::Other(_) => None,
+        }
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Known(variant) => variant.keyword(),
+            Self::Other(word) => word,
+        }
+    }
+}
+
+impl<T> Default for OpenEnum<T> {
+    fn default() -> Self {
+        Self::Other(String::new())
+    }
+}
+
+impl<T: Keyword> From<T> for OpenEnum<T> {
+    fn from(variant: T) -> Self {
+        Self::Known(variant)
+    }
+}
+
+impl<T: Keyword> From<&str> for OpenEnum<T> {
+    fn from(word: &str) -> Self {
+        let known = T::VARIANTS.iter().find(|variant| variant.keyword() == word);
+        known.map_or_else(|| Self::Other(word.to_owned()), |variant| Self::Known(*variant))
+    }
+}
+
+impl<T: PartialEq> PartialEq<T> for OpenEnum<T> {
+    fn eq(&self, other: &T) -> bool {
+        matches!(self, Self::Known(variant) if variant == other)
+    }
+}
+
+impl<T: Keyword> fmt::Display for OpenEnum<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl<T: Keyword> Serialize for OpenEnum<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de, T: Keyword> Deserialize<'de> for OpenEnum<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self::from(String::deserialize(deserializer)?.as_str()))
+    }
+}
