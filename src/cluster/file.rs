@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::clock;
 use crate::cluster::life::{Life, QuorumSeen};
 use crate::cluster::record::{
-    AppliedEntry, ClusterRecord, MemberIdentity, REVISIONS_APART, RecordError, Removal, ServerRecord,
+    AppliedEntry, ClusterRecord, DistrustCause, MemberIdentity, REVISIONS_APART, RecordError, Removal, ServerRecord,
 };
 use crate::datadir::{DataDir, Datastore};
 use crate::durable::WriteError;
@@ -214,8 +214,10 @@ pub fn remember_lives(data: &DataDir, epoch: u64, lives: Vec<Life>) -> Result<()
 ///
 /// # Errors
 /// If the record cannot be read, or not be written.
-pub fn distrust(data: &DataDir, why: &str) -> Result<(), RecordWriteError> {
-    change(data, |record| Ok(Some(ClusterRecord { distrusted: Some(why.to_owned()), ..record })))
+pub fn distrust(data: &DataDir, cause: DistrustCause, why: &str) -> Result<(), RecordWriteError> {
+    change(data, |record| {
+        Ok(Some(ClusterRecord { distrusted: Some(why.to_owned()), distrusted_by: Some(cause.into()), ..record }))
+    })
 }
 
 /// Records that this member was removed from the cluster.

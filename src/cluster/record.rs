@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::cluster::life::{AnnouncedReset, Life, LogPosition, QuorumSeen};
 use crate::durable::{self, PRIVATE_FILE, WriteError};
 use crate::host;
+use crate::text::keyword::{Keyword, OpenEnum};
 use crate::version::Version;
 
 /// The version of the file that is written.
@@ -125,6 +126,9 @@ pub struct ClusterRecord {
     /// Why the data here must not be used any more, once a quorum of the others answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub distrusted: Option<String>,
+    /// What found the problem that `distrusted` describes. Read it with [`ClusterRecord::distrust_cause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub distrusted_by: Option<OpenEnum<DistrustCause>>,
     /// Where the launchers are of servers that were in the cluster before its last reset or restore, and have not joined it again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_servers: Vec<String>,
@@ -140,6 +144,54 @@ pub struct ClusterRecord {
     /// Fields that a newer quorate wrote.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,
+}
+
+/// What showed that the data of a member must be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DistrustCause {
+    /// etcd raised the alarm CORRUPT, and this member's data differs from that of all other members.
+    CorruptAlarm,
+    /// The data differs from that of all other members, but there is no alarm.
+    Comparison,
+    /// The files are damaged or missing.
+    Damage,
+}
+
+impl Keyword for DistrustCause {
+    const VARIANTS: &'static [Self] = &[Self::CorruptAlarm, Self::Comparison, Self::Damage];
+
+    fn keyword(self) -> &'static str {
+        match self {
+            Self::CorruptAlarm => "corrupt-alarm",
+            Self::Comparison => "comparison",
+            Self::Damage => "damage",
+        }
+    }
+}
+
+impl DistrustCause {
+    /// Returns true if maintenance mode postpones replacing the data. It cannot postpone it during the alarm CORRUPT, because the alarm
+    /// blocks all writes, including the write that ends the mode.
+    #[must_use]
+    pub const fn waits_for_maintenance(self) -> bool {
+        !matches!(self, Self::CorruptAlarm)
+    }
+}
+
+impl ClusterRecord {
+    /// Returns what showed that the data must be replaced, or `None` if the data is trusted.
+    #[must_use]
+    pub fn distrust_cause(&self) -> Option<DistrustCause> {
+        // Version 0.2.0 recorded only this text. It is a stored format now, so it must not be reworded.
+        const RELEASED_ALARM_TEXT: &str =
+            "the data of this member differs from that of all others (etcd's alarm CORRUPT)";
+        let why = self.distrusted.as_deref()?;
+        Some(match &self.distrusted_by {
+            Some(cause) => cause.known().unwrap_or(DistrustCause::Damage),
+            None if why == RELEASED_ALARM_TEXT => DistrustCause::CorruptAlarm,
+            None => DistrustCause::Damage,
+        })
+    }
 }
 
 /// Far fewer than a restore raises the revision by, and far more than a cluster makes in a day.
@@ -391,6 +443,27 @@ pub struct Removal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The decision used to search the message for "CORRUPT", which a path or a line of etcd's log can contain, too.
+    #[test]
+    fn only_the_corrupt_alarm_overrides_maintenance_mode() {
+        for (why, cause, waits) in [
+            ("any wording", Some("corrupt-alarm"), false),
+            ("cannot read /srv/CORRUPT/db", Some("damage"), true),
+            ("the data differs", Some("comparison"), true),
+            ("CORRUPT", Some("cause-of-a-newer-version"), true),
+            ("the data of this member differs from that of all others (etcd's alarm CORRUPT)", None, false),
+            ("cannot read /srv/CORRUPT/db", None, true),
+        ] {
+            let record = ClusterRecord {
+                distrusted: Some(why.into()),
+                distrusted_by: cause.map(OpenEnum::from),
+                ..ClusterRecord::default()
+            };
+            assert_eq!(record.distrust_cause().map(DistrustCause::waits_for_maintenance), Some(waits), "{why}");
+        }
+        assert_eq!(ClusterRecord::default().distrust_cause(), None);
+    }
 
     fn identity(cluster: &str, member: &str) -> MemberIdentity {
         MemberIdentity { cluster_id: cluster.into(), member_id: member.into() }

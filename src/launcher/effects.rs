@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use crate::boltdb::database::Length;
 use crate::child::handle::Handle;
 use crate::cluster::file::{self, RecordInput, RecordOutcome, WrongCluster};
+use crate::cluster::record::DistrustCause;
 use crate::datadir::DataDir;
 use crate::datastore;
 use crate::durable::{self, WriteError};
@@ -268,7 +269,7 @@ async fn is_to_replace(state: &ServerState, known: Option<String>) -> bool {
     let distrusted = blocking(move || match known.or_else(|| find_damage(&data)) {
         Some(why) => {
             tracing::error!(event = "data-damaged", "{why}; replacing it by the data of the other servers");
-            file::distrust(&data, &why).map(|()| true)
+            file::distrust(&data, DistrustCause::Damage, &why).map(|()| true)
         }
         None => Ok(false),
     });

@@ -260,6 +260,7 @@ impl Operation<'_> {
             quorum: None,
             expects_others: false,
             distrusted: None,
+            distrusted_by: None,
             former_servers,
             lineage_is_partial: false,
             removal: None,

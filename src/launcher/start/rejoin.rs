@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::clock;
 use crate::cluster::file;
 use crate::cluster::life::LogPosition;
-use crate::cluster::record::{ClusterRecord, MemberIdentity};
+use crate::cluster::record::{ClusterRecord, DistrustCause, MemberIdentity};
 use crate::config::Config;
 use crate::config::server_url::ServerUrl;
 use crate::datadir::DataDir;
@@ -32,7 +32,6 @@ use crate::random;
 use crate::recovery::report::RecoveryReport;
 use crate::recovery::retired::MissingWrites;
 use crate::server::cluster::ask::{self, Survey};
-use crate::server::cluster::corruption::CORRUPT;
 use crate::server::cluster::survey::StartingServer;
 use crate::text::escape_control;
 
@@ -264,8 +263,9 @@ impl Settling<'_> {
                     let why = unusable.as_deref().unwrap_or_default();
                     let mut serving = answers.iter().filter(|answer| answer.has_quorum);
                     let until = serving.find_map(|answer| answer.maintenance_until.as_deref());
-                    // With this alarm, the others cannot write until it is replaced.
-                    match until.filter(|_| !why.contains(CORRUPT)) {
+                    match until
+                        .filter(|_| self.record.distrust_cause().is_none_or(DistrustCause::waits_for_maintenance))
+                    {
                         None if is_decided => {
                             let reason = (RetiredReason::Damaged, None);
                             return self.retire(&own.cluster_id, &survey, why, reason);

@@ -197,7 +197,8 @@ pub(in crate::launcher) fn retire_data(
         && let Some(dir) = place.dir.open_dir(&place.name)?
     {
         // For an undo, which then knows that there were other servers.
-        let label = ClusterRecord { removal: None, announced: None, distrusted: None, ..record.clone() };
+        let label =
+            ClusterRecord { removal: None, announced: None, distrusted: None, distrusted_by: None, ..record.clone() };
         retired::write_record(&dir, &label)?;
         retired::write_note(&dir, &RetiredNote { reason: Some(reason), ..RetiredNote::default() })?;
     }

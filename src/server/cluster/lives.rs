@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::cluster::file;
-use crate::cluster::record::ClusterRecord;
+use crate::cluster::record::{ClusterRecord, DistrustCause};
 use crate::error::AppError;
 use crate::etcd::client::{EtcdClient, MemberFacts};
 use crate::faults;
@@ -203,8 +203,7 @@ async fn watch_lives(
             (Some(facts), _) => check_corruption(&service, facts).await,
             _ if pause.present().await.is_some() => look(&service, has_quorum).await,
             (None, Some(facts)) if comparisons > 0 => {
-                let compared =
-                    compare(&service, facts, "the data of this member differs from that of all others").await;
+                let compared = compare(&service, facts, DistrustCause::Comparison).await;
                 comparisons =
                     if matches!(compared, Ok(Comparison::Same | Comparison::SameOnAll)) { 0 } else { comparisons - 1 };
                 match compared {
@@ -224,11 +223,13 @@ async fn watch_lives(
 
 /// Compares the data of the members. If it is this one whose data differs, that is recorded with the reason, so that the next start replaces
 /// it.
-async fn compare(service: &ClusterService, facts: &MemberFacts, why: &'static str) -> Result<Comparison, AppError> {
+async fn compare(service: &ClusterService, facts: &MemberFacts, cause: DistrustCause) -> Result<Comparison, AppError> {
     let compared = compare_with_others(service, facts).await?;
     if compared == Comparison::Differs {
         let data = service.context.data.clone();
-        blocking(move || file::distrust(&data, why)).await??;
+        let alarm = if cause == DistrustCause::CorruptAlarm { " (etcd's alarm CORRUPT)" } else { "" };
+        let why = format!("the data of this member differs from that of all others{alarm}");
+        blocking(move || file::distrust(&data, cause, &why)).await??;
     }
     Ok(compared)
 }
@@ -236,8 +237,7 @@ async fn compare(service: &ClusterService, facts: &MemberFacts, why: &'static st
 /// With the alarm CORRUPT: if it is this member whose data differs, it is replaced; if no such member is left, the alarm is disarmed.
 async fn check_corruption(service: &ClusterService, facts: &MemberFacts) -> LifeState {
     let checked = async {
-        let why = "the data of this member differs from that of all others (etcd's alarm CORRUPT)";
-        let compared = compare(service, facts, why).await?;
+        let compared = compare(service, facts, DistrustCause::CorruptAlarm).await?;
         if compared == Comparison::Differs {
             return Ok(LifeState::Outdated);
         }
