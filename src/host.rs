@@ -257,10 +257,16 @@ pub fn machine_id() -> String {
 /// `pid 812 (etcd)`, or `pid 812` where the name is not visible.
 #[must_use]
 pub fn describe(pid: i32) -> String {
-    match Process::new(pid).and_then(|process| process.stat()) {
-        Ok(stat) => format!("pid {pid} ({})", escape_control(&stat.comm)),
-        Err(_) => format!("pid {pid}"),
+    match program_name(pid) {
+        Some(name) => format!("pid {pid} ({})", escape_control(&name)),
+        None => format!("pid {pid}"),
     }
+}
+
+/// Returns the name of the program that a process runs, if it is visible.
+#[must_use]
+pub fn program_name(pid: i32) -> Option<String> {
+    Process::new(pid).and_then(|process| process.stat()).ok().map(|stat| stat.comm)
 }
 
 /// The process that started `pid`, where visible.

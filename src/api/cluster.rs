@@ -88,6 +88,9 @@ pub struct JoinRequest {
 pub struct Unreached {
     pub url: String,
     pub why: String,
+    /// The joiner connects from an address that is not in its certificate.
+    #[serde(default)]
+    pub is_address_rejected: bool,
 }
 
 /// The answer to it: the member was added as a learner.

@@ -14,6 +14,9 @@ use crate::snapshot::manifest::Manifest;
 use crate::snapshot::status::SnapshotStatus;
 use crate::text::keyword::OpenEnum;
 
+/// The progress label of a snapshot that is not saved yet. Clients compare it, so it is part of the API and must not be reworded.
+pub const SAVING_STEP: &str = "saving";
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SaveRequestBody {

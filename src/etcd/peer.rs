@@ -33,12 +33,6 @@ const MAX_ANSWER: usize = 4096;
 /// The timeout of the addresses of a name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why etcd would reject a member that the probe of its launcher has reached.
-pub const NOT_IN_CERTIFICATE: &str = "is not in its certificate, so etcd would reject it";
-
-/// What a launcher answers instead of its etcd.
-const NOT_YET: &str = "etcd is not running yet";
-
 /// Why a peer URL does not lead where it should.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
@@ -50,6 +44,12 @@ pub enum ProbeError {
     Tls { url: String, source: io::Error },
     #[error("{url} does not answer: {why}")]
     Answer { url: String, why: String },
+    /// etcd would reject this server as a member. `why` names the address that it connects from.
+    #[error("{url} does not answer: {why}")]
+    AddressRejected { url: String, why: String },
+    /// The launcher of a server that waits to join answers instead of its etcd.
+    #[error("{url} does not answer: etcd is not running yet")]
+    EtcdNotStarted { url: String },
     #[error("{url} leads to another server, which answers there")]
     Other { url: String },
     #[error("cannot use the certificates of the peers")]
@@ -59,6 +59,7 @@ pub enum ProbeError {
 diagnostic! { ProbeError {
     Self::Url { .. } => Usage,
     Self::Certificate(_) => CertificateFailed,
+    Self::AddressRejected { .. } => PeerUnreachable("add that address to tls-san, and restart quorate: systemctl restart quorate-server"),
     _ => PeerUnreachable,
 }}
 
@@ -84,8 +85,8 @@ async fn exchange(data: &DataDir, url: &str, path: &str) -> Result<String, Probe
     // etcd closes the connection then, and does not say why.
     let rejected = async || {
         let (Some(own), Ok(address)) = (&own, address) else { return None };
-        let why = format!("this server connects from {address}, which {NOT_IN_CERTIFICATE}");
-        (!is_named(own, address).await).then(|| ProbeError::Answer { url: url.to_owned(), why })
+        let why = not_in_certificate("this server", address);
+        (!is_named(own, address).await).then(|| ProbeError::AddressRejected { url: url.to_owned(), why })
     };
     let name = ServerName::try_from(host.to_owned()).map_err(|_| ProbeError::Url { url: url.to_owned() })?;
     let handshake = tokio::time::timeout(TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await;
@@ -111,10 +112,19 @@ async fn exchange(data: &DataDir, url: &str, path: &str) -> Result<String, Probe
     match answered {
         Err(error) => Err(rejected().await.unwrap_or_else(|| failed(error.to_string()))),
         Ok((StatusCode::OK, body)) => Ok(body),
+        // These are the two statuses with which `reply` refuses a request.
+        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Err(ProbeError::EtcdNotStarted { url: url.to_owned() }),
+        Ok((StatusCode::FORBIDDEN, body)) => {
+            Err(ProbeError::AddressRejected { url: url.to_owned(), why: crate::text::escape_control(body.trim()) })
+        }
         Ok((status, body)) => {
             Err(failed(format!("status {}: {}", status.as_u16(), crate::text::escape_control(body.trim()))))
         }
     }
+}
+
+fn not_in_certificate(caller: &str, address: IpAddr) -> String {
+    format!("{caller} connects from {address}, which is not in its certificate, so etcd would reject it")
 }
 
 /// Whether the launcher of a joiner, which has this nonce, answers at a peer URL.
@@ -160,8 +170,8 @@ pub async fn look(data: &DataDir, url: &str) -> Result<Look, ProbeError> {
         Ok(_) => Ok(Look::Other("it is not an etcd".into())),
         Err(ProbeError::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => Ok(Look::Free),
         Err(ProbeError::Connect { source, .. }) => Ok(Look::Unreachable(source.to_string())),
-        Err(ProbeError::Answer { why, .. }) if why.ends_with(NOT_YET) => Ok(Look::Joiner),
-        Err(ProbeError::Answer { why, .. }) => Ok(Look::Other(why)),
+        Err(ProbeError::EtcdNotStarted { .. }) => Ok(Look::Joiner),
+        Err(ProbeError::Answer { why, .. } | ProbeError::AddressRejected { why, .. }) => Ok(Look::Other(why)),
         Err(ProbeError::Tls { source, .. }) => Ok(Look::Other(format!("the TLS handshake failed: {source}"))),
         Err(error) => Err(error),
     }
@@ -228,11 +238,12 @@ async fn reply(acceptor: TlsAcceptor, stream: TcpStream, nonce: String) -> io::R
     let mut request = vec![0; 4096];
     let count = stream.read(&mut request).await?;
     let is_probe = request[..count].starts_with(b"GET /quorate/probe ");
-    let refusal = format!("the caller connects from {address}, which {NOT_IN_CERTIFICATE}");
+    let refusal = not_in_certificate("the caller", address);
     let (status, body) = match (is_probe, is_named) {
         (true, true) => ("200 OK", nonce.as_str()),
         (true, false) => ("403 Forbidden", refusal.as_str()),
-        (false, _) => ("503 Service Unavailable", NOT_YET),
+        // Version 0.2.0 recognises a joining server by this body.
+        (false, _) => ("503 Service Unavailable", "etcd is not running yet"),
     };
     let length = body.len() + 1;
     let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}\n");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::api::snapshots::{SaveRequestBody, Saved};
+use crate::api::snapshots::{SAVING_STEP, SaveRequestBody, Saved};
 use crate::cli::etcd_snapshot::context;
 use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::interrupt;
@@ -79,7 +79,7 @@ pub(super) fn run(
     let look = "quorate etcd-snapshot ls";
     let Saved { manifest, path, upload, remote_only, took_ms } =
         call_server(target, "/v1/snapshots", &request, look, |what, done, all| {
-            if !what.is_empty() && what != "saving" {
+            if !what.is_empty() && what != SAVING_STEP {
                 interrupt::explain(IN_UPLOADING);
             }
             progress.set_of(what, done, all);

@@ -361,7 +361,8 @@ impl Joiner<'_> {
         let probes = voters.flat_map(|member| &member.peer_urls).filter(|url| **url != own).map(|url| async move {
             let error = peer::probe_etcd(self.data, url).await.err()?;
             let because = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-            Some(Unreached { url: url.clone(), why: format!("{error}{because}") })
+            let is_address_rejected = matches!(error, peer::ProbeError::AddressRejected { .. });
+            Some(Unreached { url: url.clone(), why: format!("{error}{because}"), is_address_rejected })
         });
         join_all(probes).await.into_iter().flatten().collect()
     }

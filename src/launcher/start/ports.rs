@@ -16,7 +16,7 @@ use crate::shell::quote;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PortError {
     #[error("{address} ({option}) is taken{}", by(.holder.as_deref()))]
-    InUse { address: SocketAddr, option: &'static str, holder: Option<String> },
+    InUse { address: SocketAddr, option: &'static str, holder: Option<String>, is_etcd: bool },
     #[error("{address} ({option}) is in use by {etcd} of the running quorate server pid {launcher} on {data_dir}")]
     OfQuorate { address: SocketAddr, option: &'static str, etcd: String, launcher: i32, data_dir: String },
     #[error("cannot listen on {address} ({option})")]
@@ -28,9 +28,8 @@ fn by(holder: Option<&str>) -> String {
 }
 
 diagnostic! { PortError {
-    Self::InUse { option, holder, .. } => PortInUse(
-        { let is_etcd = holder.as_ref().is_some_and(|holder| holder.contains("(etcd)"));
-        let stop = if is_etcd {
+    Self::InUse { option, is_etcd, .. } => PortInUse(
+        { let stop = if *is_etcd {
         "if that is the distribution's own etcd service: systemctl disable --now etcd; otherwise stop it"
         } else {
         "stop that process"
@@ -162,6 +161,7 @@ fn bind(address: SocketAddr, option: &'static str) -> Result<TcpListener, PortEr
                 address,
                 option,
                 holder: holder.map(host::describe),
+                is_etcd: holder.and_then(host::program_name).is_some_and(|name| name == "etcd"),
             })
         }
         _ => PortError::Refused { address, option, source },

@@ -2,7 +2,6 @@
 
 use crate::datadir::Datastore;
 use crate::error::{diagnostic, verbatim};
-use crate::etcd::peer::NOT_IN_CERTIFICATE;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
@@ -15,10 +14,16 @@ pub enum ClusterError {
     #[error("this server has its data in {0}, which servers share without joining each other")]
     SharesDatabase(Datastore),
     #[error("the joining server cannot be reached at {peer_url} from {from}: {why}")]
-    PeerUnreachable { peer_url: String, from: String, why: String },
+    PeerUnreachable {
+        peer_url: String,
+        from: String,
+        why: String,
+        /// The next step that the probing server has suggested for itself, if any.
+        remedy: Option<String>,
+    },
     /// The other direction: the joiner has tried.
     #[error("the joining server {node} does not reach member {member} at {peer_url}: {why}")]
-    MemberUnreachable { node: String, member: String, peer_url: String, why: String },
+    MemberUnreachable { node: String, member: String, peer_url: String, why: String, is_address_rejected: bool },
     #[error(
         "too few of the voters can be reached to let a server join: {reachable} of {voters}, and {needed} are needed"
     )]
@@ -40,13 +45,11 @@ diagnostic! { ClusterError {
     Self::SharesDatabase(_) => DatastoreUnfit(
         "on the new server, set datastore-endpoint as it is there, and the token; remove `server`"
     ),
-    Self::PeerUnreachable { from, why, .. } if why.contains(NOT_IN_CERTIFICATE) => PeerUnreachable(
-        "add that address to tls-san of {from}, and restart quorate there: systemctl restart quorate-server"
-    ),
+    Self::PeerUnreachable { from, remedy: Some(remedy), .. } => PeerUnreachable("on {from}: {}", verbatim(remedy)),
     Self::PeerUnreachable { peer_url, .. } => PeerUnreachable(
         "open {peer_url} between all servers (firewall, routes), and check that node-ip of the joining server is the address that the others reach"
     ),
-    Self::MemberUnreachable { node, why, .. } if why.contains(NOT_IN_CERTIFICATE) => PeerUnreachable(
+    Self::MemberUnreachable { node, is_address_rejected: true, .. } => PeerUnreachable(
         "add that address to tls-san of {node}, and start quorate there again"
     ),
     Self::MemberUnreachable { node, peer_url, .. } => PeerUnreachable(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::api::cluster::{AbortRequest, JoinRequest, Joined, ProbeRequest};
 use crate::clock;
-use crate::error::{AppError, Code, system_error};
+use crate::error::{AppError, Code, ErrorReport, system_error};
 use crate::etcd::client::EtcdClient;
 use crate::etcd::members::MembershipRefusal;
 use crate::etcd::peer;
@@ -217,13 +217,16 @@ async fn probe_from_all(
         listed.iter().filter(|member| !member.is_learner && Some(member.id.as_str()) != replaced).collect();
     let mut reachable = 0;
     for voter in &voters {
-        let failed = |why: String| ClusterError::PeerUnreachable {
+        let failed = |why: String, remedy: Option<String>| ClusterError::PeerUnreachable {
             peer_url: request.peer_url.clone(),
             from: voter.name.clone(),
             why,
+            remedy,
         };
         if voter.id == own {
-            self::probe(service, &probe).await.map_err(|error| failed(error.to_string()))?;
+            self::probe(service, &probe)
+                .await
+                .map_err(|error| failed(error.to_string(), ErrorReport::of(&error).next))?;
             reachable += 1;
             continue;
         }
@@ -235,7 +238,8 @@ async fn probe_from_all(
             Ok(mut connection) => match connection.post::<()>("/v1/probe", &probe).await {
                 Ok(()) => reachable += 1,
                 Err(error) if error.refusal().is_some_and(|report| report.code == Code::PeerUnreachable) => {
-                    return Err(failed(error.to_string()).into());
+                    let remedy = error.refusal().and_then(|report| report.next.clone());
+                    return Err(failed(error.to_string(), remedy).into());
                 }
                 Err(error) => tracing::warn!(member = voter.name, %error, "this server cannot be asked"),
             },
@@ -269,6 +273,7 @@ async fn check_unreached(
             member: listed.name.clone(),
             peer_url: listed.peer_urls.join(","),
             why: reason(&listed).map(|reason| reason.why.clone()).unwrap_or_default(),
+            is_address_rejected: reason(&listed).is_some_and(|reason| reason.is_address_rejected),
         }
         .into()),
         None => Ok(()),

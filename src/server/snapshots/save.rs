@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::api::snapshots::Saved;
+use crate::api::snapshots::{SAVING_STEP, Saved};
 use crate::child::handle::State;
 use crate::clock;
 use crate::compression::Compression;
@@ -46,7 +46,7 @@ pub async fn save_and_upload(
         s3.target()?;
     }
     let (saving, begun) = (progress.clone(), clock::monotonic());
-    let (manifest, path) = save_snapshot(service, order, move |done, all| saving("saving", done, all)).await?;
+    let (manifest, path) = save_snapshot(service, order, move |done, all| saving(SAVING_STEP, done, all)).await?;
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     if !s3.is_on {
         return Ok(Saved { manifest, path, upload: None, remote_only: false, took_ms });
