@@ -7,8 +7,8 @@ use std::path::Path;
 use crate::config::layers::{Builder, Reader, Resolved};
 use crate::config::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS};
 use crate::config::options::{self, OptionKind, Spec};
-use crate::config::problem::ConfigProblem;
-use crate::config::value_types::{self, EtcdArg, millis};
+use crate::config::problem::{ConfigProblem, ProblemKind};
+use crate::config::value_types::{EtcdArg, millis};
 use crate::config::{rke1, shared_database};
 use crate::host::HostFacts;
 use crate::text::escape_control;
@@ -104,7 +104,10 @@ pub(super) fn servers(builder: &mut Builder<'_>, config: &Config) {
     let own: Vec<String> = servers.iter().filter(|url| config.has_address(url)).map(ToString::to_string).collect();
     // One that is not even a text is reported already.
     let has_token = [&options::TOKEN, &options::TOKEN_FILE].into_iter().any(|spec| builder.resolved.is_set(spec))
-        || builder.problems.iter().any(|problem| problem.message.starts_with("`token"));
+        || builder
+            .problems
+            .iter()
+            .any(|problem| problem.is_about(&options::TOKEN) || problem.is_about(&options::TOKEN_FILE));
     if own.len() > 1 {
         builder
             .problem(origin, format!("`server` names this server several times: {}; keep one of them", own.join(", ")));
@@ -148,15 +151,15 @@ pub(super) fn is_harmless_with_data(problem: &ConfigProblem, config: &Config, re
         &options::DATASTORE_CERTFILE,
         &options::DATASTORE_KEYFILE,
     ];
-    let is_of = |spec: &Spec, mark: &str| problem.message.starts_with(&format!("`{}`{mark} ", spec.name));
-    let is_of_database = OF_DATABASE.into_iter().any(|spec| is_of(spec, ""));
+    let is_of_database = OF_DATABASE.into_iter().any(|spec| problem.is_about(spec));
     if is_of_database && reader == Reader::Server && shared_database::is_in_use(config) {
         return false;
     }
-    let is_unused = is_of(&options::SERVER, "") || is_of_database;
-    let is_of_backups = is_of(&options::ETCD_S3_ENDPOINT_CA, ":") || is_of(&options::ETCD_S3_CONFIG_FILE, ":");
+    let is_unused = problem.is_about(&options::SERVER) || is_of_database;
+    let is_of_backups = problem.kind == ProblemKind::UnusableS3Setting
+        && (problem.is_about(&options::ETCD_S3_ENDPOINT_CA) || problem.is_about(&options::ETCD_S3_CONFIG_FILE));
     // The data is where they say, and has its token.
-    let is_odd = [value_types::IS_TEMPLATE, value_types::IS_FILE].iter().any(|why| problem.message.ends_with(why));
+    let is_odd = problem.kind == ProblemKind::SuspiciousValue;
     (is_unused || is_odd || (is_of_backups && !config.cluster_reset)) && has_begun(config)
 }
 

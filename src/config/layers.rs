@@ -183,25 +183,30 @@ impl Builder<'_> {
         self.problems.push(ConfigProblem::new(origin, message));
     }
 
+    /// Reports a problem with the value of one option.
+    fn invalid(&mut self, spec: &Spec, message: String) {
+        self.problems.push(ConfigProblem::new(self.resolved.origin(spec), message).about(spec));
+    }
+
     pub(super) fn path(&mut self, spec: &Spec) -> Option<PathBuf> {
         let name = spec.name;
         let path = self.one(spec, |text| Some(PathBuf::from(text)))?;
         if path.starts_with("~") {
             let message =
                 format!("`{name}` is {}: only a shell knows what ~ is, so write the whole path", path.display());
-            self.problem(self.resolved.origin(spec), message);
+            self.invalid(spec, message);
             return None;
         }
         match std::path::absolute(&path) {
             // etcd accepts paths as text.
             Ok(path) if path.to_str().is_none() => {
                 let message = format!("`{name}` is {}, which is not UTF-8 text", path.display());
-                self.problem(self.resolved.origin(spec), message);
+                self.invalid(spec, message);
                 None
             }
             Ok(path) => Some(path),
             Err(error) => {
-                self.problem(self.resolved.origin(spec), format!("cannot make `{name}` absolute: {error}"));
+                self.invalid(spec, format!("cannot make `{name}` absolute: {error}"));
                 None
             }
         }

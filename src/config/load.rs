@@ -9,7 +9,7 @@ use crate::config::files::Draft;
 use crate::config::layers::{self, Reader, Resolved};
 use crate::config::model::Config;
 use crate::config::options::{self, OPTIONS, Spec};
-use crate::config::problem::{self, ConfigProblem, OptionOrigin, log_filter_problem};
+use crate::config::problem::{self, ConfigProblem, OptionOrigin, ProblemKind, log_filter_problem};
 use crate::config::raw::{self, RawOptions, command};
 use crate::config::{build, checks, datastore, files, shared_database, value_types};
 use crate::environment;
@@ -64,7 +64,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
     if let Some(config) = &mut built {
         config.invocation = raw::invocation(given);
         let is_it = |note: &ConfigProblem| matches!(&note.origin, OptionOrigin::CommandLine(name) if name == options::SERVER.name);
-        config.is_server_empty = given.notes.iter().any(|note| is_it(note) && note.message == value_types::IS_EMPTY);
+        config.is_server_empty = given.notes.iter().any(|note| is_it(note) && note.kind == ProblemKind::EmptyValue);
     }
     let (mistakes, mut warnings): (Vec<ConfigProblem>, Vec<ConfigProblem>) =
         layers::unknown_variables(environment::all().keys()).into_iter().partition(|problem| {
@@ -76,7 +76,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
     }
     let restores = built.as_ref().is_some_and(|config| config.cluster_reset_restore_path.is_some());
     for note in &given.notes {
-        if restores && note.message == value_types::IS_EMPTY && is_about_object_storage(note) {
+        if restores && note.kind == ProblemKind::EmptyValue && is_about_object_storage(note) {
             let message =
                 "the value is empty, so the snapshot could come from another place; give a value, or remove the option";
             problems.push(ConfigProblem::new(note.origin.clone(), message));

@@ -49,10 +49,9 @@ pub(super) fn merge_file(path: &Path, text: &str, values: &mut FileValues, probl
         };
         let written = value_types::trim(&written).to_owned();
         if let Some(first) = seen.insert(written.clone(), key.line) {
-            merge.problem(
-                key.line,
-                format!("`{}` is given twice; the first is in line {first}", escape_control(&written)),
-            );
+            let message = format!("`{}` is given twice; the first is in line {first}", escape_control(&written));
+            let option = options::find(&written).map(|spec| spec.name);
+            merge.problems.push(ConfigProblem { option, ..ConfigProblem::new(at(key.line), message) });
         } else if merge.is_rke1 && written == NODES {
             merge.values.rke1_nodes = rke1::read(&value);
             merge.values.rke1_nodes_origin = Some(at(key.line));
@@ -134,7 +133,7 @@ impl<At: Fn(usize) -> OptionOrigin> Merge<'_, At> {
             Ok(found) if found.is_empty() && is_empty => {}
             Ok(found) if appends => self.values.values.entry(spec.name).or_default().extend(found),
             Ok(found) => drop(self.values.values.insert(spec.name, found)),
-            Err(problem) => self.problems.push(problem),
+            Err(problem) => self.problems.push(problem.about(spec)),
         }
     }
 

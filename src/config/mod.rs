@@ -44,7 +44,7 @@ pub use model::{
     Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS, DashboardConfig, EtcdConfig, LogFormat,
     MaintenanceConfig, OwnCertificate, SnapshotConfig,
 };
-pub use problem::{ConfigProblem, OptionOrigin};
+pub use problem::{ConfigProblem, OptionOrigin, ProblemKind};
 pub use raw::RawOptions;
 pub use s3::S3Config;
 pub use token_file::{TokenFileError, from_reader as read_token, read as read_token_file};

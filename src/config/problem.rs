@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::config::options;
+use crate::config::options::{self, Spec};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OptionOrigin {
@@ -53,11 +53,39 @@ pub struct ConfigProblem {
     pub message: String,
     /// It may be right later without a change, as an address that the network has not assigned yet.
     pub may_pass: bool,
+    /// The name of the option whose own value is wrong. It is `None` for a conflict between options, and for a problem with a whole file.
+    pub option: Option<&'static str>,
+    pub kind: ProblemKind,
+}
+
+/// The kinds of problems that are handled differently from the rest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// A flag or a variable is empty, and therefore counts as not set.
+    EmptyValue,
+    /// The value is valid but is probably not what was meant, such as a template that was not rendered.
+    SuspiciousValue,
+    /// The settings of object storage cannot be used.
+    UnusableS3Setting,
+    Other,
 }
 
 impl ConfigProblem {
     pub(super) fn new(origin: OptionOrigin, message: impl Into<String>) -> Self {
-        Self { origin, message: message.into(), may_pass: false }
+        Self { origin, message: message.into(), may_pass: false, option: None, kind: ProblemKind::Other }
+    }
+
+    /// Attributes the problem to the value of this option.
+    pub(super) fn about(self, spec: &Spec) -> Self {
+        Self { option: Some(spec.name), ..self }
+    }
+
+    pub(super) fn of_kind(self, kind: ProblemKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(super) fn is_about(&self, spec: &Spec) -> bool {
+        self.option == Some(spec.name)
     }
 }
 

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use crate::config::options::{self, Arity, CONFIG_VARIABLE, LOG_VARIABLE, OPTIONS, OptionKind, Scope, Spec};
-use crate::config::problem::{ConfigProblem, OptionOrigin};
+use crate::config::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::config::{value_types, yaml};
 use crate::environment;
 use crate::plan::command::Invocation;
@@ -33,7 +33,9 @@ impl RawOptions {
         let (blank, set): (Vec<String>, Vec<String>) =
             texts.into_iter().partition(|text| options::may_be_empty(spec) && value_types::is_blank(spec, text));
         if !blank.is_empty() {
-            self.notes.push(ConfigProblem::new(origin.clone(), value_types::IS_EMPTY));
+            self.notes.push(
+                ConfigProblem::new(origin.clone(), value_types::IS_EMPTY).about(spec).of_kind(ProblemKind::EmptyValue),
+            );
         }
         if set.iter().any(|text| value_types::has_quotes(spec, text)) {
             self.notes.push(ConfigProblem::new(origin.clone(), value_types::HAS_QUOTES));
@@ -100,9 +102,9 @@ pub(super) fn check(spec: &Spec, text: &str, origin: &OptionOrigin, problems: &m
         };
         let invisible = text.chars().find_map(yaml::blank);
         let invisible = invisible.map(|name| format!("; there is {name} in it")).unwrap_or_default();
-        problems.push(ConfigProblem::new(origin.clone(), message + &invisible));
-    } else if let Some(why) = value_types::mistake(spec, text) {
-        problems.push(ConfigProblem::new(origin.clone(), format!("`{}` {why}", spec.name)));
+        problems.push(ConfigProblem::new(origin.clone(), message + &invisible).about(spec));
+    } else if let Some((kind, why)) = value_types::mistake(spec, text) {
+        problems.push(ConfigProblem::new(origin.clone(), format!("`{}` {why}", spec.name)).about(spec).of_kind(kind));
     }
 }
 

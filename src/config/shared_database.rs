@@ -37,7 +37,8 @@ pub(super) fn resolve(
         return Vec::new();
     }
     let spec = &options::DATASTORE_ENDPOINT;
-    let problem = |text: String| ConfigProblem::new(resolved.origin(spec), format!("`{}` {text}", spec.name));
+    let problem =
+        |text: String| ConfigProblem::new(resolved.origin(spec), format!("`{}` {text}", spec.name)).about(spec);
     match outcome {
         Ok(warnings) => {
             problems.extend(file_problems(resolved, shared));
@@ -66,7 +67,7 @@ fn file_problems(resolved: &Resolved, shared: &SharedConfig) -> Vec<ConfigProble
         } else {
             (&options::DATASTORE_ENDPOINT, format!("`{parameter}`: {error}"))
         };
-        ConfigProblem::new(resolved.origin(spec), format!("`{}` cannot be used: {detail}", spec.name))
+        ConfigProblem::new(resolved.origin(spec), format!("`{}` cannot be used: {detail}", spec.name)).about(spec)
     });
     problems.collect()
 }

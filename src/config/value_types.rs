@@ -8,6 +8,7 @@ use crate::compression::Compression;
 use crate::config::client_certificates;
 use crate::config::datastore;
 use crate::config::options::{self, Arity, OptionKind, Spec};
+use crate::config::problem::ProblemKind;
 use crate::config::server_url::{ServerUrl, is_host_name, is_label};
 use crate::config::yaml;
 use crate::plan::retention::{NotAPolicy, Policy};
@@ -160,20 +161,23 @@ fn is_command(spec: &Spec) -> bool {
 }
 
 /// What is a valid value, and cannot be meant: as a password it would be known, as a directory empty, as a quota full.
-pub(super) fn mistake(spec: &Spec, text: &str) -> Option<&'static str> {
+pub(super) fn mistake(spec: &Spec, text: &str) -> Option<(ProblemKind, &'static str)> {
     // Of Jinja, JavaScript, Helm and Go.
     const MISSING: [&str; 4] = ["None", "undefined", "<no value>", "<nil>"];
     let inner = |open, close| Some(text.split_once(open)?.1.split_once(close)?.0);
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let is_template = inner("{{", "}}").is_some() || inner("${", "}").is_some_and(is_name);
     if may_have_quotes(spec) && !is_command(spec) && (is_template || (spec.secret && MISSING.contains(&text))) {
-        return Some(IS_TEMPLATE);
+        return Some((ProblemKind::SuspiciousValue, IS_TEMPLATE));
     }
     if *spec == options::TOKEN && text.starts_with('/') && Path::new(text).is_file() {
-        return Some(IS_FILE);
+        return Some((ProblemKind::SuspiciousValue, IS_FILE));
     }
     let is_few = spec.kind == OptionKind::Bytes && text.parse::<u64>().is_ok_and(|bytes| bytes < 1 << 20);
-    is_few.then_some("counts bytes without a unit, and is less than 1 MiB; write a unit, such as 8GiB")
+    is_few.then_some((
+        ProblemKind::Other,
+        "counts bytes without a unit, and is less than 1 MiB; write a unit, such as 8GiB",
+    ))
 }
 
 pub(super) const IS_EMPTY: &str = "the value is empty, and counts as not set";

@@ -18,7 +18,7 @@ use settings::{bucket_name, certificates, encryption, folder, proxy};
 
 use crate::config::layers::{Reader, Resolved};
 use crate::config::options::{self, OPTIONS, Spec};
-use crate::config::problem::{ConfigProblem, OptionOrigin};
+use crate::config::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::config::value_types::switch;
 use crate::secret::Secret;
 use crate::text::duration;
@@ -100,7 +100,9 @@ impl S3Config {
             && let Err(error) = config.target()
         {
             let blamed = options::find(error.option).filter(|spec| resolved.is_set(spec)).unwrap_or(&options::ETCD_S3);
-            problems.push(ConfigProblem::new(resolved.origin(blamed), error.to_string()));
+            let problem = ConfigProblem::new(resolved.origin(blamed), error.to_string());
+            problems
+                .push(ConfigProblem { option: Some(error.option), ..problem.of_kind(ProblemKind::UnusableS3Setting) });
         }
         config
     }
