@@ -11,6 +11,7 @@ use rusqlite::Connection;
 
 use super::checkpoint;
 use super::handle::Engine;
+use super::image_error::ImageError;
 use super::image_plan::TwinReaders;
 use super::refusal::Refusal;
 use super::shared::{RAFT_TERM, Shared};
@@ -18,7 +19,7 @@ use super::spool::{self, SpoolReader, SpoolWriter};
 use crate::boltdb::bulk::{BulkWriter, Layout, LayoutPlanner};
 use crate::boltdb::keyspace;
 use crate::boltdb::schema::BUCKETS;
-use crate::durable::{self, WriteError};
+use crate::durable;
 use crate::job::blocking;
 use crate::sql::store::{self, StoreError};
 use crate::{clock, faults};
@@ -97,34 +98,6 @@ impl Engine {
 /// The directory for unnamed files. That of the data may have been deleted, and a snapshot is then the last chance to save the data.
 fn scratch_dir(shared: &Shared) -> PathBuf {
     Some(shared.store.dir()).filter(|dir| dir.is_dir()).map_or_else(std::env::temp_dir, Path::to_path_buf)
-}
-
-#[derive(Debug)]
-pub(super) enum ImageError {
-    Read(rusqlite::Error),
-    Write(io::Error),
-}
-
-impl ImageError {
-    fn at(self, path: &Path) -> StoreError {
-        let path = path.to_path_buf();
-        match self {
-            Self::Read(source) => StoreError::Sqlite { act: "read", path, source },
-            Self::Write(source) => WriteError { act: "write a snapshot to", path, source }.into(),
-        }
-    }
-}
-
-impl From<rusqlite::Error> for ImageError {
-    fn from(error: rusqlite::Error) -> Self {
-        Self::Read(error)
-    }
-}
-
-impl From<io::Error> for ImageError {
-    fn from(error: io::Error) -> Self {
-        Self::Write(error)
-    }
 }
 
 /// Writes the rows as a database of etcd into an empty file: the one at `path`, or an unnamed one there. Returns the size, with the file at

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 
 use rusqlite::{Connection, Transaction};
 
-use super::image::ImageError;
+use super::image_error::ImageError;
 use crate::boltdb::keyspace;
 use crate::sql::store;
 

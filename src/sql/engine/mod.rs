@@ -24,6 +24,7 @@ mod hash;
 mod history;
 pub mod hub;
 pub mod image;
+mod image_error;
 mod image_plan;
 pub mod index;
 pub mod keys;
