@@ -210,6 +210,11 @@ impl Launcher {
         self.stop.on(StopEvent::Failure)
     }
 
+    /// Whether etcd stops because its data is being replaced, as opposed to an ordinary stop or restart.
+    fn abandons_data(&self) -> bool {
+        self.starts_again && self.order != Some(LauncherOrder::Restart)
+    }
+
     /// Executes an action of the stop. True when the server must exit.
     fn carry_out(&mut self, action: StopAction) -> bool {
         match action {
@@ -223,13 +228,13 @@ impl Launcher {
                 self.effects.wait_for_work(&self.state);
             }
             // The whole cluster stops, or there is no quorum: no other member can lead.
-            StopAction::MoveLeadership if self.starts_again => {
+            StopAction::MoveLeadership if self.abandons_data() => {
                 let action = self.stop.on(StopEvent::LeadershipMoved);
                 return self.carry_out(action);
             }
             StopAction::MoveLeadership => self.effects.move_leadership(&self.state),
             // In order, etcd would look for another leader for seconds. Killed, it loses nothing that was acknowledged.
-            StopAction::StopEtcd => self.effects.stop_etcd(&self.handle, self.starts_again),
+            StopAction::StopEtcd => self.effects.stop_etcd(&self.handle, self.abandons_data()),
             StopAction::KillEtcd => self.effects.stop_etcd(&self.handle, true),
             StopAction::Finish => return true,
         }

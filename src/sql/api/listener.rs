@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustls::{CertificateError, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
@@ -36,6 +36,8 @@ pub struct Port {
     http: auto::Builder<TokioExecutor>,
     anonymous: Arc<EvictionQueue>,
     callers: Callers,
+    /// Each listener and each connection holds a receiver until it is closed.
+    is_draining: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -75,12 +77,29 @@ impl Port {
         let limits = ConnectionLimits::of_process();
         let cluster = Slots::new(router.clone().layer(Extension(ClusterCaller)), limits.cluster);
         let callers = Callers::Identified { clients: Slots::new(router, limits.clients), cluster };
-        Arc::new(Self { http: http(max_streams), anonymous: EvictionQueue::new(limits.handshakes), callers })
+        Arc::new(Self {
+            http: http(max_streams),
+            anonymous: EvictionQueue::new(limits.handshakes),
+            callers,
+            is_draining: watch::Sender::default(),
+        })
     }
 
     pub(super) fn for_metrics(router: Router) -> Arc<Self> {
         let anonymous = EvictionQueue::new(ConnectionLimits::of_process().metrics);
-        Arc::new(Self { http: http(MAX_METRICS_STREAMS), anonymous, callers: Callers::Anonymous(router) })
+        Arc::new(Self {
+            http: http(MAX_METRICS_STREAMS),
+            anonymous,
+            callers: Callers::Anonymous(router),
+            is_draining: watch::Sender::default(),
+        })
+    }
+
+    /// Stops accepting connections and calls, and returns when the calls in flight have been answered. HTTP/2 clients
+    /// get a GOAWAY frame, so they send their next calls to another server.
+    pub async fn drain(&self) {
+        self.is_draining.send_replace(true);
+        self.is_draining.closed().await;
     }
 
     async fn serve_connection(&self, stream: TcpStream, address: SocketAddr, tls: Option<TlsAcceptor>) {
@@ -106,8 +125,15 @@ impl Port {
 
     async fn serve_http(&self, connection: Connection, router: &Router) {
         let service = TowerToHyperService::new(router.clone());
+        let mut serving = std::pin::pin!(self.http.serve_connection(TokioIo::new(connection.stream), service));
+        let mut is_draining = self.is_draining.subscribe();
         // A client's error only ends its own connection.
-        let _ = self.http.serve_connection(TokioIo::new(connection.stream), service).await;
+        tokio::select! {
+            _ = &mut serving => return,
+            _ = is_draining.wait_for(|is_draining| *is_draining) => {}
+        }
+        serving.as_mut().graceful_shutdown();
+        let _ = serving.await;
     }
 }
 
@@ -123,11 +149,16 @@ fn http(max_streams: u32) -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Serves connections with TLS, or without. Never returns.
+/// Serves connections with TLS, or without, until the port is drained.
 pub async fn serve(listener: TcpListener, tls: Option<Arc<ServerConfig>>, port: Arc<Port>) {
     let acceptor = tls.map(TlsAcceptor::from);
+    let mut is_draining = port.is_draining.subscribe();
     loop {
-        match listener.accept().await {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            _ = is_draining.wait_for(|is_draining| *is_draining) => return,
+        };
+        match accepted {
             Ok((stream, address)) => {
                 let (port, acceptor) = (port.clone(), acceptor.clone());
                 tokio::spawn(async move { port.serve_connection(stream, address, acceptor).await });

@@ -61,6 +61,7 @@ fn a_cluster_is_upgraded_minor_by_minor_while_clients_write() {
             cluster[0].follow(Code::EtcdMinorsDiffer, "rolling-restart");
         } else {
             cluster[0].quorate(&["rolling-restart"]).succeeds();
+            assert!(cluster.nodes().iter().all(|node| !node.log().contains("SIGKILL")), "{}", cluster.timeline());
         }
         let versions = cluster.all(|node| node.status_json()["etcd"]["version"].as_str().unwrap().to_owned());
         assert!(versions.iter().all(|version| version.starts_with(etcd.minor)), "{versions:?}, not {}", etcd.minor);

@@ -1,7 +1,7 @@
 //! Servers on a shared database when commits hang, connections die, or another server is busy or frozen.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use etcd_client::{DeleteOptions, PutOptions, Txn, TxnOp};
@@ -240,5 +240,31 @@ fn server_starts_while_the_first_host_is_silent() {
     let mut node = server_at(&endpoint, "n1", TOKEN);
     node.start_ready();
     node.access().put_value("key", "1").unwrap();
+    node.stop();
+}
+
+/// A stop used to cut the connections, so clients got errors for writes that were committed.
+#[test]
+fn stopping_server_answers_every_write_that_it_applies() {
+    let _timed = Timed::start();
+    let mut node = super::node();
+    node.start_ready();
+    let (access, acknowledged) = (node.access(), AtomicI64::new(0));
+    let write_until_refused = async |client: &mut etcd_client::Client| {
+        while client.put("key", "1", None).await.is_ok() {
+            acknowledged.fetch_add(1, Ordering::Relaxed);
+        }
+        Some(())
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| access.ask(write_until_refused));
+        }
+        eventually("writes", || (acknowledged.load(Ordering::Relaxed) > 100).then_some(()));
+        node.stop();
+    });
+    node.start_ready();
+    let applied = node.access().ask(async |client| Some(client.get("key", None).await.ok()?.kvs()[0].version()));
+    assert_eq!(applied, Some(acknowledged.into_inner()));
     node.stop();
 }
