@@ -100,6 +100,12 @@ pub fn decide(copy: CopiedServer, original: Original) -> Result<(), MemberCloned
     if may_join { Ok(()) } else { Err(cloned) }
 }
 
+/// Breaks the tie between two running copies, so that they do not both stop. It is true for exactly one of them.
+#[must_use]
+pub fn stops_last(own_url: &str, other: &Original) -> bool {
+    own_url < other.url.as_str()
+}
+
 /// Only etcd's files were copied here, as to repair a server. etcd takes its ID from its log (`openWALFromSnapshot` in
 /// server/etcdserver/bootstrap.go), and would publish the name and URLs of this server for the other member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -51,6 +51,8 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const FIRST_LOOK: Duration = Duration::from_secs(5);
 /// How long a server whose address has changed waits for one at the earlier address: a machine and its copy may boot at the same time.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a server leaves it to its clone to stop first.
+const OTHER_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many earlier addresses of this server are remembered.
 const MAX_FORMER_URLS: usize = 4;
 
@@ -172,9 +174,8 @@ fn copied_server(config: &Config, data: &DataDir, record: &ClusterRecord) -> Cop
     }
 }
 
-/// While etcd runs: looks for another one with the same data that did not answer when this one was started. One of them has another address than
-/// this data had before: it is the copy. If the cluster has other members, the copy starts again, and stays out or joins. Alone, both have
-/// acknowledged writes: it is said, and an operator decides. Never returns.
+/// While etcd runs, looks for another etcd with the same data that did not answer when this one was started. If there
+/// is one, this server starts again, and [`settle`] then keeps it out or lets it join as a new member. Never returns.
 pub(in crate::launcher) async fn watch(context: Arc<Context>, life: watch::Sender<LifeState>) {
     let (config, data) = (&context.config, &context.data);
     let interval = faults::tunable("QUORATE_TEST_LIVES_MS", INTERVAL);
@@ -194,26 +195,36 @@ pub(in crate::launcher) async fn watch(context: Arc<Context>, life: watch::Sende
         let mut original = find_at(data, former_urls(&record, &own), &own).await;
         if original.is_none() && is_alone && !config.servers.is_empty() {
             original = find_through_others(config, data, &record, &own).await;
+            // The other server may find this one in the same way, and only one of the two should stop.
+            if let Some(other) = original.take_if(|other| clone::stops_last(&Addresses::client_url(config), other)) {
+                report(&context, &record, Some(other), &mut last);
+                tokio::time::sleep(OTHER_STOP_TIMEOUT).await;
+                original = find_through_others(config, data, &record, &own).await;
+            }
         }
         if let Some(original) = original.as_ref().filter(|_| !is_alone) {
             give_back(&context, &own, original).await;
         }
-        let report = original.map(|original| {
-            ErrorReport::of(&MemberCloned { original, copy: Box::new(copied_server(config, data, &record)) })
-        });
-        match &report {
-            None => last.clear(),
-            Some(report) if last.is_new(report) => {
-                log_failure!(error, report.clone(), "two servers run with the same data");
-            }
-            Some(_) => {}
-        }
-        if report.is_some() && !is_alone {
+        let is_found = original.is_some();
+        report(&context, &record, original, &mut last);
+        if is_found {
             life.send_replace(LifeState::Outdated);
-        } else {
-            *context.copied.lock() = report;
         }
     }
+}
+
+/// Shows the other server in the log and in the status, or clears the problem.
+fn report(context: &Context, record: &ClusterRecord, original: Option<Original>, last: &mut LastReport) {
+    let copy = Box::new(copied_server(&context.config, &context.data, record));
+    let report = original.map(|original| ErrorReport::of(&MemberCloned { original, copy }));
+    match &report {
+        None => last.clear(),
+        Some(report) if last.is_new(report) => {
+            log_failure!(error, report.clone(), "two servers run with the same data");
+        }
+        Some(_) => {}
+    }
+    *context.copied.lock() = report;
 }
 
 /// This etcd has published that the member is here. They must know the original again: a server that joins replaces the member at its own

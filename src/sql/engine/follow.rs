@@ -153,7 +153,7 @@ impl Engine {
         let Some(reads) = following.read_queue.lock().take() else { return Refusal::Stopped };
         tokio::select! {
             failure = self.serve_reads(following, reads) => failure,
-            () = self.send_heartbeats(following) => Refusal::Stopped,
+            failure = self.send_heartbeats(following) => failure,
         }
     }
 
@@ -182,11 +182,16 @@ impl Engine {
         }
     }
 
-    async fn send_heartbeats(&self, following: &Following) {
+    /// Returns only if this server has to give up its member ID to a clone.
+    async fn send_heartbeats(&self, following: &Following) -> Refusal {
         let mut tables = following.database.clone().tables();
         loop {
             tokio::time::sleep(if following.trouble().is_some() { POLL_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
             let is_committed = self.beat(following, &mut *tables).await.is_ok();
+            let own = following.own.lock().facts.clone();
+            if let Some(url) = following.observer.lock().senior_clone_url(&own) {
+                return DatabaseError::Cloned(url).into();
+            }
             // Clients may have stopped trying, and only an append shows that appends work again.
             let failure = following.availability.lock().failure(Activity::Append);
             let id = self.shared.identity.member_id;

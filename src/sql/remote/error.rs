@@ -50,6 +50,8 @@ pub enum DatabaseError {
     /// An old primary has come back after a failover.
     #[error("the databases at {0} and {1} both accept writes, and have different data")]
     TwoPrimaries(String, String),
+    #[error("the server at {0} has the same member ID, so one data directory is a copy of the other")]
+    Cloned(String),
     #[error("the database has data that cannot be read")]
     Malformed(#[from] super::entry::Malformed),
     /// Its copy is too old for what the database still has.
@@ -82,6 +84,9 @@ diagnostic! { DatabaseError {
     ),
     Self::OfKine(_) => DatastoreUnfit("name another database in datastore-endpoint: quorate never writes next to kine"),
     Self::WentBack { .. } => DatabaseWentBack(ways_out(&Invocation::default())),
+    Self::Cloned(_) => MemberCloned(
+        "on the server that is the copy, move the data directory away, set a node-name of its own, and start it with the token"
+    ),
     Self::Malformed(_) => DataUnreadable("run the quorate that wrote it"),
     Self::Trimmed(_) => DatabaseMissing("start the server again: it takes a new copy"),
 }}
@@ -149,7 +154,10 @@ impl DatabaseError {
     /// Another start would find the same, until a person has done something.
     #[must_use]
     pub const fn is_final(&self) -> bool {
-        matches!(self, Self::OfKine(_) | Self::Unsupported { .. } | Self::WentBack { .. } | Self::Malformed(_))
+        matches!(
+            self,
+            Self::OfKine(_) | Self::Unsupported { .. } | Self::WentBack { .. } | Self::Malformed(_) | Self::Cloned(_)
+        )
     }
 }
 

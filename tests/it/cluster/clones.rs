@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use nix::sys::signal::Signal;
 use quorate::error::Code;
 
 use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
@@ -67,7 +68,7 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
 
 /// Neither knew of the other one, and both served as healthy.
 #[test]
-fn a_copy_that_was_started_without_its_original_says_so_when_that_is_back() {
+fn clone_stops_when_its_original_returns() {
     let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     cluster[0].start_ready();
@@ -80,11 +81,43 @@ fn a_copy_that_was_started_without_its_original_says_so_when_that_is_back() {
     without_server(&mut cluster[1]);
     cluster[1].start_ready();
     cluster[0].start_ready();
-    cluster[1].wait_code(Code::MemberCloned, &["node1", &url]);
+    assert_eq!(cluster[1].wait_end().code(), Some(4));
     assert!(cluster[0].status_json()["healthy"] == true);
-    cluster[1].stop();
     cluster[1].run_server().fails(Code::MemberCloned, &["node1", &url]);
     cluster[0].stop();
+}
+
+/// Waits until one of two running copies has exited, and checks that it kept its data and that the other one serves.
+pub fn assert_one_stops(nodes: &mut [Node]) {
+    let (stopped, code) = eventually("one copy to stop", || (0..2).find_map(|at| Some((at, nodes[at].has_ended()?))));
+    assert_eq!(code, 4);
+    assert!(nodes[stopped].log().ends_with(&format!("  code: {}\n", Code::MemberCloned)), "{}", nodes[stopped].log());
+    assert!(nodes[stopped].etcd_dir().join("member").is_dir() && nodes[stopped].retire().is_empty());
+    let survivor = &mut nodes[1 - stopped];
+    survivor.wait_resolved(Code::MemberCloned);
+    assert!(survivor.access().put("after").is_some());
+    survivor.stop();
+}
+
+/// Neither finds the other at its start, so both used to go on accepting writes.
+#[test]
+fn one_of_two_clones_that_start_together_stops() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
+    cluster[0].start_settled();
+    cluster[0].stop();
+    for (clone, other) in [(1, 2), (2, 1)] {
+        copy(&cluster[0], &cluster[clone]);
+        let server = format!("--server={}", cluster[other].control_url());
+        without_server(&mut cluster[clone]);
+        cluster[clone].args.push(server);
+    }
+    // A frozen server is not found either, whichever of the two starts faster.
+    cluster[1].start_ready();
+    cluster[1].signal(Signal::SIGSTOP);
+    cluster[2].start_ready();
+    cluster[1].signal(Signal::SIGCONT);
+    assert_one_stops(&mut cluster.nodes_mut()[1..]);
 }
 
 /// Of two servers with the data of one member, the one that starts second finds the first, wherever that is: the others know.

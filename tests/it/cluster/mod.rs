@@ -2,7 +2,7 @@
 
 mod alerts;
 mod certificates;
-mod clones;
+pub mod clones;
 mod coredns;
 mod cut_off;
 pub mod disasters;
