@@ -307,7 +307,7 @@ codes! {
         "This server was removed from its cluster, or left it. Its data is kept, and etcd does not run on it any more.",
         "To let it return, `quorate member remove NODE --may-return` on another server. To begin a cluster of its own, restore a snapshot (`--cluster-reset-restore-path`).";
     MemberCloned "member-cloned" Refused
-        "The data directory of this server is a copy of that of another server, which runs. etcd was not started: two members with one ID damage a cluster.",
+        "The data directory of this server is a copy of that of another server, which runs. This server does not serve, because two members with one ID would damage a cluster or diverge. Its data is kept.",
         "On a clone, remove the copied data and start it as a new server: `mv server server.copied` in the data directory, and `server` and a `node-name` of its own in the configuration.";
     MembershipRefused "membership-refused" Failed
         "etcd refuses to change the members of the cluster; the message has its reason. Nothing has changed.",
@@ -474,6 +474,9 @@ codes! {
     KeyNotFound "key-not-found" NotFound
         "The snapshot does not have this key (at this revision).",
         "`quorate etcd-snapshot ls NAME` shows its keys.";
+    NamespaceTerminating "namespace-terminating" Refused
+        "The namespace that is to be copied back is being deleted, either now or in the snapshot. Kubernetes would delete its objects again.",
+        "Wait until the namespace is gone, or choose a snapshot from before its deletion.";
     RevisionUnavailable "revision-unavailable" Failed
         "The revision is newer than the snapshot, or was compacted.",
         "Omit `--rev`, or use one within the limits in the message.";

@@ -123,9 +123,19 @@ pub fn list_keys(
     revision: Option<i64>,
     wanted: Wanted,
 ) -> Result<BTreeMap<Vec<u8>, Value>, BrowseError> {
+    list_matching(snapshot, |key| key.starts_with(prefix), revision, wanted)
+}
+
+/// Like [`list_keys`], for the keys that `is_selected` accepts.
+pub fn list_matching(
+    snapshot: &SnapshotFile,
+    is_selected: impl Fn(&[u8]) -> bool,
+    revision: Option<i64>,
+    wanted: Wanted,
+) -> Result<BTreeMap<Vec<u8>, Value>, BrowseError> {
     let mut keys = BTreeMap::new();
     each(snapshot, revision, |change| {
-        if change.record.key.starts_with(prefix) {
+        if is_selected(change.record.key) {
             if change.record.is_tombstone {
                 keys.remove(change.record.key);
             } else {
@@ -134,6 +144,16 @@ pub fn list_keys(
         }
     })?;
     Ok(keys)
+}
+
+/// Whether a key with `prefix` is in the snapshot or in its history.
+pub fn has_prefix(snapshot: &SnapshotFile, prefix: &[u8]) -> Result<bool, BrowseError> {
+    let mut is_found = false;
+    walk(snapshot, None, |change| {
+        is_found = change.record.key.starts_with(prefix);
+        if is_found { Flow::Break(()) } else { CONTINUE }
+    })?;
+    Ok(is_found)
 }
 
 /// The values of `keys`, which [`list_keys`] has listed at the same revision, one after the other in the order in which they were written, so

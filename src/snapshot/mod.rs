@@ -8,6 +8,7 @@ pub mod data_facts;
 pub mod dir;
 pub mod file;
 pub mod inspect;
+pub mod kubernetes;
 pub mod list;
 pub mod live;
 pub mod manage;

@@ -3,6 +3,8 @@
 //! Keys that exist stay as they are, unless `--overwrite` is given: each transaction compares that its keys do not exist, so that a key
 //! that a client writes meanwhile stays, too. A key comes back with its value, but without its lease, which no client would renew.
 
+mod namespaces;
+mod selection;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +14,8 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use self::namespaces::{CACHE_SYNC_INTERVAL, Keys};
+use self::selection::KeySelection;
 use self::writer::{Batch, Outcome, RequestFailed, Writer};
 use crate::cli::etcd_snapshot::browse::failed;
 use crate::cli::etcd_snapshot::context::SnapshotContext;
@@ -24,8 +28,9 @@ use crate::etcd::keys::OWN_PREFIX;
 use crate::job::JobControl;
 use crate::recovery::retired::{self, RetiredData};
 use crate::shell::{self, quote};
-use crate::snapshot::browse::{self, BrowseError, Value};
+use crate::snapshot::browse::{self, BrowseError};
 use crate::snapshot::file::{self, SnapshotFile};
+use crate::snapshot::kubernetes::{self, ObjectMeta};
 use crate::snapshot::verify::{self, VerifyOptions};
 use crate::text::{escape_control, format_bytes};
 
@@ -35,18 +40,14 @@ use crate::text::{escape_control, format_bytes};
 Examples:
   quorate etcd-snapshot copy-back latest --prefix /prod/ --dry-run
   quorate etcd-snapshot copy-back latest --prefix /prod/
-  quorate etcd-snapshot copy-back monday --prefix /prod/ --overwrite")]
-#[allow(clippy::struct_excessive_bools, reason = "each is a flag of its own")]
+  quorate etcd-snapshot copy-back monday --prefix /prod/ --overwrite
+  quorate etcd-snapshot copy-back latest --namespace shop")]
 pub(super) struct Args {
     /// Its name, `latest`, a base name, a path (anything with a /), or `s3://BUCKET/KEY`
     #[arg(value_name = "SNAPSHOT")]
     snapshot: String,
-    /// Only keys with this prefix
-    #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "all")]
-    prefix: String,
-    /// All keys of the snapshot
-    #[arg(long)]
-    all: bool,
+    #[command(flatten)]
+    keys: KeySelection,
     /// The keys as they were at this revision, if the snapshot still has it
     #[arg(long, value_name = "REVISION")]
     rev: Option<i64>,
@@ -72,6 +73,10 @@ enum CopyBackError {
     OwnKeys,
     #[error("{snapshot} has no such keys: {selection}")]
     NoKeys { snapshot: String, selection: String, list: String },
+    #[error("Kubernetes is still deleting the namespace {0}, and would delete its objects again; nothing was written")]
+    StillTerminating(String),
+    #[error("the namespace {0} was already being deleted when the snapshot was taken; nothing was written")]
+    TerminatingInSnapshot(String),
     #[error("interrupted: {done}")]
     Interrupted { done: String, again: String },
     #[error("not all keys are copied back: {done}")]
@@ -81,9 +86,13 @@ enum CopyBackError {
 }
 
 diagnostic! { CopyBackError {
-    Self::NoPrefix => Usage("add --prefix with the beginning of the keys, or --all"),
+    Self::NoPrefix => Usage("add --prefix with the beginning of the keys, --namespace, or --all"),
     Self::OwnKeys => Usage("choose another prefix"),
     Self::NoKeys { list, .. } => KeyNotFound("see its keys: {list}"),
+    Self::StillTerminating(name) => NamespaceTerminating(
+        "wait until it is gone, and run this command again: kubectl wait --for=delete namespace/{name}"
+    ),
+    Self::TerminatingInSnapshot(_) => NamespaceTerminating("choose an earlier snapshot, or an earlier revision with --rev"),
     Self::Interrupted { again, .. } => Cancelled("copy the others back: {again}"),
     Self::Failed { source, again, .. } => (source)("{}; then copy the others back: {again}", source.next_step().unwrap_or_default()),
     Self::TooLarge { .. } => EtcdRequestFailed("start etcd with a larger `max-request-bytes` (etcd-arg), and copy them back then"),
@@ -93,12 +102,16 @@ diagnostic! { CopyBackError {
 #[derive(Debug, Default, Serialize)]
 struct Summary {
     snapshot: String,
+    /// The first of `prefixes`, or empty.
     prefix: String,
+    prefixes: Vec<String>,
+    namespaces: Vec<String>,
+    excluded: Vec<String>,
     /// Nothing was written: the numbers say what would be.
     dry_run: bool,
     /// False if it ended before all keys were written.
     complete: bool,
-    /// Keys in the snapshot with the prefix.
+    /// The selected keys in the snapshot.
     keys: usize,
     /// Keys that did not exist and were written.
     copied: usize,
@@ -138,8 +151,8 @@ impl Summary {
 
 impl Args {
     /// The options that select keys, as words of a shell.
-    fn selection(&self) -> String {
-        let keys = if self.all { "--all".to_owned() } else { quote(&format!("--prefix={}", self.prefix)) };
+    fn selection(&self, keys: &KeySelection) -> String {
+        let keys = keys.words();
         self.rev.map_or(keys.clone(), |revision| format!("{keys} --rev={revision}"))
     }
 }
@@ -148,20 +161,39 @@ impl Args {
 fn again(config: &Config, snapshot: &str, args: &Args) -> String {
     let command = config.invocation.command("etcd-snapshot copy-back");
     let overwrite = if args.overwrite { " --overwrite" } else { "" };
-    format!("{command} {} {}{overwrite}", quote(snapshot), args.selection())
+    format!("{command} {} {}{overwrite}", quote(snapshot), args.selection(&args.keys))
 }
 
 fn check(args: &Args) -> Result<(), CopyBackError> {
-    match args.prefix.as_str() {
-        "" if !args.all => Err(CopyBackError::NoPrefix),
-        prefix if prefix.starts_with(OWN_PREFIX) => Err(CopyBackError::OwnKeys),
-        _ => Ok(()),
+    if args.keys.is_missing() {
+        return Err(CopyBackError::NoPrefix);
     }
+    if args.keys.prefixes().iter().any(|prefix| prefix.starts_with(OWN_PREFIX)) {
+        return Err(CopyBackError::OwnKeys);
+    }
+    Ok(())
+}
+
+/// Refuses namespaces whose objects the namespace controller would delete again.
+fn check_namespaces(snapshot: &SnapshotFile, writer: &mut Writer<'_>, args: &Args) -> Result<(), AppError> {
+    let is_terminating =
+        |value: Option<&[u8]>| value.and_then(ObjectMeta::of).is_some_and(|meta| meta.is_being_deleted());
+    for name in &args.keys.namespaces {
+        let key = kubernetes::namespace_key(name);
+        let saved = browse::get(snapshot, key.as_bytes(), args.rev).map_err(failed(&snapshot.path))?;
+        if is_terminating(saved.as_ref().and_then(|saved| saved.content.value())) {
+            return Err(CopyBackError::TerminatingInSnapshot(name.clone()).into());
+        }
+        if is_terminating(writer.value(key.as_bytes())?.as_deref()) {
+            return Err(CopyBackError::StillTerminating(name.clone()).into());
+        }
+    }
+    Ok(())
 }
 
 /// The keys of a snapshot that are to be written.
 struct Wanted {
-    keys: BTreeMap<Vec<u8>, Value>,
+    keys: Keys,
     /// Those of them that exist with another value.
     differing: BTreeSet<Vec<u8>>,
 }
@@ -169,21 +201,28 @@ struct Wanted {
 impl Wanted {
     /// Leaves out what etcd has, and counts it.
     fn compare(
-        keys: BTreeMap<Vec<u8>, Value>,
+        keys: Keys,
+        selection: &KeySelection,
         writer: &mut Writer<'_>,
         summary: &mut Summary,
     ) -> Result<Self, AppError> {
+        let mut ranges: BTreeMap<&[u8], [Vec<u8>; 2]> = BTreeMap::new();
+        for key in keys.keys() {
+            let [_, last] = ranges.entry(selection.range_of(key)).or_insert_with(|| [key.clone(), Vec::new()]);
+            last.clone_from(key);
+        }
+        let ranges: Vec<_> = ranges.into_values().collect();
         let mut wanted = Self { keys, differing: BTreeSet::new() };
-        let edge = |pair: Option<(&Vec<u8>, _)>| pair.map(|(key, _)| key.clone()).unwrap_or_default();
-        let (first, last) = (edge(wanted.keys.first_key_value()), edge(wanted.keys.last_key_value()));
-        writer.each_between(&first, &last, |key, value| match wanted.keys.get(key) {
-            Some(saved) if saved.content.is_of(value) => {
-                wanted.keys.remove(key);
-                summary.existing += 1;
-            }
-            Some(_) => drop(wanted.differing.insert(key.to_vec())),
-            None => {}
-        })?;
+        for [first, last] in ranges {
+            writer.each_between(&first, &last, |key, value| match wanted.keys.get(key) {
+                Some(saved) if saved.content.is_of(value) => {
+                    wanted.keys.remove(key);
+                    summary.existing += 1;
+                }
+                Some(_) => drop(wanted.differing.insert(key.to_vec())),
+                None => {}
+            })?;
+        }
         Ok(wanted)
     }
 
@@ -203,6 +242,7 @@ impl Wanted {
     fn write(
         &self,
         snapshot: &SnapshotFile,
+        namespaces: &[String],
         writer: &mut Writer<'_>,
         job: &JobControl,
         summary: &mut Summary,
@@ -221,16 +261,28 @@ impl Wanted {
             failure = written.err();
             if failure.is_some() { ControlFlow::Break(()) } else { job.flow() }
         };
-        let (mut batch, mut flow) = (Batch::default(), job.flow());
-        browse::each_value(snapshot, &self.keys, |key, value| {
-            if !batch.has_room(key, value) {
-                flow = send(std::mem::take(&mut batch));
+        let mut write_stage = |keys: &Keys| {
+            let (mut batch, mut flow) = (Batch::default(), job.flow());
+            browse::each_value(snapshot, keys, |key, value| {
+                if !batch.has_room(key, value) {
+                    flow = send(std::mem::take(&mut batch));
+                }
+                batch.push(key, value);
+                flow
+            })?;
+            Ok::<_, BrowseError>(flow.is_continue() && send(batch).is_continue())
+        };
+        if namespaces.is_empty() {
+            write_stage(&self.keys)?;
+            return Ok(failure);
+        }
+        for (number, keys) in namespaces::stages(snapshot, self.keys.clone(), namespaces)?.iter().enumerate() {
+            if number > 0 {
+                std::thread::sleep(CACHE_SYNC_INTERVAL);
             }
-            batch.push(key, value);
-            flow
-        })?;
-        if flow.is_continue() {
-            let _ = send(batch);
+            if !write_stage(keys)? {
+                break;
+            }
         }
         Ok(failure)
     }
@@ -249,24 +301,28 @@ pub(super) fn run(config: &Config, place: &SnapshotContext, args: &Args) -> Resu
     drop(progress);
     let snapshot = file::open(&got.path)?;
     let content = if args.overwrite { browse::Wanted::Digest } else { browse::Wanted::Length };
-    let listed = browse::list_keys(&snapshot, args.prefix.as_bytes(), args.rev, content);
-    let mut keys = listed.map_err(failed(&snapshot.path))?;
-    keys.retain(|key, _| !key.starts_with(OWN_PREFIX.as_bytes()));
-    if keys.is_empty() {
+    let listed = browse::list_matching(&snapshot, |key| args.keys.contains(key), args.rev, content);
+    let keys = listed.map_err(failed(&snapshot.path))?;
+    // One misspelt prefix among several must not go unnoticed.
+    if let Some(empty) = args.keys.parts().iter().find(|part| !keys.keys().any(|key| part.contains(key))) {
         let list = format!("{} {}", config.invocation.command("etcd-snapshot ls"), quote(&got.shown));
-        let selection = escape_control(&args.selection());
+        let selection = escape_control(&args.selection(empty));
         return Err(CopyBackError::NoKeys { snapshot: got.shown, selection, list }.into());
     }
     let mut summary = Summary {
         snapshot: got.shown.clone(),
-        prefix: args.prefix.clone(),
+        prefix: args.keys.prefixes().first().cloned().unwrap_or_default(),
+        prefixes: args.keys.prefixes().to_vec(),
+        namespaces: args.keys.namespaces.clone(),
+        excluded: args.keys.excluded.clone(),
         dry_run: args.dry_run,
         keys: keys.len(),
         ..Summary::default()
     };
     let job = JobControl::default();
     let mut writer = Writer::connect(config, args.overwrite, &job)?;
-    let wanted = Wanted::compare(keys, &mut writer, &mut summary)?;
+    check_namespaces(&snapshot, &mut writer, args)?;
+    let wanted = Wanted::compare(keys, &args.keys, &mut writer, &mut summary)?;
     if args.dry_run {
         wanted.keys.keys().for_each(|key| wanted.count(key, &mut summary));
         summary.complete = true;
@@ -279,12 +335,13 @@ pub(super) fn run(config: &Config, place: &SnapshotContext, args: &Args) -> Resu
     // From here on the first signal ends it after the transaction that is on its way, so that the numbers are exact.
     interrupt::explain("some keys are written; to write the others, type the command again");
     interrupt::cancel_first(&job);
-    let failure = wanted.write(&snapshot, &mut writer, &job, &mut summary).map_err(failed(&snapshot.path))?;
+    let written = wanted.write(&snapshot, &args.keys.namespaces, &mut writer, &job, &mut summary);
+    let failure = written.map_err(failed(&snapshot.path))?;
     let done = summary.copied + summary.overwritten + summary.existing;
     summary.complete = done == summary.keys;
     if summary.complete {
         let ended = finish(&summary, args.output)?;
-        if args.all {
+        if args.keys.all && args.keys.excluded.is_empty() {
             note_leftover(config, Path::new(&args.snapshot));
         }
         return Ok(ended);

@@ -140,3 +140,29 @@ fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
     assert!(node.status_revision() > before, "{} after {before}", node.status_revision());
     node.stop();
 }
+
+#[test]
+fn several_prefixes_exclusions_and_namespaces_select_the_keys() {
+    let _timed = Timed::start();
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    let terminating = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
+    for key in ["/a/1", "/a/tmp/1", "/b/1", "/c/1", "/registry/namespaces/shop", "/registry/pods/shop/web"] {
+        node.access().put(key).unwrap();
+    }
+    node.quorate(&["etcd-snapshot", "save"]).succeeds();
+    for prefix in ["/a", "/b", "/c", "/registry"] {
+        node.etcdctl(&["del", "--prefix", prefix]);
+    }
+    let copy =
+        |args: &str| node.quorate(&format!("etcd-snapshot copy-back latest {args}").split(' ').collect::<Vec<_>>());
+    copy("--prefix /a/ --prefix /typo/").fails(Code::KeyNotFound, &["/typo/"]);
+    node.access().put_value("/registry/namespaces/shop", terminating).unwrap();
+    copy("--namespace shop").fails(Code::NamespaceTerminating, &["shop"]);
+    let summary = copy("--prefix /a/ --prefix /c/ --exclude /a/tmp/ -o json");
+    let summary: serde_json::Value = serde_json::from_str(summary.succeeds()).unwrap();
+    assert_eq!((&summary["prefix"], &summary["prefixes"]), (&"/a/".into(), &vec!["/a/", "/c/"].into()));
+    let keys = node.etcdctl(&["get", "/", "/q", "--keys-only"]);
+    assert_eq!(keys.split_whitespace().collect::<Vec<_>>(), ["/a/1", "/c/1"]);
+    node.stop();
+}

@@ -141,6 +141,14 @@ impl<'a> Writer<'a> {
         Ok(Self { runtime, client, config, overwrite, job })
     }
 
+    /// Reads the value of one key.
+    pub(super) fn value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, RequestFailed> {
+        let mut client = self.client.clone();
+        let asked = repeat(self.job, RETRY_READS_FOR, async || client.get(key, None).await);
+        let answer = self.runtime.block_on(asked).0.map_err(|source| failed(self.config, false, source))?;
+        Ok(answer.kvs().first().map(|pair| pair.value().to_vec()))
+    }
+
     /// Reads the keys from `first` to `last`, with their values if keys are to be overwritten.
     pub(super) fn each_between(
         &mut self,

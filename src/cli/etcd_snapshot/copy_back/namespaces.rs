@@ -1,0 +1,39 @@
+//! Orders the objects of Kubernetes namespaces so that running controllers neither delete nor replace them.
+//!
+//! Owners are written before their dependents, because the garbage collector deletes an object without an owner. The
+//! Namespace objects come last. Until they exist, the API server rejects new objects in them, so no controller can
+//! create a replacement for an object that is still to come.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::boltdb::walk::{CONTINUE, Flow};
+use crate::snapshot::browse::{self, BrowseError, Value};
+use crate::snapshot::file::SnapshotFile;
+use crate::snapshot::kubernetes::{self, ObjectMeta};
+
+/// The pause between two stages. Controllers watch each resource separately, so they could otherwise see a dependent
+/// before its owner. The garbage collector remembers owners that it saw deleted, and would not check again.
+pub(super) const CACHE_SYNC_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) type Keys = BTreeMap<Vec<u8>, Value>;
+
+/// Divides the keys into stages, so that each key depends only on keys in earlier stages. No stage is empty.
+pub(super) fn stages(snapshot: &SnapshotFile, mut keys: Keys, names: &[String]) -> Result<Vec<Keys>, BrowseError> {
+    let namespace = |name: &String| keys.remove_entry(kubernetes::namespace_key(name).as_bytes());
+    let namespaces: Keys = names.iter().filter_map(namespace).collect();
+    let (mut readable, mut objects) = (Vec::new(), Vec::new());
+    browse::each_value(snapshot, &keys, |key, value| -> Flow {
+        if let Some(object) = ObjectMeta::of(value) {
+            readable.push(key.to_vec());
+            objects.push(object);
+        }
+        CONTINUE
+    })?;
+    let mut by_depth: BTreeMap<usize, Keys> = BTreeMap::new();
+    for (key, depth) in readable.iter().zip(kubernetes::ownership_depths(&objects)) {
+        by_depth.entry(depth).or_default().extend(keys.remove_entry(key));
+    }
+    // The rest is encrypted. Those are usually Secrets, which have owners but do not own anything.
+    Ok(by_depth.into_values().chain([keys, namespaces]).filter(|stage| !stage.is_empty()).collect())
+}

@@ -1,0 +1,122 @@
+//! The options that select which keys are copied back.
+
+use crate::etcd::keys::OWN_PREFIX;
+use crate::shell::quote;
+use crate::snapshot::kubernetes;
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct KeySelection {
+    /// Copy the keys with this prefix; may be repeated
+    #[arg(
+        long = "prefix",
+        value_name = "PREFIX",
+        default_value = "",
+        hide_default_value = true,
+        conflicts_with = "all"
+    )]
+    prefixes: Vec<String>,
+    /// Copy this Kubernetes namespace and all objects in it except Events; may be repeated
+    #[arg(long = "namespace", value_name = "NAME", conflicts_with = "all", value_parser = namespace_name)]
+    pub(super) namespaces: Vec<String>,
+    /// Copy all keys of the snapshot
+    #[arg(long)]
+    pub(super) all: bool,
+    /// Leave out the keys with this prefix; may be repeated
+    #[arg(long = "exclude", value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(super) excluded: Vec<String>,
+}
+
+fn namespace_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim().to_ascii_lowercase();
+    let is_valid =
+        (1..=63).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if is_valid { Ok(name) } else { Err("the name of a namespace consists of up to 63 letters, digits and hyphens") }
+}
+
+fn matching<'p>(prefixes: &'p [String], key: &[u8]) -> Option<&'p String> {
+    prefixes.iter().find(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
+impl KeySelection {
+    pub(super) fn prefixes(&self) -> &[String] {
+        // The default stands for no prefix.
+        if self.prefixes == [""] { &[] } else { &self.prefixes }
+    }
+
+    /// An empty prefix usually comes from an unset shell variable, so it does not mean all keys.
+    pub(super) fn is_missing(&self) -> bool {
+        let is_empty = self.prefixes().is_empty() && self.namespaces.is_empty();
+        !self.all && (is_empty || self.prefixes().iter().any(String::is_empty))
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        let is_included = self.all || matching(self.prefixes(), key).is_some() || self.is_in_namespace(key);
+        is_included && matching(&self.excluded, key).is_none() && !key.starts_with(OWN_PREFIX.as_bytes())
+    }
+
+    fn is_in_namespace(&self, key: &[u8]) -> bool {
+        let is_selected = |name: &str| self.namespaces.iter().any(|selected| selected == name);
+        !self.namespaces.is_empty()
+            && kubernetes::namespace_of(key).is_some_and(is_selected)
+            && !kubernetes::is_event(key)
+    }
+
+    /// Returns a prefix that a selected key shares only with other selected keys, apart from excluded ones. Comparing
+    /// one such range at a time avoids reading the unrelated keys between two ranges.
+    pub(super) fn range_of<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+        let length = match matching(self.prefixes(), key) {
+            Some(prefix) => prefix.len(),
+            None if self.all => 0,
+            None => key.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
+        };
+        &key[..length]
+    }
+
+    /// Splits it into one selection for each prefix and namespace.
+    pub(super) fn parts(&self) -> Vec<Self> {
+        let base = Self { excluded: self.excluded.clone(), ..Self::default() };
+        let prefixes = self.prefixes().iter().map(|prefix| Self { prefixes: vec![prefix.clone()], ..base.clone() });
+        let namespaces = self.namespaces.iter().map(|name| Self { namespaces: vec![name.clone()], ..base.clone() });
+        prefixes.chain(namespaces).chain(self.all.then(|| self.clone())).collect()
+    }
+
+    /// The same options for a shell.
+    pub(super) fn words(&self) -> String {
+        let mut words = Vec::from_iter(self.all.then(|| "--all".to_owned()));
+        for (flag, values) in
+            [("prefix", self.prefixes()), ("namespace", &self.namespaces[..]), ("exclude", &self.excluded[..])]
+        {
+            words.extend(values.iter().map(|value| quote(&format!("--{flag}={value}"))));
+        }
+        words.join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_and_namespaces_add_up_and_exclusions_win() {
+        let selection = KeySelection {
+            prefixes: vec!["/a/".into(), "/q".into()],
+            namespaces: vec![namespace_name(" Shop").unwrap()],
+            excluded: vec!["/a/tmp/".into(), "/registry/secrets/".into()],
+            all: false,
+        };
+        for (key, expected) in [
+            ("/a/1", true),
+            ("/a/tmp/1", false),
+            ("/b/1", false),
+            ("/quorate/servers/1", false),
+            ("/registry/namespaces/shop", true),
+            ("/registry/namespaces/shop-2", false),
+            ("/registry/pods/shop/web", true),
+            ("/registry/events/shop/web.1", false),
+            ("/registry/secrets/shop/key", false),
+        ] {
+            assert_eq!(selection.contains(key.as_bytes()), expected, "{key}");
+        }
+        assert!(namespace_name("a/b").is_err() && namespace_name("").is_err());
+    }
+}
