@@ -27,6 +27,9 @@ pub struct RestoreRequest {
     pub exclude: Vec<String>,
     #[serde(default)]
     pub dry_run: bool,
+    /// With `dry_run`: do not try the snapshot. Only `kubernetes` and `servers` of the result are meaningful.
+    #[serde(default)]
+    pub preview: bool,
     /// Restore leases and the keys that are attached to them, too. The data of an undone restore always has them.
     #[serde(default)]
     pub keep_leases: bool,
@@ -36,6 +39,13 @@ pub struct RestoreRequest {
     /// Restore a snapshot even if it has no keys.
     #[serde(default)]
     pub allow_empty: bool,
+}
+
+impl RestoreRequest {
+    #[must_use]
+    pub fn is_preview(&self) -> bool {
+        self.dry_run && self.preview
+    }
 }
 
 /// What a server has to do with it.
@@ -79,6 +89,9 @@ pub struct RestorePlan {
     /// What is to be known of it.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The data has keys below `/registry/`. One of the `notes` then says which programs to stop.
+    #[serde(default)]
+    pub kubernetes: bool,
     /// Present if the datastore is a shared database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sharing: Option<SharingServers>,
@@ -188,6 +201,9 @@ pub struct PreparedServer {
     pub hash_kv: u32,
     #[serde(default)]
     pub dropped: DroppedLeases,
+    /// Not sent, because earlier versions do not know it.
+    #[serde(skip)]
+    pub has_kubernetes_keys: bool,
 }
 
 /// `POST /v1/restore/snapshot`, `/v1/restore/stop` and `/v1/restore/discard`: about the operation of this ID.

@@ -145,7 +145,17 @@ impl<'f> Editor<'f> {
     }
 
     /// Writes the changes and sets the length of the file to that of the meta page. Does not sync.
-    pub fn write(mut self, path: &Path) -> Result<Meta, EditError> {
+    pub fn write(self, path: &Path) -> Result<Meta, EditError> {
+        self.write_steps(path, || Ok(()))
+    }
+
+    /// Like [`Self::write`], for the only copy of a database. After a crash, it has either all changes or none.
+    pub fn commit(self, path: &Path) -> Result<Meta, EditError> {
+        let file = self.file;
+        self.write_steps(path, || durable::sync(file, path))
+    }
+
+    fn write_steps(mut self, path: &Path, sync: impl Fn() -> Result<(), WriteError>) -> Result<Meta, EditError> {
         for (name, pairs) in std::mem::take(&mut self.changed) {
             let pairs: Vec<Pair<'_>> = pairs.iter().map(|(key, value)| Pair { key, value, is_bucket: false }).collect();
             let before = self.buckets.remove(&name).unwrap_or_default();
@@ -168,11 +178,14 @@ impl<'f> Editor<'f> {
         };
         let page_size = u64::from(meta.page_size);
         durable::write_at(self.file, path, &self.appended, before.high_water_mark * page_size)?;
+        sync()?;
         let slot = meta.transaction % 2;
         durable::write_at(self.file, path, &meta.page(slot), slot * page_size)?;
+        sync()?;
         let other = Meta { transaction: before.transaction, ..meta };
         durable::write_at(self.file, path, &other.page(1 - slot), (1 - slot) * page_size)?;
         durable::set_length(self.file, path, meta.high_water_mark * page_size)?;
+        sync()?;
         Ok(meta)
     }
 

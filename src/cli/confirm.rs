@@ -17,13 +17,18 @@ diagnostic!(NotConfirmed => Cancelled("answer y, or add --yes"));
 /// # Errors
 /// If the answer is not yes.
 pub(super) fn confirm(question: &str, is_confirmed: bool) -> Result<(), AppError> {
-    if is_confirmed || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if !will_ask(is_confirmed) {
         return Ok(());
     }
     output::print_stderr(&format!("{question} [y/N] "));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
     if read.is_ok() && is_yes(&answer) { Ok(()) } else { Err(NotConfirmed.into()) }
+}
+
+/// Whether [`confirm`] would ask.
+pub(super) fn will_ask(is_confirmed: bool) -> bool {
+    !is_confirmed && io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 fn is_yes(answer: &str) -> bool {

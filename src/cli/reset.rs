@@ -16,6 +16,7 @@ use crate::plan::command::Invocation;
 use crate::plan::rejoin::stopped;
 use crate::recovery::journal::OperationKind;
 use crate::recovery::report::{ProgressReporter, RecoveryReport, ResetOptions};
+use crate::snapshot::kubernetes;
 use crate::text::{escape_control, format_bytes};
 
 /// Flags of a reset without one.
@@ -192,20 +193,13 @@ fn print_done(report: &RecoveryReport) -> String {
         ));
     }
     if let Some((before, after)) = report.revision {
-        let keys = output::plural(usize::try_from(report.keys.unwrap_or_default()).unwrap_or(usize::MAX), "key");
-        line(if after > before + 1_000 {
-            format!(
-                "{keys}; the revision was {before} and is {after} now, and everything before it is compacted, so that watchers and \
-                 informers re-list."
-            )
-        } else {
-            format!("{keys}, revision {after}.")
-        });
+        line(revision_summary(report.keys, before, after));
     }
     if !report.cleared_alarms.is_empty() {
         line(format!("Cleared alarms: {}.", report.cleared_alarms.join(", ")));
     }
-    for note in &report.notes {
+    let warning = report.has_kubernetes_keys.then_some(kubernetes::STOP_CONTROLLERS_BEFORE_START);
+    for note in report.notes.iter().map(String::as_str).chain(warning) {
         line(format!("Note: {note}."));
     }
     if let Some(old) = &report.old {
@@ -223,6 +217,18 @@ fn print_done(report: &RecoveryReport) -> String {
         line(of_others(report, act));
     }
     text
+}
+
+fn revision_summary(keys: Option<u64>, before: i64, after: i64) -> String {
+    let keys = keys.map(|keys| output::plural(usize::try_from(keys).unwrap_or(usize::MAX), "key"));
+    let keys = keys.map(|keys| format!("The data has {keys}. ")).unwrap_or_default();
+    if after <= before + 1_000 {
+        return format!("{keys}The revision is {after}.");
+    }
+    format!(
+        "{keys}The revision was {before} and is {after} now. Everything before it is compacted, so that watchers and \
+         informers list their keys again."
+    )
 }
 
 /// What becomes of the other servers of a cluster that had several.
@@ -277,7 +283,8 @@ fn print_dry_run(report: &RecoveryReport) -> String {
         row("room", format!("{} needed, {} free", format_bytes(needed), format_bytes(free)));
     }
     let of_others = (act == OperationKind::Undo && report.members_before > 1).then(|| of_others(report, act));
-    for note in report.notes.iter().cloned().chain(way_back(report)).chain(of_others) {
+    let warning = report.has_kubernetes_keys.then(|| kubernetes::STOP_CONTROLLERS.to_owned());
+    for note in report.notes.iter().cloned().chain(warning).chain(way_back(report)).chain(of_others) {
         row("note", note);
     }
     text

@@ -68,6 +68,7 @@ pub(super) fn build(
     let servers = servers(&builder, port, token.is_some() || token_file.is_some());
     let s3 = S3Config::of(resolved, reader, builder.problems);
     let client_certificates = client_certificates(&mut builder, &data_dir);
+    let revision_bump = builder.one(&options::CLUSTER_RESET_BUMP_REVISION, |text| text.parse().ok());
     let config = Config {
         invocation: Invocation::default(),
         data_dir,
@@ -136,9 +137,8 @@ pub(super) fn build(
             origin => Some(origin.to_string()),
         },
         cluster_reset_restore_path: builder.one(&options::CLUSTER_RESET_RESTORE_PATH, |text| Some(text.to_owned())),
-        cluster_reset_bump_revision: builder
-            .one(&options::CLUSTER_RESET_BUMP_REVISION, |text| text.parse().ok())
-            .unwrap_or_default(),
+        cluster_reset_bump_revision: revision_bump.unwrap_or(crate::plan::restore::DEFAULT_REVISION_BUMP),
+        bumps_by_clock: revision_bump.is_none(),
         etcd_old_retention: builder.one(&options::ETCD_OLD_RETENTION, |text| text.parse().ok()).unwrap_or_default(),
         etcd_server,
         etcd_token,

@@ -210,8 +210,10 @@ pub struct Config {
     pub cluster_reset_in: Option<String>,
     /// The snapshot to restore with `cluster_reset`.
     pub cluster_reset_restore_path: Option<String>,
-    /// The revision bump of a restore.
+    /// The fixed revision bump of a restore. See [`Self::revision_bump`].
     pub cluster_reset_bump_revision: u64,
+    /// `cluster-reset-bump-revision` is not set.
+    pub bumps_by_clock: bool,
     /// The number of retired data directories to keep.
     pub etcd_old_retention: u32,
     /// The server that commands ask instead of the one on this node.
@@ -221,6 +223,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// The value of `cluster-reset-bump-revision`, or `None` if the new revision is derived from the clock.
+    #[must_use]
+    pub fn revision_bump(&self) -> Option<u64> {
+        (!self.bumps_by_clock).then_some(self.cluster_reset_bump_revision)
+    }
+
     #[must_use]
     pub fn data(&self) -> DataDir {
         DataDir::new(&self.data_dir).with_etcd_user(self.etcd.user.clone())

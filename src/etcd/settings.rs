@@ -434,6 +434,7 @@ mod tests {
             cluster_reset_in: None,
             cluster_reset_restore_path: None,
             cluster_reset_bump_revision: 0,
+            bumps_by_clock: false,
             etcd_old_retention: 3,
             etcd_server: None,
             etcd_token: None,

@@ -16,6 +16,7 @@ use crate::launcher::signals::{SignalAction as Signal, Signals};
 use crate::launcher::start::shared::Replacement;
 use crate::launcher::start::{lock_data, lost_cas, rejoin, shared};
 use crate::log_failure;
+use crate::plan::revision::RESTART_WATCHERS;
 use crate::plan::start::DataState;
 use crate::plan::vote::Voter;
 use crate::random::{cluster_token, random_digits};
@@ -92,7 +93,9 @@ async fn reset(
             shared::check_ownership(config, data, options).await?;
             shared::accept_database(config, data, options.dry_run).await?
         } else {
-            rejoin::retire_for_others(config, data, options.dry_run).await?
+            let mut report = rejoin::retire_for_others(config, data, options.dry_run).await?;
+            report.notes.push(RESTART_WATCHERS.into());
+            report
         };
         if !options.dry_run {
             last_refusal::clear(data)?;
@@ -155,7 +158,11 @@ async fn reset(
         done
     };
     let serving = report.returns_to.as_deref().map(|cluster| consent.serving(cluster)).unwrap_or_default();
-    let report = without_members(report, source_datastore, target_datastore);
+    let mut report = without_members(report, source_datastore, target_datastore);
+    // The other members may have applied writes that this one never received.
+    if kind == OperationKind::Reset && report.members_before > 1 {
+        report.notes.push(RESTART_WATCHERS.into());
+    }
     let invocation = config.invocation.clone();
     Ok(RecoveryReport {
         silent: consent.silent,

@@ -20,6 +20,7 @@ pub mod renewal;
 pub mod reset_elsewhere;
 pub mod restore;
 pub mod retention;
+pub mod revision;
 pub mod rolling;
 pub mod roster;
 pub mod schedule;

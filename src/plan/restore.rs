@@ -8,7 +8,7 @@ use crate::cluster::record::ClusterRecord;
 use crate::error::diagnostic;
 use crate::version::Version;
 
-/// The default revision bump of a restore: more revisions than any cluster creates between a snapshot and its restore,
+/// The revision bump of a restore if the clock cannot be used (see `plan::revision`): more revisions than any cluster creates between a snapshot and its restore,
 /// so that no client has seen a newer one (etcd's recovery guide uses the same number).
 pub const DEFAULT_REVISION_BUMP: u64 = 1_000_000_000;
 
@@ -64,7 +64,8 @@ pub fn check_not_empty(keys: u64, allow_empty: bool) -> Result<(), RestoreRefusa
     if keys > 0 || allow_empty { Ok(()) } else { Err(RestoreRefusal::Empty) }
 }
 
-/// The revisions that clients have made between these two. Each restore in between has raised the revision by the default.
+/// The revisions that clients have made between these two, if every restore in between bumped the revision by
+/// [`DEFAULT_REVISION_BUMP`]. A bump from the clock makes the result meaningless.
 #[must_use]
 pub fn written_between(then: i64, now: i64) -> u64 {
     (now - then).max(0).unsigned_abs() % DEFAULT_REVISION_BUMP

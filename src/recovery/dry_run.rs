@@ -16,7 +16,6 @@ use crate::recovery::error::ResetError;
 use crate::recovery::journal::{OperationKind, RecoveryPaths};
 use crate::recovery::operation::{Operation, RESERVED_FREE_BYTES};
 use crate::recovery::report::RecoveryReport;
-use crate::recovery::stage::revision_in_use;
 use crate::recovery::{replay, retired};
 use crate::snapshot::inspect;
 use crate::snapshot::inspect::marks::Inspection;
@@ -72,9 +71,8 @@ impl Operation<'_> {
         let verified = verified.await??;
         let inspection = verified.inspection;
         plan::check_not_empty(inspection.keys, self.options.allow_empty)?;
-        let raise = self.config.cluster_reset_bump_revision;
-        let above = if raise > 0 { self.above.unwrap_or_else(|| revision_in_use(self.data)) } else { 0 };
-        let after = plan::bumped(inspection.revision.max(above), raise)?;
+        let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut Vec::new())?;
+        let after = bump.apply(inspection.revision)?;
         let mut report = self.common(OperationKind::Restore, verified.database_size, &inspection, after)?;
         if let Some(written) = inspection.etcd_version().and_then(|text| text.parse::<Version>().ok()) {
             report.notes.extend(plan::check_target(written, self.program.version)?);
@@ -88,6 +86,7 @@ impl Operation<'_> {
             report.notes.extend(report.dropped.note());
         }
         report.from = Some(verified.path);
+        report.has_kubernetes_keys = inspection.has_kubernetes_keys;
         report.cleared_alarms = inspection.alarms;
         Ok(report)
     }
@@ -104,10 +103,7 @@ impl Operation<'_> {
         let inspection = inspected.await??;
         let needed = replay::size(self.data);
         let mut notes = Vec::new();
-        let after = match self.revision_bump(kind, &mut notes)? {
-            0 => inspection.revision,
-            raise => plan::bumped(inspection.revision.max(revision_in_use(self.data)), raise)?,
-        };
+        let after = self.revision_bump(kind, inspection.revision, &mut notes)?.apply(inspection.revision)?;
         let mut report = RecoveryReport { notes, ..self.common(kind, needed, &inspection, after)? };
         if self.data.datastore() == Some(Datastore::Etcd) {
             report.notes.push("log entries after the database are kept, but not counted here".into());

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use crate::error::diagnostic;
 use crate::etcd::client::{ClientError, Expected, MemberFacts, NotHealthy};
+use crate::etcd::settings::Setting;
 use crate::faults;
 use crate::job::JobControl;
 use crate::recovery::build::ExpectedCluster;
 use crate::recovery::isolated_etcd::{IsolatedEtcd, IsolatedEtcdError, IsolatedProgram, Running, health_timeout};
 use crate::recovery::journal::ExpectedData;
+use crate::sql::flags::BUMP_REVISION_TO;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GateError {
@@ -38,6 +40,8 @@ pub struct GateInput<'a> {
     pub expected: &'a ExpectedCluster,
     pub data: Option<&'a ExpectedData>,
     pub size: u64,
+    /// The revision that the data must have reached. The server over SQL bumps its own data when it starts.
+    pub bumped_to: Option<i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -56,7 +60,9 @@ pub async fn verify(
     input: &GateInput<'_>,
     control: &JobControl,
 ) -> Result<GateReport, GateError> {
-    let mut running = isolated_etcd.start(program).await?;
+    let bump = input.bumped_to.filter(|_| !program.datastore().is_etcd());
+    let flags = bump.map(|revision| Setting { key: BUMP_REVISION_TO.into(), value: revision.to_string() });
+    let mut running = isolated_etcd.start_with(program, flags).await?;
     let checked = check(&mut running, input, control).await;
     // The first error is reported.
     let stopped = running.stop().await;
@@ -85,6 +91,9 @@ async fn check(running: &mut Running, input: &GateInput<'_>, control: &JobContro
     let took = begun.elapsed();
     faults::point("restore::gate").map_err(GateError::System)?;
     compare("the number of members", &member.members, &input.expected.members.len())?;
+    if let Some(revision) = input.bumped_to {
+        compare("the revision", &member.revision.min(revision), &revision)?;
+    }
     let failed = |act| move |source| GateError::Client { act, source };
     if let Some(data) = input.data {
         // Leases go on here, too: the end of one deletes its keys, which is a newer revision.

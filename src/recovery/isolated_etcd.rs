@@ -119,6 +119,14 @@ pub struct Running {
 
 impl IsolatedEtcd<'_> {
     pub async fn start(&self, program: &IsolatedProgram) -> Result<Running, IsolatedEtcdError> {
+        self.start_with(program, None).await
+    }
+
+    pub(super) async fn start_with(
+        &self,
+        program: &IsolatedProgram,
+        extra_flag: Option<Setting>,
+    ) -> Result<Running, IsolatedEtcdError> {
         let system = |act| move |source| IsolatedEtcdError::System { act, source };
         let trust = DataDir::new(self.trust).with_etcd_user(self.config.etcd.user.clone());
         trust.prepare_for_lock()?;
@@ -145,6 +153,7 @@ impl IsolatedEtcd<'_> {
             reserved.ports,
             self.quota,
         );
+        flags.extend(extra_flag);
         if self.force_new_cluster {
             flags.push(Setting { key: "force-new-cluster".into(), value: "true".into() });
         }

@@ -21,6 +21,7 @@ pub(crate) mod operation;
 pub mod replay;
 pub mod report;
 pub mod retired;
+pub(crate) mod revision;
 pub(crate) mod set_aside;
 pub(crate) mod stage;
 pub mod swap;

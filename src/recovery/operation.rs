@@ -21,6 +21,7 @@ use crate::job::JobControl;
 use crate::pki::seal::Seal;
 use crate::plan::restore as plan;
 use crate::plan::restore::JournalPhase;
+use crate::plan::revision::RevisionBump;
 use crate::plan::start::KnownSnapshot;
 use crate::recovery::build::ExpectedCluster;
 use crate::recovery::error::ResetError;
@@ -29,7 +30,7 @@ use crate::recovery::isolated_etcd::{self, IsolatedEtcd, IsolatedEtcdError, Isol
 use crate::recovery::journal::{Journal, OperationKind};
 use crate::recovery::offline_snapshot::{self, DataChange};
 use crate::recovery::report::{ProgressReporter, RecoveryReport, ResetOptions};
-use crate::recovery::{retired, swap, workspace};
+use crate::recovery::{retired, revision, swap, workspace};
 
 /// Bytes that etcd writes in addition to its database when it starts: the next segment of its log, and the first
 /// writes.
@@ -72,6 +73,8 @@ pub(crate) struct Prepared {
     pub(crate) report: RecoveryReport,
     /// The `member` directory that is to be in place.
     pub(crate) member: DirId,
+    /// For data that returns and is not built. It is applied once the data is in place.
+    pub(crate) pending_bump: RevisionBump,
 }
 
 /// The new data is in place, and the previous data aside.
@@ -164,9 +167,12 @@ impl Operation<'_> {
     /// Verifies the new data with an isolated etcd. The data from before a reset can have several members, of which one cannot serve alone.
     pub(crate) async fn verify(&self, Swapped(mut prepared): Swapped) -> Result<VerifiedData, AppError> {
         if prepared.journal.phase == JournalPhase::Swapped {
-            let expected = ExpectedCluster::of_record(&prepared.journal.after);
+            let expected = self.expected_by_gate(&prepared);
             if expected.members.len() == 1 {
-                let revision = self.run_gate(&prepared.journal, &expected).await?;
+                let mut revision = self.run_gate(&prepared.journal, &expected, None).await?;
+                if !prepared.pending_bump.is_none() {
+                    revision = self.bump_in_place(&prepared, &expected, revision).await?;
+                }
                 prepared.report.is_verified = true;
                 if let Some((_, after)) = &mut prepared.report.revision {
                     *after = revision;
@@ -205,7 +211,38 @@ impl Operation<'_> {
         Ok(self.replaced.map_or(Ok(()), |replaced| workspace::check_in_place(self.data, replaced))?)
     }
 
-    async fn run_gate(&self, journal: &Journal, expected: &ExpectedCluster) -> Result<i64, AppError> {
+    /// The copy of a shared database runs by itself, although its record lists all servers.
+    fn expected_by_gate(&self, prepared: &Prepared) -> ExpectedCluster {
+        let recorded = ExpectedCluster::of_record(&prepared.journal.after);
+        if prepared.pending_bump.is_none() || recorded.members.len() == 1 {
+            return recorded;
+        }
+        let name = Some(recorded.own_name).filter(|name| !name.is_empty());
+        let name = name.unwrap_or_else(|| self.config.node_name.clone());
+        ExpectedCluster::alone(name, Addresses::peer_url(self.config), String::new())
+    }
+
+    /// Bumps the revision of data that has passed the gate at the revision `applied`, and verifies it again.
+    async fn bump_in_place(
+        &self,
+        prepared: &Prepared,
+        expected: &ExpectedCluster,
+        applied: i64,
+    ) -> Result<i64, AppError> {
+        let target = prepared.pending_bump.apply(applied)?;
+        workspace::check_in_place(self.data, prepared.member)?;
+        if self.program.datastore().is_etcd() {
+            revision::bump_etcd_in_place(self.data, applied, target)?;
+        }
+        self.run_gate(&prepared.journal, expected, Some(target)).await
+    }
+
+    async fn run_gate(
+        &self,
+        journal: &Journal,
+        expected: &ExpectedCluster,
+        bumped_to: Option<i64>,
+    ) -> Result<i64, AppError> {
         let size = journal.expected.map_or_else(|| datastore::file_size(self.data), |data| data.size);
         let trust = isolated_etcd::trust(&self.data.restore());
         let isolated_etcd = IsolatedEtcd {
@@ -213,14 +250,14 @@ impl Operation<'_> {
             data: self.data,
             trust: &trust,
             dir: &self.data.etcd(),
-            name: &journal.after.member_name,
+            name: &expected.own_name,
             quota: isolated_etcd::quota(size),
             force_new_cluster: false,
             is_gentle: false,
         };
         tracing::info!("the new data is in place; verifying it with an isolated etcd");
-        let own = Expected { name: journal.after.member_name.clone(), peer_url: Addresses::peer_url(self.config) };
-        let input = GateInput { own, expected, data: journal.expected.as_ref(), size };
+        let own = Expected { name: expected.own_name.clone(), peer_url: Addresses::peer_url(self.config) };
+        let input = GateInput { own, expected, data: journal.expected.as_ref(), size, bumped_to };
         let answer = gate::verify(&isolated_etcd, &self.program, &input, self.control).await?;
         tracing::info!(
             healthy_after_ms = answer.took.as_millis(),

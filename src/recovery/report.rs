@@ -56,6 +56,7 @@ pub type ProgressReporter = Arc<dyn Fn(&'static str, u64, u64) + Send + Sync>;
 
 /// What was done, or would be.
 #[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 pub struct RecoveryReport {
     pub kind: Option<OperationKind>,
     /// That has the data afterwards.
@@ -72,6 +73,8 @@ pub struct RecoveryReport {
     pub members_before: usize,
     pub cleared_alarms: Vec<String>,
     pub dropped: DroppedLeases,
+    /// The data goes back to an earlier state of a Kubernetes cluster.
+    pub has_kubernetes_keys: bool,
     pub space: Option<(u64, u64)>,
     /// The cluster of the data had other CAs, so that its servers do not know this one.
     pub has_new_cas: bool,

@@ -19,7 +19,7 @@ use crate::job::blocking;
 use crate::pki::bootstrap::BootstrapRecord;
 use crate::plan::etcd_version::{self, DataFacts};
 use crate::plan::reset_elsewhere;
-use crate::plan::restore::DEFAULT_REVISION_BUMP;
+use crate::plan::revision::RevisionBump;
 use crate::plan::start::DataState;
 use crate::recovery::build::{self, Built, DataDirSpec, ExpectedCluster};
 use crate::recovery::error::ResetError;
@@ -34,7 +34,6 @@ use crate::recovery::{replay, retired};
 use crate::snapshot::browse;
 use crate::snapshot::file::{self, SnapshotFile};
 use crate::snapshot::verify::VerifyError;
-use crate::sql::store::StoreError;
 
 /// The copy in which an etcd applies the log.
 const REPLAY: &str = "replay";
@@ -97,8 +96,10 @@ impl Operation<'_> {
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
         let place = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
         let work = place.clear(data)?;
-        let raise = self.revision_bump(kind, &mut report.notes)?;
-        let spec = self.spec(expected, (raise, self.above.unwrap_or_else(|| revision_in_use(data))))?;
+        // A damaged snapshot is reported when the data is built.
+        let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.database).ok());
+        let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;
+        let spec = self.spec(expected, bump)?;
         // Damaged data is no reason not to restore a snapshot.
         // What an undo brings back has nothing of what was written since.
         let ended_at = if self.options.undo {
@@ -131,6 +132,7 @@ impl Operation<'_> {
         report.cleared_alarms.clone_from(&built.cleared_alarms);
         report.notes.extend(built.note.clone().into_iter().chain(built.dropped.note()));
         report.dropped = built.dropped;
+        report.has_kubernetes_keys = kind == OperationKind::Restore && built.inspection.has_kubernetes_keys;
         let mut journal = Journal::begin(
             kind,
             clock::rfc3339(clock::now()),
@@ -141,29 +143,7 @@ impl Operation<'_> {
         journal.before = before;
         journal.expected = Some(ExpectedData::of(&built.inspection, built.size));
         self.stage_identity(identity, &mut report).await?;
-        Ok(Prepared { journal, report, member })
-    }
-
-    /// By how much the operation bumps the revision. A reset does so only if SQLite has lost commits, whose revisions clients have seen.
-    ///
-    /// # Errors
-    /// If a migration would carry such a loss into another datastore unnoticed.
-    pub(crate) fn revision_bump(&self, kind: OperationKind, notes: &mut Vec<String>) -> Result<u64, AppError> {
-        let configured = self.config.cluster_reset_bump_revision;
-        match kind {
-            OperationKind::Restore => return Ok(configured),
-            OperationKind::Reset | OperationKind::Migration => {}
-            OperationKind::Undo => return Ok(0),
-        }
-        let Some(member) = self.data.open_member()? else { return Ok(0) };
-        let Some(mismatch) = datastore::log_mismatch(&member)? else { return Ok(0) };
-        if kind == OperationKind::Migration {
-            return Err(StoreError::Log { member: self.data.etcd_member(), mismatch }.into());
-        }
-        notes.push(format!(
-            "{mismatch}. The older state is accepted, and the revision is bumped so that it does not go back"
-        ));
-        Ok(configured.max(DEFAULT_REVISION_BUMP))
+        Ok(Prepared { journal, report, member, pending_bump: RevisionBump::NONE })
     }
 
     /// The number of members in the present database of an etcd, if readable.
@@ -207,15 +187,15 @@ impl Operation<'_> {
         if free < needed { Err(ResetError::Space { needed, free, dir }) } else { Ok((needed, free)) }
     }
 
-    fn spec(&self, expected: &ExpectedCluster, (raise, above): (u64, i64)) -> Result<DataDirSpec, AppError> {
+    fn spec(&self, expected: &ExpectedCluster, bump: RevisionBump) -> Result<DataDirSpec, AppError> {
         let membership = expected.membership().map_err(ResetError::from)?;
         Ok(DataDirSpec {
             name: expected.own_name.clone(),
             membership,
             target: self.program.version,
             datastore: self.program.datastore(),
-            raise,
-            above,
+            raise: bump.by,
+            above: bump.above,
             allow_empty: self.options.allow_empty,
             keeps_leases: self.options.keep_leases,
         })
@@ -331,20 +311,4 @@ impl Operation<'_> {
         let spec = spec.clone();
         Ok(blocking(move || build::build_in_place(&built.proc_path(), &spec)).await??)
     }
-}
-
-/// The newest revision that clients of this server may have seen, as far as the database in use and the record of the cluster know it; 0 if
-/// neither can be read. There may be newer ones, but by far not as many as the revision is bumped by.
-pub(crate) fn revision_in_use(data: &DataDir) -> i64 {
-    let recorded = crate::cluster::file::load(data).ok().flatten().map_or(0, |record| record.revision);
-    revision_of_data(data).max(recorded)
-}
-
-fn revision_of_data(data: &DataDir) -> i64 {
-    if data.datastore().is_some_and(|found| !found.is_etcd()) {
-        return data.open_member().ok().flatten().and_then(|member| datastore::sqlite_revision(&member)).unwrap_or(0);
-    }
-    let Some(database) = data.bolt().ok().flatten() else { return 0 };
-    // An etcd that runs may write what is being read.
-    (0..10).find_map(|_| build::last_revision(&database).ok()).unwrap_or(0)
 }

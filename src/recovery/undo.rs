@@ -12,14 +12,15 @@ use crate::durable::DirError;
 use crate::error::AppError;
 use crate::job::blocking;
 use crate::plan::etcd_version::{self, DataFacts};
+use crate::plan::revision::{RESTART_WATCHERS, RevisionBump};
 use crate::recovery::error::ResetError;
 use crate::recovery::journal::{Journal, OperationKind, RecoveryPaths};
 use crate::recovery::operation::{Operation, Prepared};
 use crate::recovery::report::RecoveryReport;
 use crate::recovery::retired;
-use crate::recovery::stage::revision_in_use;
 use crate::recovery::workspace;
 use crate::snapshot::inspect;
+use crate::snapshot::inspect::marks::Inspection;
 use crate::snapshot::live::PinnedDatabase;
 use crate::snapshot::verify::VerifyError;
 
@@ -52,14 +53,16 @@ impl Operation<'_> {
         let member = held.member()?;
         let missing = || DirError::Replaced(member.path().to_path_buf());
         let database = datastore::database(self.data, &member)?.ok_or_else(missing)?;
-        let size = self.check(database, member.path().join("snap/db")).await?;
-        let (present, earlier) = (revision_in_use(data), aside.revision.unwrap_or_default());
-        let goes_back = present > earlier;
-        let notes = Vec::from_iter(goes_back.then(|| {
-            format!(
-                "the revision goes back, from {present} to about {earlier}: restart programs that watch keys, because they would miss changes"
-            )
-        }));
+        let (size, inspection) = self.check(database, member.path().join("snap/db")).await?;
+        let mut notes = Vec::new();
+        let bump = self.revision_bump(OperationKind::Undo, inspection.revision, &mut notes)?;
+        // A member of a larger etcd cluster must keep the same revisions as the other members.
+        let is_etcd = self.program.datastore().is_etcd();
+        let is_alone = !is_etcd || labelled.as_ref().is_some_and(|cluster| cluster.servers.len() == 1);
+        let bump = if is_alone { bump } else { RevisionBump::NONE };
+        if bump.is_none() {
+            notes.push(RESTART_WATCHERS.into());
+        }
         let report = RecoveryReport {
             kind: Some(OperationKind::Undo),
             notes,
@@ -68,6 +71,8 @@ impl Operation<'_> {
             members_before: labelled.as_ref().map_or(0, ClusterRecord::member_count),
             returns_to: labelled.as_ref().map(|labelled| labelled.cluster_id.clone()),
             size,
+            revision: Some((inspection.revision, bump.apply(inspection.revision)?)).filter(|_| !bump.is_none()),
+            has_kubernetes_keys: inspection.has_kubernetes_keys,
             ..RecoveryReport::default()
         };
         let labelled = labelled.unwrap_or_default();
@@ -77,7 +82,7 @@ impl Operation<'_> {
         let after = ClusterRecord { epoch, lives, former_servers, ..labelled };
         let mut journal = Journal::begin(OperationKind::Undo, clock::rfc3339(clock::now()), paths, after);
         journal.before = before;
-        Ok(Prepared { journal, report, member: member.id()? })
+        Ok(Prepared { journal, report, member: member.id()?, pending_bump: bump })
     }
 
     fn no_such_data(&self, wanted: Option<&str>) -> ResetError {
@@ -87,14 +92,13 @@ impl Operation<'_> {
         ResetError::UnknownData { wanted: wanted.to_owned(), dir: self.data.db(), commands }
     }
 
-    /// The database must be whole. Gives its size.
-    async fn check(&self, file: File, bolt: PathBuf) -> Result<u64, AppError> {
+    /// The database must be whole. Returns its size and its contents.
+    async fn check(&self, file: File, bolt: PathBuf) -> Result<(u64, Inspection), AppError> {
         let mut checking = self.checking("verifying the earlier data");
         let checked = blocking(move || {
             let held = PinnedDatabase::of(file, &bolt)?;
             let inspected = inspect::inspect(&held, held.size(), Length::Exact, &mut checking);
-            inspected.map_err(|error| VerifyError::of(error, &bolt, None))?;
-            Ok::<u64, AppError>(held.size())
+            Ok::<_, AppError>((held.size(), inspected.map_err(|error| VerifyError::of(error, &bolt, None))?))
         });
         checked.await?
     }

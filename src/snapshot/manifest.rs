@@ -62,6 +62,9 @@ pub struct Manifest {
     pub lineage: Vec<MemberIdentity>,
     /// Alarms that were raised, such as `CORRUPT`.
     pub alarms: Vec<String>,
+    /// Whether it has keys below `/registry/`. Earlier versions did not record this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<bool>,
     /// The last time that it was verified.
     pub verification: Option<Verification>,
     pub held: bool,

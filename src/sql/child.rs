@@ -39,10 +39,11 @@ use crate::etcd::binary;
 use crate::host::files::read_small;
 use crate::job::blocking;
 use crate::pki::PkiError;
+use crate::plan::revision::RevisionBump;
 use crate::random::random;
 
-/// How long streams have for their last answer.
-const LAST_ANSWERS: Duration = Duration::from_millis(20);
+/// How long a stop waits for the calls in flight. Streams that are still open then are cut.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the writer may take to end, which includes a checkpoint of the whole log. The launcher kills this process after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long this process has to run before it may replace itself. After an exit, the launcher waits longer each time.
@@ -192,6 +193,9 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
         prepare(&flags, &member)?;
         Engine::open(&member, settings)?
     };
+    if flags.bump_revision_to > engine.header().revision {
+        engine.bump_revision(RevisionBump { by: 1, above: flags.bump_revision_to - 1 }).await?;
+    }
     let (header, took) = (engine.header(), begun.elapsed());
     let loaded: [(&str, &dyn std::fmt::Display); 3] =
         [("revision", &header.revision), ("keys", &engine.key_count()), ("took", &format!("{took:?}"))];
@@ -208,7 +212,7 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
         Member { name: flags.name.clone(), peer_urls: flags.peer_urls.clone(), client_urls: flags.client_urls.clone() };
     let api = Api::new(engine.clone(), limits, one, is_stopping);
     let (client_port, metrics_port) = (api.client_port(flags.concurrent_streams), api.metrics_port());
-    for (listeners, port) in [(&flags.client_listeners, client_port), (&flags.metrics_listeners, metrics_port)] {
+    for (listeners, port) in [(&flags.client_listeners, &client_port), (&flags.metrics_listeners, &metrics_port)] {
         for (is_secure, address) in listeners {
             let listener = TcpListener::bind(address).await.map_err(|source| ChildError::Listen(*address, source))?;
             tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), port.clone()));
@@ -216,8 +220,14 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
     }
     // The launcher looks for this line: etcd serves.
     log(Level::Info, "serving client traffic", &[]);
+    // The engine's tasks keep running meanwhile, because the calls in flight need them.
+    let drained = async {
+        terminated.recv().await;
+        stopping.send_replace(true);
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, client_port.drain()).await;
+    };
     let ended = tokio::select! {
-        _ = terminated.recv() => Ok(()),
+        () = drained => Ok(()),
         refusal = engine.run() => Err(ChildError::Refused(refusal)),
         () = compact_regularly(&engine, flags.compaction) => Ok(()),
         () = peers::connect_to_others(&engine, &flags.tls) => Ok(()),
@@ -226,7 +236,6 @@ async fn serve_until_stopped(flags: Flags) -> Result<(), ChildError> {
     log(Level::Info, "stopping", &[]);
     stopping.send_replace(true);
     if ended.is_ok() {
-        tokio::time::sleep(LAST_ANSWERS).await;
         let _ = tokio::time::timeout(STOP_TIMEOUT, engine.stop()).await;
     }
     ended

@@ -48,6 +48,7 @@ const FLAGS: &[(&str, Use)] = &[
     ("max-concurrent-streams", Used),
     ("watch-progress-notify-interval", Used),
     (SHARED, Used),
+    (BUMP_REVISION_TO, Used),
     ("log-level", Used),
     ("heartbeat-interval", Used),
     ("election-timeout", Used),
@@ -89,6 +90,8 @@ const DEFAULT_CONCURRENT_STREAMS: u32 = 10_000;
 
 /// No flag of an etcd: the file that has the address of the database that this server shares with others.
 pub const SHARED: &str = "shared-datastore-file";
+/// Not a flag of etcd. Before it serves, the server raises its revision to this one and compacts the history.
+pub const BUMP_REVISION_TO: &str = "bump-revision-to";
 
 /// Why the flags cannot be used; the first line is for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,6 +136,8 @@ pub struct Flags {
     pub shared: Option<PathBuf>,
     /// Entries of a shared database until the next image of it.
     pub snapshot_count: i64,
+    /// See [`BUMP_REVISION_TO`]; 0 if it is not given.
+    pub bump_revision_to: i64,
     pub log_level: Level,
     pub heartbeat: Duration,
     pub election: Duration,
@@ -241,6 +246,7 @@ impl Flags {
                 .max(Duration::from_millis(100)),
             shared: file(SHARED),
             snapshot_count: given.parsed("snapshot-count", 10_000)?,
+            bump_revision_to: given.parsed(BUMP_REVISION_TO, 0)?,
             log_level: Level::of(given.text("log-level").unwrap_or("info"))
                 .ok_or_else(|| given.wrong("log-level", "unknown level"))?,
             heartbeat,

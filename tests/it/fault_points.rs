@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::datastore::CONVERTING;
 use crate::kit::files_under;
-use crate::restore::steps::{BUILDING, EXCHANGING, FINISHING, GOING_BACK};
+use crate::restore::steps::{BUILDING, EXCHANGING, FINISHING, GOING_BACK, UNDO_BUMP};
 use crate::snapshot::save::STEPS;
 
 fn text_below(dir: &str) -> String {
@@ -32,11 +32,12 @@ fn each_is_covered_by_a_test() {
     let points = names_after(&source, "faults::point(");
     let steps = names_after(&source, " step(");
     assert!(points.len() >= 20 && steps.len() >= 18, "the names are found otherwise now: {points:?} {steps:?}");
-    let swept: BTreeSet<&str> = [&BUILDING[..], &CONVERTING, &EXCHANGING, &GOING_BACK, &FINISHING, &STEPS]
-        .into_iter()
-        .flatten()
-        .copied()
-        .collect();
+    let swept: BTreeSet<&str> =
+        [&BUILDING[..], &CONVERTING, &EXCHANGING, &GOING_BACK, &FINISHING, &STEPS, &[UNDO_BUMP]]
+            .into_iter()
+            .flatten()
+            .copied()
+            .collect();
     // Named in full, as in `FAILPOINTS`; steps may be in a list that is swept.
     let is_named = |name: &str| tests.contains(&format!("{name}=")) || tests.contains(&format!("\"{name}\""));
     let without: Vec<_> = points.iter().filter(|name| !is_named(name)).collect();

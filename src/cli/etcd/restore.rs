@@ -23,6 +23,7 @@ use crate::job::JobControl;
 use crate::plan::command::Invocation;
 use crate::plan::timeout;
 use crate::plan::vote::Decision;
+use crate::snapshot::kubernetes::STOP_CONTROLLERS;
 use crate::text::{escape_control, format_bytes};
 
 /// How often the server is asked how far it is.
@@ -161,16 +162,6 @@ pub(super) fn run(
         };
         return finish(target, args, progress, &awaited);
     }
-    if let Some(operation) = args.undo.as_ref().filter(|_| !args.dry_run) {
-        confirm::confirm(
-            "Bring the data from before the restore back on all servers, and lose all later writes?",
-            args.yes,
-        )?;
-        if is_undone_before_it_stays(target, operation)? {
-            output::print_stdout("the restore is undone: the servers use the previous data\n")?;
-            return Ok(Exit::Done);
-        }
-    }
     interrupt::explain("nothing was changed");
     let s3: BTreeMap<String, String> = context::cli_overrides(given);
     let snapshot = args.name.as_deref().map(named).transpose()?.unwrap_or_default();
@@ -180,19 +171,28 @@ pub(super) fn run(
         s3: s3.clone(),
         exclude: args.exclude.clone(),
         dry_run,
+        preview: false,
         keep_leases: args.keep_leases,
         skip_hash_check: args.skip_hash_check,
         allow_empty: args.allow_empty,
     };
+    if !args.dry_run {
+        confirm_restore(target, &RestoreRequest { preview: true, ..request(true) }, args.yes)?;
+    }
+    if let Some(operation) = args.undo.as_ref().filter(|_| !args.dry_run) {
+        interrupt::explain("");
+        if is_undone_before_it_stays(target, operation)? {
+            output::print_stdout("the restore is undone: the servers use the previous data\n")?;
+            return Ok(Exit::Done);
+        }
+        interrupt::explain("nothing was changed");
+    }
     if args.dry_run {
         let plan = rehearse(target, &request(true))?;
         if !output::structured(&plan, args.output)? {
             output::print_stdout(&format!("{}nothing was changed\n", describe(&plan)))?;
         }
         return Ok(Exit::Done);
-    }
-    if args.undo.is_none() {
-        confirm::confirm("Restore the snapshot on all servers, and lose all later writes?", args.yes)?;
     }
     let progress = ServersProgress::start(target);
     let plan = start(target, &request(false), invocation)?;
@@ -210,6 +210,24 @@ pub(super) fn run(
         progress,
         &AwaitedRestore { operation: plan.operation, voters: expected, sharing, what, timeout },
     )
+}
+
+fn confirm_restore(target: &ControlTarget, preview: &RestoreRequest, is_confirmed: bool) -> Result<(), AppError> {
+    if !confirm::will_ask(is_confirmed) {
+        return Ok(());
+    }
+    let (plan, question) = if preview.undo.is_some() {
+        // The preview fails while the restore is undecided, but an undo is possible even then.
+        let question = "Bring the data from before the restore back on all servers, and lose all later writes?";
+        (rehearse(target, preview).ok(), question)
+    } else {
+        (Some(rehearse(target, preview)?), "Restore the snapshot on all servers, and lose all later writes?")
+    };
+    if plan.is_some_and(|plan| plan.kubernetes) {
+        let warning = output::wrap_text(&format!("Warning: {STOP_CONTROLLERS}."), 2, output::WIDTH);
+        output::print_stderr(&format!("{warning}\n"));
+    }
+    confirm::confirm(question, false)
 }
 
 /// Lets a server take over a restore that is not decided.
@@ -275,7 +293,8 @@ fn finish(
         output::wrap_text(&shared_summary(&status, awaited), 2, output::WIDTH)
     } else {
         let servers = plural(status.servers.len(), "server");
-        format!("{} on {servers}; the previous data is kept on each of them (quorate status)", awaited.what)
+        let place = if status.servers.len() == 1 { "" } else { " on each of them" };
+        format!("{} on {servers}; the previous data is kept{place} (quorate status)", awaited.what)
     };
     output::print_stdout(&format!("{table}{summary}\n"))?;
     Ok(Exit::Done)

@@ -83,8 +83,8 @@ pub const CLUSTER_RESET_RESTORE_PATH: Spec = spec(
 pub const CLUSTER_RESET_BUMP_REVISION: Spec = spec(
     "cluster-reset-bump-revision",
     OptionKind::Number,
-    "1000000000",
-    "With cluster-reset-restore-path: bump the revision by N and mark everything before as compacted, so that watches and informers re-list; 0: no bump.",
+    "",
+    "For a restore or an undo: bump the revision by N and compact everything before it, so that watchers list their keys again; 0: no bump. By default, the new revision is derived from the clock.",
 );
 
 pub const ETCD_OLD_RETENTION: Spec = spec(

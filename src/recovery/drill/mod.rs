@@ -119,6 +119,7 @@ pub struct Passed {
     pub revision: i64,
     pub keys: u64,
     pub hash_kv: u32,
+    pub has_kubernetes_keys: bool,
     /// How long etcd took to be healthy.
     pub healthy_after: Duration,
     /// How long all of it took.
@@ -161,6 +162,7 @@ impl Drill<'_> {
             revision: built.inspection.revision,
             keys: built.inspection.keys,
             hash_kv: built.inspection.hash_kv,
+            has_kubernetes_keys: built.inspection.has_kubernetes_keys,
             healthy_after: answer.took,
             took: begun.elapsed(),
         })
@@ -187,7 +189,7 @@ impl Drill<'_> {
         let own = Expected { name: spec.name.clone(), peer_url: Addresses::peer_url(self.config) };
         let expected = ExpectedCluster::alone(own.name.clone(), own.peer_url.clone(), String::new());
         let data = ExpectedData::of(&built.inspection, built.size);
-        let input = GateInput { own, expected: &expected, data: Some(&data), size: built.size };
+        let input = GateInput { own, expected: &expected, data: Some(&data), size: built.size, bumped_to: None };
         Ok(gate::verify(&isolated_etcd, self.program, &input, control).await?)
     }
 

@@ -10,6 +10,7 @@ pub mod error;
 mod interrupted;
 mod participants;
 pub mod prepare;
+mod preview;
 pub mod service;
 pub mod sharing;
 pub mod undo;
@@ -35,18 +36,19 @@ use crate::error::{AppError, Code, ErrorReport, system_error};
 use crate::job::{JobControl, blocking, blocking_future};
 use crate::log_failure;
 use crate::plan::restore::check_not_empty;
+use crate::plan::revision::RevisionBump;
 use crate::random;
 use crate::recovery::build::DroppedLeases;
 use crate::recovery::drill::{Drill, Passed};
 use crate::recovery::isolated_etcd::IsolatedEtcdError;
 use crate::recovery::operation::RESERVED_FREE_BYTES;
-use crate::recovery::{identity, stage};
+use crate::recovery::{identity, revision};
 use crate::server::snapshots::manage;
 use crate::server::state::ServerState;
-use crate::snapshot::list;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::locate::{SnapshotLocator, with_rke1_dirs};
 use crate::snapshot::store::select::{Located, log_notice};
+use crate::snapshot::{kubernetes, list};
 
 /// The step of a server that waits for the others.
 const PREPARED: &str = "the new data is prepared";
@@ -123,10 +125,19 @@ async fn coordinate(
         servers: roles,
         dropped: DroppedLeases::default(),
         notes: note.into_iter().chain(for_others).collect(),
+        kubernetes: false,
         sharing,
     };
     let is_undo = request.undo.is_some();
     let keeps_leases = request.keep_leases || is_undo;
+    if request.is_preview() {
+        let is_kubernetes = if is_undo {
+            preview::serves_kubernetes(state).await
+        } else {
+            preview::is_kubernetes_snapshot(path, manifest.as_ref()).await?
+        };
+        return Ok(with_warning(plan, is_kubernetes));
+    }
     if request.dry_run {
         let passed =
             drill(state, (&path, manifest.as_ref()), (is_undo || request.skip_hash_check, job), progress).await?;
@@ -135,9 +146,10 @@ async fn coordinate(
         let dropped = prepare::dropped_leases(&path, keeps_leases, job).await?;
         plan.notes.extend(dropped.note());
         let keys = passed.keys.saturating_sub(dropped.keys);
-        return Ok(RestorePlan { revision: passed.revision, keys, dropped, ..plan });
+        let plan = RestorePlan { revision: passed.revision, keys, dropped, ..plan };
+        return Ok(with_warning(plan, passed.has_kubernetes_keys));
     }
-    let data = state.context.data.clone();
+    let bump = revision_bump(state, manifest.as_ref()).await?;
     let no_random = || system_error("get random numbers");
     let order = PrepareRequest {
         operation: random::random::<16>().map(hex::encode).map_err(no_random())?,
@@ -149,36 +161,57 @@ async fn coordinate(
         drop_leases: !keeps_leases,
         allow_empty: request.allow_empty,
         size,
-        bump: state.context.config.cluster_reset_bump_revision,
-        above: blocking(move || stage::revision_in_use(&data)).await?,
+        bump: bump.by,
+        above: bump.above,
         members,
         servers,
         cluster_token: random::cluster_token().map_err(no_random())?,
     };
-    let operation = order.operation.clone();
-    let offered = OfferedSnapshot { operation: operation.clone(), path: path.clone() };
+    let built = begin(state, &order, &path, job, progress).await?;
+    plan.operation = Some(order.operation);
+    plan.notes.extend(built.dropped.note());
+    let plan = RestorePlan { revision: built.revision, keys: built.keys, dropped: built.dropped, ..plan };
+    Ok(with_warning(plan, built.has_kubernetes_keys))
+}
+
+/// Prepares the data on all servers and then stops their etcds. After a failure, the prepared data is discarded.
+async fn begin(
+    state: &Arc<ServerState>,
+    order: &PrepareRequest,
+    path: &Path,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<PreparedServer, AppError> {
+    let offered = OfferedSnapshot { operation: order.operation.clone(), path: path.to_path_buf() };
     *state.restore.offered.lock() = Some(offered);
     let begun = async {
-        let built = prepare_all(state, &order, &path, job, progress).await?;
+        let built = prepare_all(state, order, path, job, progress).await?;
         if job.is_cancelled() {
             return Err(IsolatedEtcdError::Cancelled.into());
         }
-        stop_all(&state.restore, &order).await?;
+        stop_all(&state.restore, order).await?;
         Ok::<_, AppError>(built)
     };
     let begun = begun.await;
     *state.restore.offered.lock() = None;
-    match begun {
-        Ok(built) => {
-            plan.operation = Some(operation);
-            plan.notes.extend(built.dropped.note());
-            Ok(RestorePlan { revision: built.revision, keys: built.keys, dropped: built.dropped, ..plan })
-        }
-        Err(failure) => {
-            discard_all(&state.restore, &order).await;
-            Err(failure)
-        }
+    if begun.is_err() {
+        discard_all(&state.restore, order).await;
     }
+    begun
+}
+
+fn with_warning(mut plan: RestorePlan, is_kubernetes: bool) -> RestorePlan {
+    plan.kubernetes = is_kubernetes;
+    plan.notes.extend(is_kubernetes.then(|| kubernetes::STOP_CONTROLLERS.to_owned()));
+    plan
+}
+
+/// The coordinator chooses the bump for all servers, whatever their clocks and versions are.
+async fn revision_bump(state: &ServerState, manifest: Option<&Manifest>) -> Result<RevisionBump, AppError> {
+    let data = state.context.data.clone();
+    let in_use = blocking(move || revision::revision_in_use(&data)).await?;
+    let known = manifest.map_or(in_use, |manifest| manifest.revision.max(in_use));
+    Ok(RevisionBump::choose(state.context.config.revision_bump(), known, clock::now()))
 }
 
 /// Refuses the restore if a server is known to lack the disk space for it.
@@ -202,6 +235,9 @@ async fn source(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<(PathBuf, Option<Manifest>), AppError> {
+    if request.undo.is_some() && request.is_preview() {
+        return Ok((PathBuf::new(), None));
+    }
     if let Some(operation) = &request.undo {
         return Ok((undo::source(&state.restore, operation, job, progress).await?, None));
     }
@@ -271,7 +307,7 @@ async fn prepare_all(
             node: node.clone(),
             report: Box::new(ErrorReport::of(&failure)),
         });
-        if prepared? != own {
+        if (PreparedServer { has_kubernetes_keys: own.has_kubernetes_keys, ..prepared? }) != own {
             return Err(RestoreRefusal::DataDiffers { node }.into());
         }
     }
@@ -331,6 +367,12 @@ async fn find(
         Located::Local(path) => {
             let manifest = list::at(&path).and_then(|listed| listed.manifest);
             (path, manifest)
+        }
+        // The manifest spares a preview the download.
+        Located::Remote(there)
+            if request.is_preview() && there.manifest().is_some_and(|found| found.kubernetes.is_some()) =>
+        {
+            (there.url().into(), there.manifest().cloned())
         }
         Located::Remote(there) => {
             let downloads = context.data.downloads();

@@ -105,7 +105,7 @@ async fn build(
     progress: &ProgressReporter,
 ) -> Result<PreparedServer, AppError> {
     let context = &service.context;
-    let config = Config { cluster_reset_bump_revision: order.bump, ..context.config.clone() };
+    let config = Config { cluster_reset_bump_revision: order.bump, bumps_by_clock: false, ..context.config.clone() };
     // The data in use is kept as it is, and clients and servers keep their certificates.
     let options = ResetOptions {
         no_pre_restore_snapshot: true,
@@ -168,5 +168,6 @@ async fn build(
         keys: data.map_or(0, |data| data.keys),
         hash_kv: data.map_or(0, |data| data.hash_kv),
         dropped: prepared.report.dropped,
+        has_kubernetes_keys: prepared.report.has_kubernetes_keys,
     })
 }

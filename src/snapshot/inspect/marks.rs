@@ -143,6 +143,8 @@ pub struct Inspection {
     /// Alarms, such as `NOSPACE`.
     pub alarms: Vec<String>,
     pub auth_enabled: bool,
+    /// A key below `/registry/` is in the database or in its history.
+    pub has_kubernetes_keys: bool,
     pub members: Vec<u64>,
     pub consistent_index: u64,
     /// Bytes of a page.

@@ -73,6 +73,7 @@ pub(crate) fn inspect_within<I: ReadAt + ?Sized>(
     records.resolve();
     marks.check(&found, records.last())?;
     let mut notify = |read| progress(pages.used_pages + read, all_pages);
+    let has_kubernetes_keys = records.has_kubernetes_keys;
     let counted = records.count(&database, &marks, &keys, &mut notify)?;
     Ok(Inspection {
         revision: counted.revision,
@@ -80,6 +81,7 @@ pub(crate) fn inspect_within<I: ReadAt + ?Sized>(
         keys: counted.keys.saturating_sub(counted.own_keys),
         own_keys: counted.own_keys,
         hash_kv: counted.hash_kv,
+        has_kubernetes_keys,
         storage_version: marks.storage_version.clone(),
         consistent_index: marks.consistent_index,
         page_size: database.meta().page_size,

@@ -52,6 +52,7 @@ pub(super) struct Records {
     settled: u64,
     settled_keys: u64,
     has_raise: bool,
+    pub(super) has_kubernetes_keys: bool,
     own: OwnKeyCounter,
     /// The first deletion before the last compaction that was not removed.
     early_deletion: Option<u64>,
@@ -75,6 +76,7 @@ impl Records {
             settled: 0,
             settled_keys: 0,
             has_raise: false,
+            has_kubernetes_keys: false,
             own: OwnKeyCounter::default(),
             early_deletion: None,
             old_all: Sum::over(KEY),
@@ -169,6 +171,7 @@ impl Records {
         }
         self.old += u64::from(is_old);
         self.has_raise |= record.is_revision_bump();
+        self.has_kubernetes_keys |= record.key.starts_with(crate::snapshot::kubernetes::PREFIX.as_bytes());
         self.own.changed(record.key, record.is_put());
         self.last = record.revision;
         self.place += 1;

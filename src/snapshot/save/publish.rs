@@ -72,6 +72,7 @@ pub(super) fn write_manifest(
         cluster_id: facts.cluster_id.clone(),
         lineage: request.lineage.clone(),
         alarms: facts.alarms.clone(),
+        kubernetes: Some(inspection.has_kubernetes_keys),
         verification: Some(Verification {
             status: SnapshotStatus::Good.into(),
             at: clock::rfc3339(clock::now()),

@@ -317,6 +317,25 @@ impl<'w> Batch<'w> {
         Ok(())
     }
 
+    /// Continues at a later revision, with the empty record that `etcdutl snapshot restore --bump-revision` writes.
+    pub(super) fn skip_to(&mut self, revision: i64) -> Done<()> {
+        if revision <= self.revision {
+            return Err(Refusal::Compacted);
+        }
+        let (id, kind) = (self.next_row, Kind::Bump);
+        let row = Row { id, revision, sub: 0, kind, created: 0, version: 0, lease: 0, key: b"", value: b"" };
+        self.store(|connection| store::insert(connection, &row))?;
+        if let Some(draft) = &mut self.draft {
+            draft.change(&row.change());
+        }
+        self.next_row += 1;
+        let key = self.shared.index_mut().push(b"", Version::of(&row, 0));
+        self.undo.push(Undo::Version(key));
+        self.revision = revision;
+        self.changes.push(Arc::new(Change { revision, events: Vec::new() }));
+        Ok(())
+    }
+
     /// Sets or removes a pair of another bucket, on all servers.
     fn set_pair(&mut self, pair: Pair<'_>) -> Done<()> {
         let name = pair.bucket.name();
@@ -676,6 +695,9 @@ impl Batch<'_> {
         let revision = change.record.revision.main;
         if revision > self.revision + 1 {
             self.end_revision();
+        }
+        if change.record.is_revision_bump() && revision > self.revision {
+            return self.skip_to(revision);
         }
         if revision != self.revision + 1 {
             return Err(DatabaseError::from(Malformed).into());

@@ -13,6 +13,7 @@ use tokio::sync::MutexGuard;
 use super::handle::Engine;
 use super::refusal::Refusal;
 use crate::boltdb::keyspace;
+use crate::plan::revision::RevisionBump;
 use crate::sql::log::{Level, log};
 use crate::sql::store;
 
@@ -33,6 +34,17 @@ impl Engine {
             drop(self.remove_compacted_rows().await?);
         }
         scheduled
+    }
+
+    /// Skips revisions and compacts the history, so that a watch from any earlier revision is refused. Returns the new
+    /// revision.
+    pub async fn bump_revision(&self, bump: RevisionBump) -> Result<i64, Refusal> {
+        self.write(move |batch| {
+            let revision = bump.apply(batch.current_header().revision).map_err(|_| Refusal::FutureRevision)?;
+            batch.skip_to(revision)?;
+            batch.schedule_compaction(revision)
+        })
+        .await
     }
 
     /// Deletes the rows of each compaction, whichever server or process scheduled it. Never returns.

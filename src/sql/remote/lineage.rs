@@ -10,6 +10,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::tables::Position;
+use crate::plan::restore::DEFAULT_REVISION_BUMP;
 use crate::sql::store;
 
 /// Buckets in `state.db`. Snapshots leave them out, because etcd does not have them.
@@ -118,8 +119,11 @@ impl Lineage {
                 match copy.lineage.marks.iter().filter_map(shared).max() {
                     // The lost entries only renewed or granted leases.
                     Some(fork) if fork.revision == copy.revision => CopyVerdict::Contained,
-                    Some(fork) => CopyVerdict::Ahead(copy.revision.abs_diff(fork.revision)),
-                    None => CopyVerdict::Ahead(0),
+                    // A larger difference comes from a bump, and says nothing about the number of writes.
+                    Some(fork) if copy.revision.abs_diff(fork.revision) < DEFAULT_REVISION_BUMP => {
+                        CopyVerdict::Ahead(copy.revision.abs_diff(fork.revision))
+                    }
+                    _ => CopyVerdict::Ahead(0),
                 }
             }
         }

@@ -54,8 +54,16 @@ struct LastBeat {
 #[derive(Debug, Default)]
 pub struct Observer {
     beats: HashMap<u64, LastBeat>,
-    /// What another process last wrote into this server's row, and how many looks in a row have found that.
-    impostor: Option<(Facts, u32)>,
+    impostor: Option<Impostor>,
+}
+
+/// Another process that writes into this server's row.
+#[derive(Debug)]
+struct Impostor {
+    facts: Facts,
+    beat: i64,
+    /// How many looks in a row have found a new heartbeat of it.
+    sightings: u32,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -70,19 +78,33 @@ impl Observer {
     /// The client URL of another running server with this server's ID, as after a data directory was copied.
     #[must_use]
     pub fn clone_url(&self) -> Option<String> {
+        self.clone_facts()?.client_urls.first().cloned()
+    }
+
+    /// Like [`Self::clone_url`], but only if this server has to stop. The server that started later stops, unless the
+    /// other one is of an earlier version, which never does.
+    #[must_use]
+    pub fn senior_clone_url(&self, own: &Facts) -> Option<String> {
+        let other = self.clone_facts()?;
+        let is_junior = (own.since, &own.forward_key) > (other.since, &other.forward_key);
+        (is_junior || other.forward_key.is_empty()).then(|| other.client_urls.first().cloned().unwrap_or_default())
+    }
+
+    fn clone_facts(&self) -> Option<&Facts> {
         /// The row is from an earlier run at the first look, and can be again after a failover.
         const SIGHTINGS: u32 = 3;
-        let (facts, _) = self.impostor.as_ref().filter(|(_, sightings)| *sightings >= SIGHTINGS)?;
-        facts.client_urls.first().cloned()
+        self.impostor.as_ref().filter(|impostor| impostor.sightings >= SIGHTINGS).map(|impostor| &impostor.facts)
     }
 
     pub fn look(&mut self, own: &Server, rows: Vec<ServerRow>, now: Instant) -> Observation {
         let (mut live, mut forgotten) = (vec![own.clone()], Vec::new());
-        let own_row =
-            rows.iter().find(|row| row.id == own.id).and_then(|row| serde_json::from_slice::<Facts>(&row.facts).ok());
-        let sightings = self.impostor.take().map_or(1, |(_, sightings)| sightings.saturating_add(1));
-        self.impostor =
-            own_row.filter(|facts| facts.forward_key != own.facts.forward_key).map(|facts| (facts, sightings));
+        let previous = self.impostor.take();
+        self.impostor = rows.iter().find(|row| row.id == own.id).and_then(|row| {
+            let facts = serde_json::from_slice::<Facts>(&row.facts).ok()?;
+            let earlier = previous.filter(|previous| previous.beat < row.beat).map_or(0, |previous| previous.sightings);
+            let impostor = Impostor { facts, beat: row.beat, sightings: earlier.saturating_add(1) };
+            Some(impostor).filter(|impostor| impostor.facts.forward_key != own.facts.forward_key)
+        });
         self.beats.retain(|id, _| rows.iter().any(|row| row.id == *id));
         for ServerRow { id, beat, facts } in rows.into_iter().filter(|row| row.id != own.id) {
             let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now });
@@ -138,19 +160,30 @@ pub fn differing(live: &[Server], own: u64) -> Vec<String> {
 
 /// Watches the heartbeats for a few seconds, and returns the names of the other servers that are running.
 pub async fn running_besides(tables: &mut dyn Tables, name: &str) -> Outcome<Vec<String>> {
+    running(tables, |facts| facts.name != name).await
+}
+
+/// Like [`running_besides`], for the servers whose version cannot apply an entry that bumps the revision. Those are the
+/// versions that do not accept forwarded writes.
+pub async fn running_earlier_versions(tables: &mut dyn Tables) -> Outcome<Vec<String>> {
+    running(tables, |facts| facts.forward_key.is_empty()).await
+}
+
+async fn running(tables: &mut dyn Tables, is_wanted: impl Fn(&Facts) -> bool) -> Outcome<Vec<String>> {
     /// Earlier versions send a heartbeat every five seconds.
     const CHECKS: u32 = 13;
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-    let name_of = |row: &ServerRow| serde_json::from_slice::<Facts>(&row.facts).unwrap_or_default().name;
+    let facts_of = |row: &ServerRow| serde_json::from_slice::<Facts>(&row.facts).unwrap_or_default();
     let before = tables.servers().await?;
-    let others = before.iter().filter(|row| name_of(row) != name).count();
+    let candidates = before.iter().map(facts_of).filter(&is_wanted).count();
     let mut running = Vec::new();
     for _ in 0..CHECKS {
-        if running.len() >= others {
+        if running.len() >= candidates {
             break;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
-        running = tables.servers().await?.iter().filter(|row| !before.contains(row)).map(name_of).collect();
+        let changed = tables.servers().await?.into_iter().filter(|row| !before.contains(row));
+        running = changed.map(|row| facts_of(&row)).filter(&is_wanted).map(|facts| facts.name).collect();
     }
     Ok(running)
 }
@@ -194,11 +227,16 @@ mod tests {
         let facts =
             Facts { forward_key: "other".into(), client_urls: vec!["https://clone".into()], ..Facts::default() };
         let (clone, mut observer) = (Server { id: 1, facts }, Observer::default());
-        let reported = [&clone, &own, &clone, &clone, &clone, &own].map(|writer| {
-            observer.look(&own, vec![row(writer, 0)], clock::monotonic());
+        let rows = [(&clone, 1), (&own, 2), (&clone, 3), (&clone, 3), (&clone, 4), (&clone, 5)];
+        let reported = rows.map(|(writer, beat)| {
+            observer.look(&own, vec![row(writer, beat)], clock::monotonic());
             observer.clone_url().is_some()
         });
-        assert_eq!(reported, [false, false, false, false, true, false]);
+        assert_eq!(reported, [false, false, false, false, false, true]);
+        let stops = |since, key: &str| {
+            observer.senior_clone_url(&Facts { since, forward_key: key.into(), ..Facts::default() }).is_some()
+        };
+        assert_eq!([stops(0, "a"), stops(0, "z"), stops(1, "a"), stops(-1, "z")], [false, true, true, false]);
     }
 
     #[test]

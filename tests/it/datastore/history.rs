@@ -10,6 +10,7 @@ use quorate::error::Code;
 use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all, start_two};
 use crate::kit::database::{Database, Kind, Proxy, Setup};
 use crate::kit::{Etcd, Node, Ports, Timed, eventually};
+use crate::restore::revisions::{assert_watcher_relists, write};
 
 on_newest! {
     server_stops_when_another_has_written_over_its_lost_entry
@@ -108,6 +109,7 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     let mut standby = primary.standby(ports.base + 1);
     standby.crash();
     ahead.access().put_value("lost", "acknowledged").unwrap();
+    let seen = ahead.status_revision();
     let frozen = Pid::from_raw(ahead.signal_child(Signal::SIGSTOP));
     primary.crash();
     standby.begin();
@@ -123,6 +125,8 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     ahead.run_server_with(&["--cluster-reset"]).fails(Code::NewerDataElsewhere, &["--rejoin", "--force"]);
     ahead.run_server_with(&["--rejoin"]).succeeds();
     ahead.start_ready();
+    // The other server applied the bump while it was serving.
+    assert_watcher_relists(behind, seen);
     have_the_same(ahead, behind);
     assert_eq!((value(ahead, "lost"), value(ahead, "later/4")), (String::new(), "1".to_owned()));
     let [old] = &ahead.retire()[..] else { panic!("{:?}", ahead.retire()) };
@@ -131,6 +135,7 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     assert_eq!(value(behind, "lost"), "acknowledged");
 
     // Returning to the old copy would drop the later writes of all servers.
+    let seen = write(ahead, "last");
     ahead.stop();
     ahead.run_server_with(&["--undo-reset"]).fails(Code::NewerDataElsewhere, &["copy-back", "--force"]);
     ahead.run_server_with(&["--undo-reset", "--force"]).succeeds();
@@ -138,6 +143,7 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     for node in [&*ahead, &*behind] {
         node.hint(Code::WritesNotInCluster, "etcd-old-");
         assert_eq!(count_keys(node, "later/"), 0);
+        assert_watcher_relists(node, seen);
     }
     nodes.iter_mut().for_each(Node::stop);
 }
@@ -304,7 +310,7 @@ fn copies_that_differ_are_reported_and_replaced() {
 }
 
 #[test]
-fn copied_data_directory_is_reported() {
+fn one_of_two_servers_with_the_same_data_directory_stops() {
     let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n1"].map(|name| server(&database, name, TOKEN));
@@ -314,10 +320,26 @@ fn copied_data_directory_is_reported() {
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
     start_all(&mut nodes);
-    nodes[0].hint(Code::MemberCloned, "data directory");
-    nodes[1].stop();
-    nodes[0].wait_resolved(Code::MemberCloned);
+    crate::cluster::clones::assert_one_stops(&mut nodes);
+}
+
+#[test]
+fn accepting_a_dump_raises_the_revision_even_on_a_new_server() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
+    nodes[0].start_ready();
+    let (dump, mut seen) = (database.dump("cluster"), write(&nodes[0], "lost"));
     nodes[0].stop();
+    for node in &mut nodes {
+        database.load_dump("cluster", &dump);
+        node.run_server_with(&["--rejoin"]).succeeds();
+        node.start_ready();
+        assert_eq!(count_keys(node, "lost"), 0);
+        assert_watcher_relists(node, seen);
+        seen = write(node, "lost");
+        node.stop();
+    }
 }
 
 /// The old primary was not fenced, and is the first host in the endpoint.

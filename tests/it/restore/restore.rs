@@ -32,7 +32,7 @@ mod cases {
         restore(&node, &name, &[]).fails(Code::DataDirInUse, &[&node.launcher_pid().to_string()]);
         node.stop();
         let etcd_before = crate::restore::everything(&node.etcd_dir());
-        let ran = restore(&node, &name, &[]);
+        let ran = restore(&node, &name, &["--cluster-reset-bump-revision=1000000000"]);
         restored(&ran);
         // Above the revision in use; the gate writes and deletes a key.
         let (revision, raised) = (format!(" {} ", first + 5), format!(" {} ", first + 1_000_000_008));
@@ -323,7 +323,7 @@ fn a_dry_run_says_it_all_and_touches_nothing() {
         .fails(Code::DataDirInUse, &[&node.launcher_pid().to_string()]);
     node.stop();
     let before = crate::restore::everything(&node.data_dir);
-    let ran = restore(&node, &name, &["--dry-run"]);
+    let ran = restore(&node, &name, &["--dry-run", "--cluster-reset-bump-revision=1000000000"]);
     let (revision, raised) = (format!(" {}, ", first + 1), format!(" {}\n", first + 1_000_000_001));
     for fact in ["keys ", " 1\n", &revision, &raised, "etcd-old-"] {
         assert!(ran.succeeds().contains(fact), "{fact}: {ran:?}");

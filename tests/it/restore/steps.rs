@@ -101,6 +101,7 @@ fn sweep(steps: &[&str], fault: &str) {
 
 pub const BUILDING: [&str; 3] = ["copy", "edited", "built"];
 pub const EXCHANGING: [&str; 6] = ["old_aside", "new_in_place", "exchanged", "swapped", "gate", "verified"];
+pub const UNDO_BUMP: &str = "bump";
 pub const GOING_BACK: [&str; 3] = ["new_back", "old_back", "tidy"];
 pub const FINISHING: [&str; 8] = ["committed", "label", "name", "remember", "identity", "token", "flag", "tidy"];
 
@@ -217,6 +218,7 @@ fn an_undoing_fails_or_is_killed() {
         "new_in_place",
         "exchanged",
         "swapped",
+        UNDO_BUMP,
         "verified",
         "committed",
         "label",

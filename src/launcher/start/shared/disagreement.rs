@@ -3,7 +3,7 @@
 
 use super::access::{self, Database, SharedError, catch_up, cluster_in, on_copy, open_copy, read_seals};
 use crate::config::Config;
-use crate::datadir::{DataDir, SQLITE_FILE};
+use crate::datadir::DataDir;
 use crate::durable;
 use crate::error::{AppError, ErrorReport, diagnostic};
 use crate::etcd::settings::Addresses;
@@ -11,19 +11,18 @@ use crate::job::blocking;
 use crate::log_failure;
 use crate::pki;
 use crate::plan::command::{Invocation, listed, service};
-use crate::plan::restore::{RetiredReason, lacking};
-use crate::recovery::report::{RecoveryReport, ResetOptions};
+use crate::plan::restore::RetiredReason;
+use crate::recovery::report::ResetOptions;
 use crate::recovery::retired;
 use crate::shell;
 use crate::sql::engine::refusal::Refusal;
 use crate::sql::remote::copy::{self, CopySpec, Standing};
 use crate::sql::remote::error::DatabaseError;
-use crate::sql::remote::lineage::CopyVerdict;
-use crate::sql::remote::{servers, set_aside};
+use crate::sql::remote::servers;
 use crate::sql::store::StoreError;
 
 #[derive(Debug, thiserror::Error)]
-enum SharedRefusal {
+pub(super) enum SharedRefusal {
     #[error("no reset is needed: the database has everything that this server has. Nothing was changed")]
     NothingToReset(Invocation),
     #[error(
@@ -195,43 +194,4 @@ pub(in crate::launcher) async fn prepare_to_leave(
             Err(ErrorReport { next: Some(next), ..failure }.into())
         }
     }
-}
-
-/// `--rejoin`: retires this server's copy, and replaces it with a copy of what the database has.
-pub(in crate::launcher) async fn accept_database(
-    config: &Config,
-    data: &DataDir,
-    is_dry_run: bool,
-) -> Result<RecoveryReport, AppError> {
-    let (database, member) = (access::database(config)?, data.etcd_member());
-    if cluster_in(&database).await?.is_none() {
-        return Err(SharedRefusal::Empty(config.invocation.clone()).into());
-    }
-    let serving = vec![format!("the cluster in the database at {}", database.place())];
-    let mut report =
-        RecoveryReport { is_rejoin: true, serving, datastore: database.datastore(), ..RecoveryReport::default() };
-    if is_dry_run || !member.join(SQLITE_FILE).exists() {
-        return Ok(report);
-    }
-    let replaced = async {
-        let old = copy::history(&member).ok();
-        // Until the two have been compared, the old copy counts as having writes of its own.
-        let kept = set_aside::keep(&member, database.datastore(), CopyVerdict::Ahead(0))?;
-        catch_up(config, data, &database).await?;
-        let new = copy::history(&member)?;
-        let verdict = old.map_or(CopyVerdict::Damaged, |old| new.judge(&old));
-        if verdict == CopyVerdict::Unrelated {
-            // The next start must use the token to get the other cluster's certificates.
-            set_aside::discard(&member)?;
-            database.datastore().mark().map(|mark| durable::remove_file(&member.join(mark))).transpose()?;
-            return Ok(CopyVerdict::Ahead(0));
-        }
-        set_aside::record_verdict(&kept, verdict)?;
-        Ok(verdict)
-    };
-    if let CopyVerdict::Ahead(writes) = on_copy(data, replaced).await? {
-        report.notes.push(format!("the data here has {} that the database does not have", lacking(writes)));
-    }
-    report.old = retired::list(data).into_iter().next().map(|old| old.path);
-    Ok(report)
 }

@@ -1,0 +1,91 @@
+//! `--rejoin` on a shared database: retires this server's copy, and replaces it with a copy of what the database has.
+//!
+//! Clients may have seen revisions that the database has lost, so the revision is bumped. The bump is an ordinary
+//! journal entry, so other servers can keep serving.
+
+use std::path::Path;
+
+use super::access::{self, Database, SharedError, catch_up, cluster_in, on_copy, open_copy};
+use super::disagreement::SharedRefusal;
+use crate::clock;
+use crate::config::Config;
+use crate::datadir::{DataDir, SQLITE_FILE};
+use crate::durable;
+use crate::error::AppError;
+use crate::plan::restore::lacking;
+use crate::plan::revision::{RESTART_WATCHERS, RevisionBump};
+use crate::recovery::report::RecoveryReport;
+use crate::recovery::retired;
+use crate::recovery::revision::revision_in_use;
+use crate::sql::remote::copy;
+use crate::sql::remote::lineage::CopyVerdict;
+use crate::sql::remote::{servers, set_aside};
+
+pub(in crate::launcher) async fn accept_database(
+    config: &Config,
+    data: &DataDir,
+    is_dry_run: bool,
+) -> Result<RecoveryReport, AppError> {
+    let (database, member) = (access::database(config)?, data.etcd_member());
+    if cluster_in(&database).await?.is_none() {
+        return Err(SharedRefusal::Empty(config.invocation.clone()).into());
+    }
+    let serving = vec![format!("the cluster in the database at {}", database.place())];
+    let mut report =
+        RecoveryReport { is_rejoin: true, serving, datastore: database.datastore(), ..RecoveryReport::default() };
+    if is_dry_run {
+        return Ok(report);
+    }
+    let has_copy = member.join(SQLITE_FILE).exists();
+    // An earlier attempt may have retired the copy before it could bump the revision.
+    let retired = retired::list(data).into_iter().next().and_then(|old| old.revision).unwrap_or(0);
+    let seen = revision_in_use(data).max(retired);
+    let replaced = async {
+        let old = copy::history(&member).ok();
+        let seen = old.as_ref().map_or(seen, |old| old.revision.max(seen));
+        // Until the two have been compared, the old copy counts as having writes of its own.
+        let kept =
+            has_copy.then(|| set_aside::keep(&member, database.datastore(), CopyVerdict::Ahead(0))).transpose()?;
+        catch_up(config, data, &database).await?;
+        let new = copy::history(&member)?;
+        let verdict = old.map_or(CopyVerdict::Damaged, |old| new.judge(&old));
+        if let Some(kept) = kept.filter(|_| verdict != CopyVerdict::Unrelated) {
+            set_aside::record_verdict(&kept, verdict)?;
+        }
+        match verdict {
+            CopyVerdict::Unrelated => report.notes.push(RESTART_WATCHERS.into()),
+            CopyVerdict::Contained if seen <= new.revision => {}
+            _ => {
+                let bump = RevisionBump::choose(config.revision_bump(), seen.max(new.revision), clock::now());
+                report.notes.push(bump_revision(&member, &database, bump).await?);
+            }
+        }
+        if verdict == CopyVerdict::Unrelated || !has_copy {
+            // The next start must use the token to get the cluster's certificates.
+            set_aside::discard(&member)?;
+            database.datastore().mark().map(|mark| durable::remove_file(&member.join(mark))).transpose()?;
+        }
+        Ok(if verdict == CopyVerdict::Unrelated { CopyVerdict::Ahead(0) } else { verdict })
+    };
+    if let CopyVerdict::Ahead(writes) = on_copy(data, replaced).await? {
+        report.notes.push(format!("the data here has {} that the database does not have", lacking(writes)));
+    }
+    report.old = retired::list(data).into_iter().next().filter(|_| has_copy).map(|old| old.path);
+    Ok(report)
+}
+
+/// Bumps the revision for all servers if that is possible, and returns a note for the operator.
+async fn bump_revision(member: &Path, database: &Database, bump: RevisionBump) -> Result<String, SharedError> {
+    if bump.is_none() {
+        return Ok(RESTART_WATCHERS.into());
+    }
+    let outdated = servers::running_earlier_versions(&mut *database.clone().tables()).await?;
+    if !outdated.is_empty() {
+        let outdated = outdated.join(", ");
+        return Ok(format!("an earlier version of quorate is running on {outdated}, so {RESTART_WATCHERS}"));
+    }
+    let engine = open_copy(member, database).await?;
+    let revision = engine.bump_revision(bump).await;
+    engine.stop().await;
+    Ok(format!("the revision is bumped to {}, so that watchers list their keys again", revision?))
+}

@@ -1,0 +1,102 @@
+//! Finds the revisions that clients may have seen, and bumps the revision of data that replaces them.
+
+use crate::boltdb::edit::{EditError, Editor};
+use crate::boltdb::keyspace;
+use crate::clock;
+use crate::datadir::{DataDir, Datastore};
+use crate::datastore;
+use crate::durable::DirError;
+use crate::error::AppError;
+use crate::plan::restore::DEFAULT_REVISION_BUMP;
+use crate::plan::revision::RevisionBump;
+use crate::recovery::build::{self, BuildError};
+use crate::recovery::gate::GateError;
+use crate::recovery::journal::{OperationKind, step};
+use crate::recovery::operation::Operation;
+use crate::snapshot::verify::VerifyError;
+use crate::sql::store::StoreError;
+
+impl Operation<'_> {
+    /// Returns the bump for new data with this revision. A reset needs one only if clients may have seen later revisions.
+    ///
+    /// # Errors
+    /// If a migration would carry lost SQLite commits into another datastore unnoticed.
+    pub(crate) fn revision_bump(
+        &self,
+        kind: OperationKind,
+        revision: i64,
+        notes: &mut Vec<String>,
+    ) -> Result<RevisionBump, AppError> {
+        let known = revision.max(self.above.unwrap_or_else(|| revision_in_use(self.data)));
+        let (configured, now) = (self.config.revision_bump(), clock::now());
+        if matches!(kind, OperationKind::Restore | OperationKind::Undo) {
+            return Ok(RevisionBump::choose(configured, known, now));
+        }
+        if kind == OperationKind::Reset && self.may_drop_shared_writes()? {
+            return Ok(RevisionBump::choose(configured, known, now));
+        }
+        let Some(member) = self.data.open_member()? else { return Ok(RevisionBump::NONE) };
+        let Some(mismatch) = datastore::log_mismatch(&member)? else { return Ok(RevisionBump::NONE) };
+        if kind == OperationKind::Migration {
+            return Err(StoreError::Log { member: self.data.etcd_member(), mismatch }.into());
+        }
+        notes.push(format!(
+            "{mismatch}. The older state is accepted, and the revision is bumped so that it does not go back"
+        ));
+        Ok(RevisionBump::choose(configured.map(|by| by.max(DEFAULT_REVISION_BUMP)), known, now))
+    }
+
+    /// Whether the shared database or another of its servers may have writes that this server's copy lacks.
+    fn may_drop_shared_writes(&self) -> Result<bool, AppError> {
+        if !self.data.datastore().is_some_and(Datastore::is_shared) {
+            return Ok(false);
+        }
+        let record = crate::cluster::file::load(self.data)?;
+        Ok(self.options.force || record.is_none_or(|record| record.member_count() != 1))
+    }
+}
+
+/// The newest revision that clients of this server may have seen, as far as the database in use and the record of the
+/// cluster know it; 0 if neither can be read. There may be newer ones, but far fewer than a bump skips.
+pub(crate) fn revision_in_use(data: &DataDir) -> i64 {
+    let recorded = crate::cluster::file::load(data).ok().flatten().map_or(0, |record| record.revision);
+    revision_of_data(data).max(recorded)
+}
+
+fn revision_of_data(data: &DataDir) -> i64 {
+    if data.datastore().is_some_and(|found| !found.is_etcd()) {
+        return data.open_member().ok().flatten().and_then(|member| datastore::sqlite_revision(&member)).unwrap_or(0);
+    }
+    let Some(database) = data.bolt().ok().flatten() else { return 0 };
+    // A running etcd may overwrite the pages that are being read.
+    (0..10).find_map(|_| build::last_revision(&database).ok()).unwrap_or(0)
+}
+
+/// Moves the database of a stopped etcd to the revision `target`, in one transaction, and schedules a compaction there.
+///
+/// The database must have reached `applied`, the revision at the end of etcd's log. Entries that etcd applied after the
+/// bump would get other revisions than clients were told, and their comparisons could have other results.
+pub(super) fn bump_etcd_in_place(data: &DataDir, applied: i64, target: i64) -> Result<(), AppError> {
+    let path = data.etcd_bolt();
+    let missing = || DirError::Missing(path.clone());
+    let snap = data.open_member()?.ok_or_else(missing)?.open_dir("snap")?.ok_or_else(missing)?;
+    let file = snap.file_to_change("db")?.ok_or_else(missing)?;
+    let stored = build::last_revision(&file).map_err(|error| VerifyError::of(error, &path, None))?;
+    if stored < applied {
+        let (found, expected) = (stored.to_string(), applied.to_string());
+        return Err(GateError::Mismatch { what: "the stored revision", found, expected }.into());
+    }
+    step("bump", "bump the revision of", &path)?;
+    let mark = keyspace::revision_key(target).to_vec();
+    let bump = || {
+        let mut editor = Editor::open(&file)?;
+        editor.bucket(b"meta")?.insert(b"scheduledCompactRev".to_vec(), mark.clone());
+        editor.append(b"key", [(mark.clone(), Vec::new())])?;
+        editor.commit(&path)
+    };
+    bump().map_err(|error| match error {
+        EditError::Read(error) => BuildError::Snapshot(VerifyError::of(error, &path, None)),
+        EditError::Write(error) => BuildError::Write(error),
+    })?;
+    Ok(())
+}
