@@ -21,7 +21,7 @@ BUILD_TIME := target/test-build-time
 # Tests wait more than they work, for servers and for each other. How many servers run at a time, tests/it/kit/weight.rs decides.
 export RUST_TEST_THREADS ?= 16
 # Tests fail instead of being skipped if one of these is missing; tests/README.md lists the names. CI requires every etcd version, Debian's
-# databases, PgBouncer and the browser, and also the databases from conda-forge if micromamba is installed.
+# databases, PgBouncer and the browser, and also the programs from conda-forge if micromamba is installed.
 ifdef CI
 export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser$(shell command -v micromamba >/dev/null && echo ,conda)
 endif
@@ -90,7 +90,7 @@ soak: setup-test matrix embedded debian-tools conda ## Let random faults hit thr
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
-	cargo test --locked --features fault-injection --test it -- --ignored kit::database:: datastore::branches::
+	cargo test --locked --features fault-injection --test it -- --ignored kit::database:: datastore::branches:: restore::kubernetes::
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_SIMULATIONS=40 cargo test --locked --features fault-injection --lib -- --nocapture sql::simulation::
 	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
 	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture datastore::soak::
@@ -159,10 +159,11 @@ debian-tools:
 	packaging/unpack.sh target/tools/prometheus 'prometheus promtool' prometheus promtool || [ $$? = 3 ]
 	packaging/unpack.sh target/tools/pgbouncer pgbouncer pgbouncer libevent-2.1-7 libevent-2.1-7t64 libc-ares2 libcares2 || [ $$? = 3 ]
 
-# PostgreSQL 18 and MySQL 9 from conda-forge. Without micromamba, the tests that need them are skipped and reported.
+# PostgreSQL 18, MySQL 9 and Kubernetes from conda-forge. Without micromamba, the tests that need them are skipped and reported.
 conda:
 	packaging/conda.sh target/tools/postgres18 postgresql=18 || [ $$? = 3 ]
 	packaging/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
+	packaging/conda.sh target/tools/kubernetes kubernetes-server=1.34 kubernetes-client=1.34 || [ $$? = 3 ]
 
 clean: ## Remove what was built (not ./data)
 	cargo clean

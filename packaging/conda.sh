@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs packages from conda-forge into a directory, for tests that need newer databases than the distribution has.
+# Installs packages from conda-forge into a directory, for tests that need Kubernetes, or newer databases than the distribution has.
 #
 #   conda.sh DIR PACKAGE …
 #

@@ -14,6 +14,7 @@ pub mod database;
 mod etcd;
 pub mod events;
 mod hint;
+pub mod kubernetes;
 pub mod network;
 mod node;
 mod ports;

@@ -6,11 +6,13 @@ mod coordinated;
 mod formats;
 mod identity;
 mod inside;
+mod kubernetes;
 mod leases;
 mod places;
 mod quorum;
 #[allow(clippy::module_inception, reason = "the restore itself, among what surrounds it")]
 mod restore;
+pub mod revisions;
 pub mod steps;
 mod swapped;
 mod syscalls;

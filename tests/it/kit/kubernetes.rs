@@ -1,0 +1,129 @@
+//! A Kubernetes control plane without nodes, from conda-forge (`make conda`), that stores its data in a quorate server.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use super::{Access, Ports, Ran, eventually_or, skip_without, target};
+
+/// A program that is killed when this is dropped.
+pub struct Component(Child);
+
+impl Drop for Component {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub struct ControlPlane {
+    programs: PathBuf,
+    dir: tempfile::TempDir,
+    ports: Ports,
+}
+
+impl ControlPlane {
+    /// Writes the keys and the kubeconfig. Reports the test as skipped if the programs are missing.
+    pub fn prepare() -> Option<Self> {
+        let installed = target().join("tools/kubernetes");
+        if !installed.join(".complete").exists() {
+            skip_without("conda", "kubernetes is not in target/tools (make conda installs it with micromamba)");
+            return None;
+        }
+        let plane = Self { programs: installed.join("bin"), dir: tempfile::tempdir().unwrap(), ports: Ports::claim() };
+        let serving = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let kubeconfig = serde_json::json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": "test",
+            "clusters": [{ "name": "test", "cluster": {
+                "server": format!("https://127.0.0.1:{}", plane.ports.client()),
+                "certificate-authority": "tls.crt",
+            } }],
+            "users": [{ "name": "admin", "user": { "token": "admin-token" } }],
+            "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "admin" } }],
+        });
+        for (name, text) in [
+            ("tls.crt", serving.cert.pem()),
+            ("tls.key", serving.signing_key.serialize_pem()),
+            ("tokens.csv", "admin-token,admin,1,system:masters\n".to_owned()),
+            ("kubeconfig", kubeconfig.to_string()),
+        ] {
+            fs::write(plane.dir.path().join(name), text).unwrap();
+        }
+        Some(plane)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.current_dir(self.dir.path()).env_clear().env("HOME", self.dir.path()).stdin(Stdio::null());
+        command
+    }
+
+    fn spawn(&self, program: &str, args: &str) -> Component {
+        let log = File::create(self.dir.path().join(format!("{program}.log"))).unwrap();
+        Component(self.command(program).args(args.split_whitespace()).stderr(log).spawn().unwrap())
+    }
+
+    /// Returns when the API server is ready.
+    pub fn start_api_server(&self, etcd: &Access) -> Component {
+        let (tls, port) = (etcd.tls.display(), self.ports.client());
+        // Nothing connects to the advertised address, which must not be a loopback address.
+        let args = format!(
+            "--etcd-servers=https://{}:{} --etcd-cafile={tls}/server-ca.crt --etcd-certfile={tls}/client.crt \
+             --etcd-keyfile={tls}/client.key --bind-address=127.0.0.1 --secure-port={port} \
+             --advertise-address=203.0.113.10 --endpoint-reconciler-type=none --tls-cert-file=tls.crt \
+             --tls-private-key-file=tls.key --token-auth-file=tokens.csv --authorization-mode=AlwaysAllow \
+             --service-cluster-ip-range=10.96.0.0/24 --service-account-issuer=https://kubernetes.default.svc \
+             --service-account-key-file=tls.crt --service-account-signing-key-file=tls.key",
+            etcd.host, etcd.port
+        );
+        let server = self.spawn("kube-apiserver", &args);
+        self.wait_for("get --raw /readyz", "ok");
+        server
+    }
+
+    pub fn start_controllers(&self) -> Component {
+        let args = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false \
+            --controllers=deployment,replicaset,namespace,serviceaccount,garbagecollector";
+        self.spawn("kube-controller-manager", args)
+    }
+
+    fn try_kubectl(&self, args: &str) -> Ran {
+        let mut command = self.command("kubectl");
+        command.args(["--kubeconfig=kubeconfig", "--request-timeout=60s"]).args(args.split_whitespace());
+        Ran::of(&command.output().unwrap())
+    }
+
+    /// Runs kubectl with these words, and returns its output.
+    #[track_caller]
+    pub fn kubectl(&self, args: &str) -> String {
+        self.try_kubectl(args).succeeds().to_owned()
+    }
+
+    pub fn apply(&self, object: &serde_json::Value) {
+        fs::write(self.dir.path().join("object.json"), object.to_string()).unwrap();
+        self.wait_until("apply --validate=false -f object.json", |_| true);
+    }
+
+    /// Repeats a kubectl command until it succeeds and prints `expected`.
+    pub fn wait_for(&self, args: &str, expected: &str) {
+        self.wait_until(args, |output| output == expected);
+    }
+
+    /// Repeats a kubectl command until it succeeds with an output that `is_expected` accepts, and returns that output.
+    pub fn wait_until(&self, args: &str, is_expected: impl Fn(&str) -> bool) -> String {
+        let describe = || {
+            let log = fs::read_to_string(self.dir.path().join("kube-apiserver.log")).unwrap_or_default();
+            format!(
+                "kubectl {args}: {:#?}\n{:#?}",
+                self.try_kubectl(args),
+                log.lines().rev().take(5).collect::<Vec<_>>()
+            )
+        };
+        eventually_or(describe, || {
+            let ran = self.try_kubectl(args);
+            (ran.code == Some(0) && is_expected(&ran.out)).then_some(ran.out)
+        })
+    }
+}
