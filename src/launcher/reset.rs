@@ -33,6 +33,7 @@ use crate::snapshot::list;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::locate::{SnapshotLocator, Whose, with_rke1_dirs};
 use crate::snapshot::store::select::{Located, log_notice};
+use crate::snapshot::store::source::SnapshotSource;
 
 /// A second signal came while the operation was being cancelled.
 #[derive(Debug, thiserror::Error)]
@@ -288,13 +289,20 @@ async fn dry_run(
 ) -> Result<RecoveryReport, AppError> {
     match found {
         None => operation.dry_run(kind, None).await,
-        Some(Located::Local(path)) => operation.dry_run(kind, Some(&path)).await,
+        Some(Located::Local(path)) => {
+            local_source(operation, &path).checked(operation.dry_run(kind, Some(&path)).await).await
+        }
         Some(Located::Remote(there)) => {
             let (path, _dir) = operation.fetch_for_dry_run(&there).await?;
-            let report = operation.dry_run(kind, Some(&path)).await?;
-            Ok(RecoveryReport { from: Some(there.url().into()), ..report })
+            let (url, report) = (there.url(), operation.dry_run(kind, Some(&path)).await);
+            let report = SnapshotSource::Download { path, object: there }.checked(report).await?;
+            Ok(RecoveryReport { from: Some(url.into()), ..report })
         }
     }
+}
+
+fn local_source(operation: &Operation<'_>, path: &std::path::Path) -> SnapshotSource {
+    SnapshotSource::file(path, &operation.config.snapshot.place(operation.data))
 }
 
 /// Takes the lock, ends what is left of an earlier start or operation, and does it. Also gives what the other servers have answered.
@@ -359,17 +367,21 @@ async fn run_announced(
     let expected = expected_alone(config, data)?;
     match found {
         None => Box::pin(operation.run(kind, None, &expected)).await,
-        Some(Located::Local(path)) => Box::pin(operation.run(kind, Some(path), &expected)).await,
+        Some(Located::Local(path)) => {
+            let source = local_source(operation, &path);
+            source.checked(Box::pin(operation.run(kind, Some(path), &expected)).await).await
+        }
         Some(Located::Remote(there)) => {
             let downloads = data.downloads();
             let path = there.fetch(&downloads, operation.control, &mut operation.downloading()).await;
             let path = path.map_err(|why| ResetError::Untouched { act: kind.word(), why: why.to_report() })?;
-            let named = path.display().to_string();
-            let report = Box::pin(operation.run(kind, Some(path), &expected)).await;
-            let report = report.map_err(|failure| failure.to_report().renamed(&named, &there.url()))?;
+            let (named, url) = (path.display().to_string(), there.url());
+            let source = SnapshotSource::Download { path: path.clone(), object: there };
+            let report = source.checked(Box::pin(operation.run(kind, Some(path), &expected)).await).await;
+            let report = report.map_err(|failure| failure.to_report().renamed(&named, &url))?;
             // The download is removed after a restore, and kept after a failure.
             let _ = durable::remove_dir_all(&downloads);
-            Ok(RecoveryReport { from: Some(there.url().into()), ..report })
+            Ok(RecoveryReport { from: Some(url.into()), ..report })
         }
     }
 }

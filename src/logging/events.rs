@@ -129,6 +129,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("snapshot-streamed", "The direct copy failed, and the snapshot stream of etcd is used."),
     ("node-renamed", "Snapshots of this server under an earlier `node-name` count for retention."),
     ("foreign-snapshots", "Snapshots of this `node-name`, but of other data, are ignored by retention."),
+    ("snapshot-marked-corrupt", "A command or the server found the snapshot at `location` corrupt, and recorded that."),
     ("snapshot-deleted", "Retention deleted the snapshot `name`."),
     ("snapshot-uploaded", "The snapshot `name` is in object storage, verified."),
     (

@@ -3,11 +3,14 @@
 use std::fs;
 use std::path::Path;
 
+use crate::boltdb::walk::CONTINUE;
 use crate::clock;
 use crate::durable::{OnPath as _, WriteError};
+use crate::error::ErrorReport;
+use crate::log_failure;
 use crate::snapshot::list::{self, SnapshotStatus};
 use crate::snapshot::manifest::{Manifest, Verification, modified};
-use crate::snapshot::verify::{Verified, VerifyError};
+use crate::snapshot::verify::{self, Verified, VerifyError, VerifyOptions};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
@@ -24,10 +27,7 @@ pub enum Written {
 pub fn write(path: &Path, before: &fs::Metadata, found: &Result<Verified, VerifyError>) -> Result<Written, WriteError> {
     let (status, finding) = match found {
         Ok(_) => (SnapshotStatus::Good, None),
-        Err(error @ (VerifyError::Corrupt { .. } | VerifyError::NoHash(_))) => {
-            (SnapshotStatus::Corrupt, Some(error.to_string()))
-        }
-        Err(VerifyError::Open(error)) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
+        Err(error) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
         Err(_) => return Ok(Written::Nothing),
     };
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(Written::Nothing) };
@@ -67,4 +67,38 @@ pub fn write(path: &Path, before: &fs::Metadata, found: &Result<Verified, Verify
     }
     manifest.write(dir)?;
     Ok(written)
+}
+
+/// Verifies a file that failed to be read, and records the result if the file is corrupt.
+///
+/// The file is verified again because the reader's error may have another cause, such as the disk that it was copied to. A file outside
+/// `snapshot_dir` is recorded only if it already has a manifest. A failure to record is logged, because it must not hide the reader's error.
+pub fn record_if_corrupt(path: &Path, snapshot_dir: &Path) {
+    let (Ok(before), Some(listed)) = (fs::metadata(path), list::at(path)) else { return };
+    let has_place = listed.manifest.is_some() || path.parent() == Some(snapshot_dir);
+    if !has_place || listed.status == SnapshotStatus::Corrupt {
+        return;
+    }
+    // A raw copy of a database has no hash and is not corrupt for that reason, but a snapshot that quorate saved must have a hash.
+    let skip_hash = listed.manifest.is_none_or(|manifest| manifest.reason.is_empty());
+    let verified = verify::verify(path, VerifyOptions { skip_hash }, &mut |_, _| CONTINUE);
+    if verified.is_ok() {
+        return;
+    }
+    let location = path.display().to_string();
+    match write(path, &before, &verified) {
+        Ok(Written::Nothing) => {}
+        Ok(Written::Result | Written::Replaced) => log_marked_corrupt(&location),
+        Err(error) => {
+            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt")
+        }
+    }
+}
+
+pub(super) fn log_marked_corrupt(location: &str) {
+    tracing::warn!(
+        event = "snapshot-marked-corrupt",
+        location,
+        "the snapshot is corrupt, and is now listed as corrupt"
+    );
 }

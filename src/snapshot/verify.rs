@@ -40,6 +40,16 @@ pub enum VerifyError {
 }
 
 impl VerifyError {
+    /// True if the file is damaged, or is not a snapshot. An archive that only has to be unpacked is neither.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Corrupt { .. } | Self::NoHash(_) => true,
+            Self::Open(error) => error.is_damage(),
+            Self::Cancelled | Self::Read { .. } => false,
+        }
+    }
+
     /// True if it says something about the snapshot, not about reading it.
     #[must_use]
     pub fn is_finding(&self) -> bool {

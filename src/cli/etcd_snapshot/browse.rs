@@ -9,7 +9,7 @@ use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext, St
 use crate::cli::output::{self, Format};
 use crate::error::{AppError, Exit, diagnostic};
 use crate::snapshot::browse::{self, BrowseError, Difference, KeyEvent, Value, Wanted};
-use crate::snapshot::file::{self, SnapshotFile};
+use crate::snapshot::file::SnapshotFile;
 use crate::snapshot::verify::VerifyError;
 use crate::text::{escape_control, format_bytes};
 
@@ -118,7 +118,7 @@ fn shown(bytes: &[u8]) -> String {
 /// The open snapshot, and the guard of a download.
 fn open(place: &SnapshotContext, named: &str) -> Result<(SnapshotFile, DownloadedSnapshot), AppError> {
     let got = place.get(named, None)?;
-    Ok((file::open(&got.path)?, got))
+    Ok((got.open()?, got))
 }
 
 pub(super) fn failed(path: &Path) -> impl Fn(BrowseError) -> AppError + '_ {
@@ -146,7 +146,7 @@ diagnostic! { RevisionUnavailable {
 
 pub(super) fn get(place: &SnapshotContext, args: &KeyArgs) -> Result<Exit, AppError> {
     let (snapshot, got) = open(place, &args.snapshot)?;
-    let found = browse::get(&snapshot, args.key.as_bytes(), args.rev).map_err(failed(&snapshot.path))?;
+    let found = got.checked(browse::get(&snapshot, args.key.as_bytes(), args.rev).map_err(failed(&snapshot.path)))?;
     let missing = || KeyNotFound { snapshot: got.shown.clone(), key: escape_control(&args.key), revision: args.rev };
     let value = found.ok_or_else(missing)?;
     if !output::structured(&KeyItem::of(args.key.as_bytes(), &value), args.output)? {
@@ -164,9 +164,10 @@ pub(super) fn list(
     format: Format,
 ) -> Result<Exit, AppError> {
     let got = place.get_from(which, named, None)?;
-    let snapshot = file::open(&got.path)?;
-    let keys =
-        browse::list_keys(&snapshot, prefix.as_bytes(), revision, Wanted::Length).map_err(failed(&snapshot.path))?;
+    let snapshot = got.open()?;
+    let keys = got.checked(
+        browse::list_keys(&snapshot, prefix.as_bytes(), revision, Wanted::Length).map_err(failed(&snapshot.path)),
+    )?;
     let items: Vec<KeyItem> = keys.iter().map(|(key, value)| KeyItem::of(key, value)).collect();
     if !output::structured(&serde_json::json!({ "keys": items }), format)? {
         let mut text = format!("{:>12}  {:>8}  {:>10}  Key\n", "Revision", "Version", "Size");
@@ -187,7 +188,8 @@ pub(super) fn list(
 
 pub(super) fn history(place: &SnapshotContext, args: &KeyArgs) -> Result<Exit, AppError> {
     let (snapshot, got) = open(place, &args.snapshot)?;
-    let events = browse::history(&snapshot, args.key.as_bytes(), args.rev).map_err(failed(&snapshot.path))?;
+    let events =
+        got.checked(browse::history(&snapshot, args.key.as_bytes(), args.rev).map_err(failed(&snapshot.path)))?;
     if events.is_empty() {
         return Err(KeyNotFound { snapshot: got.shown, key: escape_control(&args.key), revision: args.rev }.into());
     }
@@ -220,8 +222,10 @@ pub(super) fn history(place: &SnapshotContext, args: &KeyArgs) -> Result<Exit, A
 
 pub(super) fn diff(place: &SnapshotContext, args: &DiffArgs) -> Result<Exit, AppError> {
     let keys = |named: &str| -> Result<_, AppError> {
-        let (snapshot, _got) = open(place, named)?;
-        browse::list_keys(&snapshot, args.prefix.as_bytes(), None, Wanted::Digest).map_err(failed(&snapshot.path))
+        let (snapshot, got) = open(place, named)?;
+        got.checked(
+            browse::list_keys(&snapshot, args.prefix.as_bytes(), None, Wanted::Digest).map_err(failed(&snapshot.path)),
+        )
     };
     let differences = browse::differences(&keys(&args.first)?, &keys(&args.second)?, &args.prefix);
     let items: Vec<serde_json::Value> = differences

@@ -21,12 +21,14 @@ use crate::error::{AppError, ErrorReport, diagnostic};
 use crate::job::JobControl;
 use crate::recovery::isolated_etcd::IsolatedProgram;
 use crate::recovery::{replay, retired};
+use crate::snapshot::file::{self, SnapshotFile};
 use crate::snapshot::manage::stores::SnapshotStores;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::locate::{SnapshotLocator, Whose};
 use crate::snapshot::store::s3::credentials::{CREDENTIALS_TIMEOUT, SharedCredentials};
 use crate::snapshot::store::s3::store::Remote;
 use crate::snapshot::store::select::{Located, Notice};
+use crate::snapshot::store::source::SnapshotSource;
 
 /// The timeout of the status request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +62,22 @@ pub(super) struct DownloadedSnapshot {
     pub(super) shown: String,
     /// Its entry in the bucket, if it is from there.
     pub(super) manifest: Option<Manifest>,
+    source: SnapshotSource,
     _dir: Option<NewDir>,
+}
+
+impl DownloadedSnapshot {
+    /// Returns the result of reading this snapshot unchanged. If it shows that the snapshot is corrupt, records that first.
+    pub(super) fn checked<T>(&self, result: Result<T, impl Into<AppError>>) -> Result<T, AppError> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(failure) => block_on(self.source.checked(Err(failure.into())))?,
+        }
+    }
+
+    pub(super) fn open(&self) -> Result<SnapshotFile, AppError> {
+        self.checked(file::open(&self.path))
+    }
 }
 
 /// The options of object storage on the command line, by name. With `--s3`, keys in the environment have the same
@@ -204,6 +221,7 @@ impl SnapshotContext {
                 Located::Local(path) => {
                     return Ok(DownloadedSnapshot {
                         shown: path.display().to_string(),
+                        source: SnapshotSource::file(&path, &self.stores.dir),
                         path,
                         manifest: None,
                         _dir: None,
@@ -223,10 +241,12 @@ impl SnapshotContext {
             interrupt::remove(dir.path());
             let mut bar = Progress::new("downloading the snapshot");
             let path = there.fetch(&dir.through(), &JobControl::default(), &mut |done, all| bar.set(done, all)).await;
+            let path = path?;
             Ok(DownloadedSnapshot {
-                path: path?,
+                path: path.clone(),
                 shown: there.url(),
                 manifest: there.manifest().cloned(),
+                source: SnapshotSource::Download { path, object: there },
                 _dir: Some(dir),
             })
         })?
@@ -248,7 +268,13 @@ impl SnapshotContext {
         })?;
         interrupt::forget_job();
         made?;
-        Ok(DownloadedSnapshot { shown: path.display().to_string(), path: database, manifest: None, _dir: Some(dir) })
+        Ok(DownloadedSnapshot {
+            shown: path.display().to_string(),
+            path: database,
+            manifest: None,
+            source: SnapshotSource::Unlisted,
+            _dir: Some(dir),
+        })
     }
 
     /// True if these are the settings and credentials of a running server.

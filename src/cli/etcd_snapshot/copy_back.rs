@@ -294,10 +294,10 @@ pub(super) fn run(config: &Config, place: &SnapshotContext, args: &Args) -> Resu
     let got = place.get(&args.snapshot, None)?;
     // What is written here must be what was saved. A raw copy of a database has no hash.
     let mut progress = Progress::new("verifying the snapshot");
-    verify::verify(&got.path, VerifyOptions { skip_hash: true }, &mut |done, all| {
+    got.checked(verify::verify(&got.path, VerifyOptions { skip_hash: true }, &mut |done, all| {
         progress.set(done, all);
         ControlFlow::Continue(())
-    })?;
+    }))?;
     drop(progress);
     let snapshot = file::open(&got.path)?;
     let content = if args.overwrite { browse::Wanted::Digest } else { browse::Wanted::Length };

@@ -12,7 +12,6 @@ use crate::error::{AppError, Exit, OutOfSpace, diagnostic};
 use crate::host;
 use crate::job::JobControl;
 use crate::recovery::build::{self, DataDirSpec};
-use crate::snapshot::file;
 use crate::snapshot::verify::VerifyError;
 use crate::text::{escape_control, format_bytes};
 use crate::version::Version;
@@ -175,16 +174,16 @@ pub(super) fn run(place: &SnapshotContext, args: &Args) -> Result<Exit, AppError
         ));
     }
     let got = place.get(&args.snapshot, Some(&output.draft))?;
-    let snapshot = file::open(&got.path)?;
+    let snapshot = got.open()?;
     if snapshot.trailer.is_none() && !args.skip_hash_check {
-        return Err(VerifyError::NoHash(snapshot.path).into());
+        return got.checked(Err(VerifyError::NoHash(snapshot.path)));
     }
     let needed = snapshot.database_size + build::EXTRA_BYTES;
     let remedy = "free some space there, or choose another directory";
     OutOfSpace::check("the data directory", needed, host::free_bytes(parent), parent, remedy)?;
     let target = match args.target_version {
         Some(target) => target,
-        None => build::etcd_version_of(&snapshot)?,
+        None => got.checked(build::etcd_version_of(&snapshot))?,
     };
     let member = membership.named(&args.name).map(|member| member.id).unwrap_or_default();
     let cluster = membership.cluster_id;
@@ -207,7 +206,7 @@ pub(super) fn run(place: &SnapshotContext, args: &Args) -> Result<Exit, AppError
     let built = build::build(&snapshot, &through, &blueprint, &JobControl::default(), notify);
     drop(progress);
     let (held, shown) = (through.display().to_string(), draft.path().display().to_string());
-    let built = built.map_err(|error| AppError::from(error).to_report().renamed(&held, &shown))?;
+    let built = got.checked(built).map_err(|failure| failure.to_report().renamed(&held, &shown))?;
     output.publish(draft)?;
     output::print_stdout(&format!(
         "{}: {}, revision {}, for etcd {}; member {} ({member:x}) of cluster {cluster:x}, {}\n",

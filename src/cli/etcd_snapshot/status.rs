@@ -39,7 +39,7 @@ pub(super) fn run(place: &SnapshotContext, args: &Args) -> Result<Exit, AppError
         CONTINUE
     });
     drop(progress);
-    let verified = verified?;
+    let verified = got.checked(verified)?;
     let snapshot = file::open(path)?;
     let members = browse::members(&snapshot.database).map_err(|error| VerifyError::of(error, path, None))?;
     let inspection = &verified.inspection;

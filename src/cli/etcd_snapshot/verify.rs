@@ -25,7 +25,7 @@ use crate::snapshot::store::Store;
 use crate::snapshot::store::s3::listing::InBucket;
 use crate::snapshot::store::s3::store::Remote;
 use crate::snapshot::store::select::Located;
-use crate::snapshot::verify::{self, Verified, VerifyOptions};
+use crate::snapshot::verify::{self, Verified, VerifyError, VerifyOptions};
 use crate::text::{escape_control, format_bytes};
 
 pub(super) use outcome::{Args, Outcome};
@@ -268,6 +268,8 @@ fn one(config: &Config, place: &SnapshotContext, args: &Args, path: &Path) -> Re
                 error.source
             )),
         }
+    } else if verified.as_ref().is_err_and(VerifyError::is_damage) {
+        manifest_file::record_if_corrupt(path, &place.stores.dir);
     }
     let verified = verified?;
     if verified.inspection.needs_repair() {

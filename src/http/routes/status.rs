@@ -52,6 +52,7 @@ pub async fn own_status(State(state): State<Arc<ServerState>>) -> Response {
 }
 
 async fn sample(state: &ServerState) -> Arc<DiskSample> {
+    server::snapshots::service::check_history(&state.snapshots).await;
     // The service lists the snapshots once etcd has served; until then they are there, too.
     let is_listed = state.snapshots.history().last_good.is_some();
     let snapshots = (!is_listed).then(|| server::snapshots::service::dir(&state.snapshots));

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::api::restore_all::{FoundSnapshot, LocateRequest, NewServer, OperationRequest, RestoreRequest};
+use crate::api::snapshots::{VerifiedBody, VerifyRequest};
 use crate::client::{ClientTls, Credentials, RemoteConnection};
 use crate::config::s3::S3Config;
 use crate::config::server_url::ServerUrl;
@@ -34,7 +35,7 @@ pub(super) async fn find(
     servers: &[NewServer],
     (asked, known): (&RestoreRequest, Option<u64>),
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
-) -> Result<Option<PathBuf>, AppError> {
+) -> Result<Option<CopiedSnapshot>, AppError> {
     let snapshot = &asked.snapshot;
     // Asked for one in object storage, the directories of the servers do not count.
     let is_in_bucket = S3Config::default().with(&asked.s3)?.is_on;
@@ -53,7 +54,29 @@ pub(super) async fn find(
     let Some(server) = servers.iter().find(|server| server.node == node) else { return Ok(None) };
     tracing::info!(node, name = found.name, revision = found.revision, "the snapshot is on another server");
     let (data, file) = (&service.context.data, (found.name.as_str(), found.size));
-    Ok(Some(copy_from(data, &server.control_url, &operation, file, progress).await?))
+    let path = copy_from(data, &server.control_url, &operation, file, progress).await?;
+    Ok(Some(CopiedSnapshot { path, from: server.control_url.clone() }))
+}
+
+/// A snapshot that was copied from another server.
+pub(super) struct CopiedSnapshot {
+    pub(super) path: PathBuf,
+    pub(super) from: ServerUrl,
+}
+
+/// Asks the server at `url` to verify its snapshot, which records the result there.
+pub(super) async fn request_verification(data: &DataDir, url: &ServerUrl, name: String) {
+    let data = data.clone();
+    let verified = async {
+        let credentials = Credentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??);
+        let mut connection = RemoteConnection::open(url, &credentials).await?;
+        let request = VerifyRequest { name };
+        Ok::<VerifiedBody, AppError>(connection.stream("/v1/snapshots/verify", &request, STALL, |_, _, _| {}).await?)
+    };
+    // An error is the expected outcome, and the restore reports the damage itself.
+    if let Err(failure) = verified.await {
+        tracing::debug!(%url, code = failure.code().name(), "the other server did not confirm that its snapshot is good");
+    }
 }
 
 /// Looks for it in the directory of this server, and offers it.

@@ -30,6 +30,7 @@ use crate::api::restore_all::{
 };
 use crate::client::{ClientTls, Credentials, RemoteConnection};
 use crate::clock;
+use crate::config::server_url::ServerUrl;
 use crate::datadir::DataDir;
 use crate::durable;
 use crate::error::{AppError, Code, ErrorReport, system_error};
@@ -48,6 +49,7 @@ use crate::server::state::ServerState;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::locate::{SnapshotLocator, with_rke1_dirs};
 use crate::snapshot::store::select::{Located, log_notice};
+use crate::snapshot::store::source::{SnapshotSource, suggests_damage};
 use crate::snapshot::{kubernetes, list};
 
 /// The step of a server that waits for the others.
@@ -77,6 +79,30 @@ impl Drop for Downloads<'_> {
     }
 }
 
+/// The file that is restored, and where it came from.
+struct RestoreSource {
+    path: PathBuf,
+    manifest: Option<Manifest>,
+    origin: SnapshotSource,
+    /// The other server that the file was copied from.
+    copied_from: Option<ServerUrl>,
+}
+
+impl RestoreSource {
+    fn unlisted(path: PathBuf, copied_from: Option<ServerUrl>) -> Self {
+        Self { path, manifest: None, origin: SnapshotSource::Unlisted, copied_from }
+    }
+
+    /// Returns `result` unchanged. If it shows that the snapshot is corrupt, first has that recorded wherever the snapshot is stored.
+    async fn checked<T>(&self, data: &DataDir, result: Result<T, AppError>) -> Result<T, AppError> {
+        if let Some(url) = self.copied_from.as_ref().filter(|_| result.as_ref().is_err_and(suggests_damage)) {
+            let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            elsewhere::request_verification(data, url, name).await;
+        }
+        self.origin.checked(result).await
+    }
+}
+
 async fn coordinate(
     state: &Arc<ServerState>,
     request: &RestoreRequest,
@@ -91,11 +117,25 @@ async fn coordinate(
     if let Some(operation) = &request.undo {
         sharing::check_undo(state, operation).await?;
     }
-    let Participants { members, servers, excluded, free } = participants::find(state, &request.exclude).await?;
-    let (path, manifest) = tokio::select! {
-        found = source(state, request, &servers, job, progress.clone()) => found?,
+    let participants = participants::find(state, &request.exclude).await?;
+    let source = tokio::select! {
+        found = source(state, request, &participants.servers, job, progress.clone()) => found?,
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
     };
+    let plan = Box::pin(restore_from(state, request, participants, &source, job, progress)).await;
+    source.checked(&state.context.data, plan).await
+}
+
+async fn restore_from(
+    state: &Arc<ServerState>,
+    request: &RestoreRequest,
+    participants: Participants,
+    source: &RestoreSource,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<RestorePlan, AppError> {
+    let Participants { members, servers, excluded, free } = participants;
+    let (path, manifest) = (source.path.clone(), source.manifest.clone());
     let (data, seal) = (state.context.data.clone(), manifest.as_ref().and_then(|manifest| manifest.seal.clone()));
     let note = blocking(move || identity::note_of_kept_cas(&data, &seal?)).await?;
     let size = std::fs::metadata(&path).map_or(0, |found| found.len());
@@ -234,12 +274,12 @@ async fn source(
     servers: &[NewServer],
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
-) -> Result<(PathBuf, Option<Manifest>), AppError> {
+) -> Result<RestoreSource, AppError> {
     if request.undo.is_some() && request.is_preview() {
-        return Ok((PathBuf::new(), None));
+        return Ok(RestoreSource::unlisted(PathBuf::new(), None));
     }
     if let Some(operation) = &request.undo {
-        return Ok((undo::source(&state.restore, operation, job, progress).await?, None));
+        return Ok(RestoreSource::unlisted(undo::source(&state.restore, operation, job, progress).await?, None));
     }
     progress("looking for the snapshot", 0, 0);
     let here = match find(state, request, job, progress.clone()).await {
@@ -247,17 +287,18 @@ async fn source(
         found => Ok(found?),
     };
     // Other names mean the newest of several, which this server may have missed.
-    let is_exact = |(path, _): &(PathBuf, _)| path.file_name().is_some_and(|name| *name == *request.snapshot);
+    let is_exact =
+        |RestoreSource { path, .. }: &RestoreSource| path.file_name().is_some_and(|name| *name == *request.snapshot);
     if here.as_ref().is_ok_and(is_exact) {
         return here;
     }
-    let created = |(path, manifest): &(PathBuf, Option<Manifest>)| {
+    let created = |RestoreSource { path, manifest, .. }: &RestoreSource| {
         let of_manifest = manifest.as_ref().and_then(|manifest| clock::parse_rfc3339(&manifest.created));
         of_manifest.map(clock::unix_seconds).or_else(|| Some(list::at(path)?.created)).unwrap_or_default()
     };
     let wanted = (request, here.as_ref().ok().map(created));
     match elsewhere::find(&state.restore, servers, wanted, progress).await? {
-        Some(path) => Ok((path, None)),
+        Some(copy) => Ok(RestoreSource::unlisted(copy.path, Some(copy.from))),
         None => here,
     }
 }
@@ -357,7 +398,7 @@ async fn find(
     request: &RestoreRequest,
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
-) -> Result<(PathBuf, Option<Manifest>), AppError> {
+) -> Result<RestoreSource, AppError> {
     let (service, context) = (&state.snapshots, &state.context);
     // `--s3` asks for the one in the bucket, whatever this node has.
     let places = manage::stores(service, request.s3.clone())?;
@@ -366,20 +407,22 @@ async fn find(
     Ok(match locator.locate(&request.snapshot).await? {
         Located::Local(path) => {
             let manifest = list::at(&path).and_then(|listed| listed.manifest);
-            (path, manifest)
+            RestoreSource { origin: SnapshotSource::file(&path, &places.dir), path, manifest, copied_from: None }
         }
         // The manifest spares a preview the download.
         Located::Remote(there)
             if request.is_preview() && there.manifest().is_some_and(|found| found.kubernetes.is_some()) =>
         {
-            (there.url().into(), there.manifest().cloned())
+            RestoreSource { manifest: there.manifest().cloned(), ..RestoreSource::unlisted(there.url().into(), None) }
         }
         Located::Remote(there) => {
             let downloads = context.data.downloads();
             durable::remove_dir_all(&downloads)?;
             let downloading = progress.clone();
             let mut notify = move |done, all| downloading("downloading the snapshot", done, all);
-            (there.fetch(&downloads, job, &mut notify).await?, there.manifest().cloned())
+            let (path, manifest) = (there.fetch(&downloads, job, &mut notify).await?, there.manifest().cloned());
+            let origin = SnapshotSource::Download { path: path.clone(), object: there };
+            RestoreSource { path, manifest, origin, copied_from: None }
         }
     })
 }

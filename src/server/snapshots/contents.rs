@@ -14,12 +14,13 @@ use crate::durable::{self, NewDir};
 use crate::error::{AppError, diagnostic, system_error};
 use crate::job::{JobControl, blocking};
 use crate::server::snapshots::manage;
-use crate::server::snapshots::service::{SnapshotService, refresh_history};
+use crate::server::snapshots::service::{SnapshotService, dir, refresh_history};
 use crate::server::space::shares;
 use crate::snapshot::browse::{self, BrowseError, Difference, Wanted};
 use crate::snapshot::file::{self, SnapshotFile};
 use crate::snapshot::manifest_file;
 use crate::snapshot::store::select::Located;
+use crate::snapshot::store::source::{SnapshotSource, suggests_damage};
 use crate::snapshot::usage::{self, Usage};
 use crate::snapshot::verify::{self, VerifyOptions};
 use crate::text::escape_control;
@@ -56,6 +57,7 @@ struct Found {
     path: PathBuf,
     /// Of one that is only in the bucket.
     download: Option<NewDir>,
+    source: SnapshotSource,
 }
 
 async fn find(service: &SnapshotService, name: &str) -> Result<Found, AppError> {
@@ -65,11 +67,15 @@ async fn find(service: &SnapshotService, name: &str) -> Result<Found, AppError> 
     }
     let near = service.context.data.db();
     match manage::stores(service, BTreeMap::new())?.locator(false, |_| {}).locate(name).await? {
-        Located::Local(path) => Ok(Found { path, download: None }),
+        Located::Local(path) => Ok(Found { source: SnapshotSource::file(&path, &dir(service)), path, download: None }),
         Located::Remote(there) => {
             let dir = durable::new_dir(&near.join(DOWNLOAD))?;
             let path = there.fetch(dir.path(), &JobControl::default(), &mut |_, _| {}).await?;
-            Ok(Found { path, download: Some(dir) })
+            Ok(Found {
+                path: path.clone(),
+                download: Some(dir),
+                source: SnapshotSource::Download { path, object: there },
+            })
         }
     }
 }
@@ -83,10 +89,11 @@ pub async fn look(service: &Arc<SnapshotService>, request: ContentsRequest) -> R
         Some(name) => Some((find(service, &name).await?, name)),
         None => None,
     };
+    let (path, compared) = (found.path.clone(), other.as_ref().map(|(other, with)| (other.path.clone(), with.clone())));
     let read = move || -> Result<Contents, AppError> {
-        let (snapshot, usage) = measure(&found.path)?;
-        let differences = other.map(|(other, with)| {
-            let (second, of_second) = measure(&other.path)?;
+        let (snapshot, usage) = measure(&path)?;
+        let differences = compared.map(|(other, with)| {
+            let (second, of_second) = measure(&other)?;
             if usage.total.keys.max(of_second.total.keys) > MAX_COMPARED {
                 return Err(ContentsError::TooMany { first: request.name.clone(), second: with }.into());
             }
@@ -102,7 +109,14 @@ pub async fn look(service: &Arc<SnapshotService>, request: ContentsRequest) -> R
             differences: differences.transpose()?,
         })
     };
-    blocking(read).await?
+    let contents = blocking(read).await?;
+    if contents.as_ref().is_err_and(suggests_damage) {
+        found.source.record_if_corrupt().await;
+        if let Some((other, _)) = &other {
+            other.source.record_if_corrupt().await;
+        }
+    }
+    contents
 }
 
 fn measure(path: &Path) -> Result<(SnapshotFile, Usage), AppError> {
@@ -139,22 +153,23 @@ pub async fn open(service: &Arc<SnapshotService>, name: &str) -> Result<File, Ap
     Ok(opened?)
 }
 
-/// Verifies it again. For a copy on this node, the result is what lists show from then on.
+/// Verifies it again. Lists show the result from then on, except that a download from the bucket is recorded only if it is corrupt.
 pub async fn verify(service: &Arc<SnapshotService>, name: &str) -> Result<VerifiedBody, AppError> {
     let _turn = TURN.lock().await;
     let _ = durable::sweep_named(&service.context.data.db(), DOWNLOAD);
     let found = find(service, name).await?;
     let service = Arc::clone(service);
+    let (path, is_local) = (found.path.clone(), found.download.is_none());
     let check = move || -> Result<VerifiedBody, AppError> {
-        let path = &found.path;
+        let path = &path;
         let before = std::fs::metadata(path);
         let verified = verify::verify(path, VerifyOptions::default(), &mut |_, _| CONTINUE);
-        if let (Ok(before), None) = (before, &found.download) {
+        if let (Ok(before), true) = (before, is_local) {
             manifest_file::write(path, &before, &verified)?;
             refresh_history(&service);
         }
         let verified = verified?;
         Ok(VerifiedBody { revision: verified.inspection.revision, hash_kv: verified.inspection.hash_kv })
     };
-    blocking(check).await?
+    found.source.checked(blocking(check).await?).await
 }

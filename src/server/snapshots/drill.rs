@@ -24,6 +24,7 @@ use crate::snapshot::list;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::locate::{SnapshotLocator, Whose};
 use crate::snapshot::store::select::{Located, log_notice};
+use crate::snapshot::store::source::SnapshotSource;
 
 /// The maximum sleep between two readings of the wall clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -139,11 +140,11 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let places = SnapshotLocator { whose: Whose::Server, ..places };
     let near = service.context.data.db();
     let mut download = None;
-    let (path, manifest): (_, Option<Manifest>) = match places.locate(LATEST).await? {
+    let (source, manifest, path): (_, Option<Manifest>, _) = match places.locate(LATEST).await? {
         Located::Local(path) => {
             let listed = list::at(&path);
             *name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            (path, listed.and_then(|listed| listed.manifest))
+            (SnapshotSource::file(&path, &service::dir(service)), listed.and_then(|listed| listed.manifest), path)
         }
         Located::Remote(there) => {
             *name = there.url();
@@ -151,7 +152,8 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
             let draft = crate::durable::new_dir(&near.join(DOWNLOAD))?;
             let path = there.fetch(draft.path(), job, &mut |_, _| {}).await?;
             download = Some(draft);
-            (path, there.manifest().cloned())
+            let manifest = there.manifest().cloned();
+            (SnapshotSource::Download { path: path.clone(), object: there }, manifest, path)
         }
     };
     let program = IsolatedProgram {
@@ -161,6 +163,8 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     };
     let drill = Drill { config: &service.context.config, program: &program, dir: &near, skip_hash: false };
     let passed = drill.run(&path, manifest.as_ref(), job, |_, _| {}).await;
+    let passed = passed.map_err(|error| if error.is_cancelled() { DrillError::Cancelled } else { error });
+    let passed = source.checked(passed.map_err(AppError::from)).await;
     drop(download);
-    Ok(passed.map_err(|error| if error.is_cancelled() { DrillError::Cancelled } else { error })?)
+    passed
 }

@@ -18,7 +18,7 @@ use crate::plan::snapshot_name::NamePrefix;
 use crate::plan::turns::{self, Voters};
 use crate::server::etcd_health::Health;
 use crate::server::snapshots::service::SnapshotService;
-use crate::server::snapshots::service::{dir, owner, refresh_history, voters};
+use crate::server::snapshots::service::{dir, owner, refresh_history_if_changed, voters};
 use crate::server::snapshots::slot::{self, ScheduledSlot};
 use crate::snapshot::manage::prune;
 use crate::snapshot::{list, manifest};
@@ -41,7 +41,6 @@ pub async fn run(service: Arc<SnapshotService>) {
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
     let mut settings = service.settings.clone();
-    let mut seen = None;
     let mut announced = None;
     let mut announce_next = false;
     // A slot is attempted once, even if the attempt fails.
@@ -50,12 +49,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut known_voters = Voters::default();
     loop {
         let config = settings.borrow_and_update().clone();
-        // Commands on this node also delete, verify and copy.
-        let present = present(&service, &config);
-        if seen.as_ref() != Some(&present) {
-            tokio::task::block_in_place(|| refresh_history(&service));
-            seen = Some(present);
-        }
+        tokio::task::block_in_place(|| refresh_history_if_changed(&service));
         if announced.as_ref() != Some(&config) {
             announce(&config);
             announced = Some(config.clone());
@@ -137,14 +131,6 @@ fn announce(config: &SnapshotConfig) {
         retention,
         "Initializing Rolling Backups"
     );
-}
-
-/// The settings that require a new listing: directory, retention and base name.
-fn present(service: &SnapshotService, config: &SnapshotConfig) -> (PathBuf, NamePrefix, [Option<i128>; 2]) {
-    let dir = dir(service);
-    let modified = |dir: &Path| std::fs::metadata(dir).ok().map(|dir| manifest::modified(&dir));
-    let both = [modified(&dir), modified(&dir.join(manifest::DIR))];
-    (dir, config.base.clone(), both)
 }
 
 /// The manifest of a snapshot that was deleted by hand.

@@ -15,19 +15,26 @@ use crate::cluster::record::MemberIdentity;
 use crate::config::SnapshotConfig;
 use crate::error::ErrorReport;
 use crate::etcd::client::MemberFacts;
+use crate::job::blocking;
 use crate::log_failure;
 use crate::plan::owner::Owner;
+use crate::plan::snapshot_name::NamePrefix;
 use crate::plan::turns::Voters;
 use crate::server::context::Context;
 use crate::server::database_lock::DatabaseLock;
 use crate::server::on_event;
 use crate::server::snapshots::uploads::queue::{SaveLabels, Uploads, histogram};
 use crate::snapshot::list::{self, SnapshotStatus};
-use crate::snapshot::manifest::Manifest;
+use crate::snapshot::manifest::{self, Manifest};
 use crate::snapshot::save;
+use crate::snapshot::store::s3::index;
+use crate::snapshot::store::s3::store::cache_path;
 
 /// The reason of scheduled snapshots, as their manifests have it.
 pub(crate) const SCHEDULED: &str = "scheduled";
+
+/// How long a status request waits for the snapshots to be listed again.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The snapshot service of the server.
 #[derive(Debug)]
@@ -42,6 +49,10 @@ pub struct SnapshotService {
     /// The duration of saves, by result.
     pub save_seconds: Family<SaveLabels, Histogram>,
     history: Mutex<History>,
+    /// What the history was last checked against, or `None` before the first listing.
+    listed: Mutex<Option<ListingInputs>>,
+    /// Held while a request checks the history, so that a disk that hangs blocks only one thread.
+    checking: Arc<tokio::sync::Mutex<()>>,
     /// The timestamp of the newest name.
     pub(crate) last_named: AtomicU64,
     pub uploads: Uploads,
@@ -62,6 +73,8 @@ impl SnapshotService {
             settings,
             save_seconds: Family::new_with_constructor(histogram),
             history: Mutex::default(),
+            listed: Mutex::default(),
+            checking: Arc::default(),
             last_named: AtomicU64::new(0),
             uploads,
         }
@@ -99,6 +112,49 @@ pub(crate) fn voters(service: &SnapshotService) -> Option<Voters> {
     let facts = service.context.facts().ok()?;
     let voting = facts.member_list.iter().filter(|member| !member.is_learner);
     Some(Voters::new(&facts.member_id, voting.map(|member| member.id.as_str())))
+}
+
+/// The settings and the modification times that the history depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ListingInputs {
+    dir: PathBuf,
+    base: NamePrefix,
+    /// Of the directory, its manifests, and the cache of the bucket.
+    modified: [Option<i128>; 3],
+}
+
+fn bucket_cache(service: &SnapshotService) -> Option<PathBuf> {
+    let s3 = service.settings.borrow().s3.clone();
+    Some(cache_path(&s3.target().ok()?, &service.context.data))
+}
+
+/// Lists the snapshots again if anything has changed. Commands on this node also delete and copy snapshots, and find them corrupt.
+pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
+    let dir = dir(service);
+    let base = service.settings.borrow().base.clone();
+    let paths = [Some(dir.clone()), Some(dir.join(manifest::DIR)), bucket_cache(service)];
+    let modified = paths.map(|path| std::fs::metadata(path?).ok().map(|found| manifest::modified(&found)));
+    let inputs = Some(ListingInputs { dir, base, modified });
+    if *service.listed.lock() != inputs {
+        refresh_history(service);
+        *service.listed.lock() = inputs;
+    }
+}
+
+/// Brings the history up to date before it is reported. If the disk is slow, the previous history is reported.
+pub async fn check_history(service: &Arc<SnapshotService>) {
+    if service.listed.lock().is_none() {
+        return;
+    }
+    let check = async {
+        let (turn, service) = (service.checking.clone().lock_owned().await, service.clone());
+        blocking(move || {
+            refresh_history_if_changed(&service);
+            drop(turn);
+        })
+        .await
+    };
+    let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
 }
 
 /// Updates the facts about the directory.
@@ -141,6 +197,10 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
         .filter(|manifest| is_scheduled(manifest))
         .and_then(|manifest| clock::parse_rfc3339(&manifest.created))
         .max(last_scheduled);
+    let is_corrupt = |manifest: &Manifest| {
+        bucket_cache(service).is_some_and(|cache| index::is_known_corrupt(&cache, &manifest.name))
+    };
+    let uploaded = uploaded.filter(|manifest| !is_corrupt(manifest));
     let last_good = good().chain(&uploaded).max_by_key(|manifest| manifest.created.clone()).cloned();
     let last_verified = good().filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
     service.note(|history| {

@@ -70,7 +70,7 @@ impl SnapshotLocator {
     }
 
     async fn locate_in(&self, bucket: Bucket, name: &str) -> Result<Located, AppError> {
-        match RemoteSnapshot::head(bucket.clone(), name).await {
+        match RemoteSnapshot::head(Remote::new(bucket.clone(), &self.data), name).await {
             Err(error) if error.kind == S3ErrorKind::NoObject => {}
             looked => return Ok(Located::Remote(Box::new(looked?))),
         }
@@ -139,7 +139,7 @@ impl SnapshotLocator {
     async fn choose(&self, named: &str, mut unseen: Option<AppError>) -> Result<Located, AppError> {
         let mut known = Vec::new();
         for dir in &self.dirs {
-            known.push(KnownSnapshots::in_directory(dir).await?);
+            known.push(KnownSnapshots::in_directory(dir, &self.dirs[0]).await?);
         }
         if self.s3.is_on && unseen.is_none() {
             let has_some = known.iter().any(|known| !known.all.is_empty());
@@ -163,7 +163,7 @@ impl SnapshotLocator {
 
     async fn search_bucket(&self, name: &str, is_here: bool) -> Result<Option<RemoteSnapshot>, AppError> {
         let looking = async {
-            match RemoteSnapshot::head(self.connect(None).await?, name).await {
+            match RemoteSnapshot::head(Remote::new(self.connect(None).await?, &self.data), name).await {
                 Err(error) if error.kind == S3ErrorKind::NoObject => Ok(None),
                 looked => Ok::<_, AppError>(Some(looked?)),
             }
@@ -177,7 +177,7 @@ impl SnapshotLocator {
     async fn in_bucket(&self, bucket: Bucket) -> Result<KnownSnapshots, AppError> {
         let remote = Remote::new(bucket, &self.data);
         let all = listing::list(&remote.bucket, remote.cache.as_deref()).await?;
-        Ok(KnownSnapshots::in_bucket(remote.bucket, all))
+        Ok(KnownSnapshots::in_bucket(remote, all))
     }
 
     /// The bucket and folder of an `s3://` URL, and the name in it; `None` for other names.

@@ -1,13 +1,14 @@
 //! Where snapshots are stored: a directory on this node (`local`), or a bucket (`s3`), with the same operations.
 //!
 //! Which snapshot a name means is answered by `locate` alone: `whose` says whose snapshots count, `select` finds the newest good one, and
-//! `remote` is one that was found in a bucket.
+//! `remote` is one that was found in a bucket. `source` records that a located snapshot has turned out to be corrupt.
 
 pub mod local;
 pub mod locate;
 pub mod remote;
 pub mod s3;
 pub mod select;
+pub mod source;
 mod whose;
 
 use crate::error::AppError;

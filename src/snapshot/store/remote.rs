@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{self, Context};
 
+use crate::boltdb::walk::CONTINUE;
 use crate::clock;
 use crate::durable::{self, PRIVATE_DIR};
-use crate::error::{AppError, diagnostic};
+use crate::error::{AppError, Code, ErrorReport, diagnostic};
 use crate::host;
 use crate::job::{JobControl, blocking};
+use crate::log_failure;
 use crate::plan::select::LATEST;
 use crate::shell;
 use crate::snapshot::file::OpenError;
@@ -19,27 +21,30 @@ use crate::snapshot::list::{self, SnapshotStatus};
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::store::s3::download::{self, RemoteObject};
 use crate::snapshot::store::s3::error::{S3Error, S3ErrorKind};
-use crate::snapshot::store::s3::{self, Bucket, listing};
+use crate::snapshot::store::s3::store::Remote;
+use crate::snapshot::store::s3::{self, listing};
 use crate::snapshot::trailer;
+use crate::snapshot::verify::{self, VerifyOptions};
 use crate::text::escape_control;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub struct RemoteSnapshot {
-    bucket: Bucket,
+    store: Remote,
     remote: RemoteObject,
     name: String,
     manifest: Option<Manifest>,
 }
 
 impl RemoteSnapshot {
-    pub(super) async fn head(bucket: Bucket, name: &str) -> Result<Self, S3Error> {
+    pub(super) async fn head(store: Remote, name: &str) -> Result<Self, S3Error> {
+        let bucket = &store.bucket;
         let mut manifest = None;
-        let mut remote = download::head(&bucket, &bucket.key(name)).await?;
+        let mut remote = download::head(bucket, &bucket.key(name)).await?;
         // The metadata of the object itself is copied with it.
         remote.sha256 = remote.metadata.get(s3::SHA256).filter(|sha256| !sha256.is_empty()).cloned();
-        if let Some(described) = listing::read_manifest(&bucket, name).await? {
+        if let Some(described) = listing::read_manifest(bucket, name).await? {
             let is_same = described.object.etag == remote.etag && !described.object.crc64nvme.is_empty();
             if is_same {
                 remote.crc64nvme = Some(described.object.crc64nvme);
@@ -50,7 +55,7 @@ impl RemoteSnapshot {
             remote.matches_manifest = is_same;
             manifest = Some(described.manifest);
         }
-        Ok(Self { bucket, remote, name: name.to_owned(), manifest })
+        Ok(Self { store, remote, name: name.to_owned(), manifest })
     }
 
     #[must_use]
@@ -60,7 +65,7 @@ impl RemoteSnapshot {
 
     #[must_use]
     pub fn url(&self) -> String {
-        self.bucket.url(&self.remote.key)
+        self.store.bucket.url(&self.remote.key)
     }
 
     /// A copy on this node and one in object storage may be the same snapshot.
@@ -93,7 +98,7 @@ impl RemoteSnapshot {
 
     /// SHA-256 of the file.
     async fn streamed(&self) -> Result<String, AppError> {
-        let mut stream = download::stream(&self.bucket, &self.remote).await?;
+        let mut stream = download::stream(&self.store.bucket, &self.remote).await?;
         let mut hash = Context::new(&digest::SHA256);
         while let Some(chunk) = stream.next().await? {
             hash.update(&chunk);
@@ -116,8 +121,66 @@ impl RemoteSnapshot {
         Err(S3Error::new("trust the download from", self.url(), S3ErrorKind::ChecksumMismatch, why).into())
     }
 
+    /// Verifies the download at `path`, and records the object as corrupt if the download is.
+    pub(super) async fn record_if_download_is_corrupt(&self, path: &Path) {
+        let skip_hash = self.manifest.as_ref().is_none_or(|manifest| manifest.reason.is_empty());
+        let file = path.to_path_buf();
+        let verified = blocking(move || verify::verify(&file, VerifyOptions { skip_hash }, &mut |_, _| CONTINUE));
+        let Ok(Err(error)) = verified.await else { return };
+        if error.is_damage() {
+            let finding = error.to_string().replace(&path.display().to_string(), &self.url());
+            self.record_corrupt(Some(finding)).await;
+        }
+    }
+
+    /// Records the object as corrupt. Without a finding, it streams the object again and records it only if that shows damage.
+    async fn record_corrupt(&self, finding: Option<String>) {
+        let all = match listing::list(&self.store.bucket, self.store.cache.as_deref()).await {
+            Ok(all) => all,
+            Err(error) => {
+                log_failure!(
+                    warn,
+                    ErrorReport::of(&error),
+                    location = self.url(),
+                    "cannot record that the snapshot is corrupt"
+                );
+                return;
+            }
+        };
+        // The object may have been replaced since it was downloaded.
+        let is_same_version = |etag: &str| etag.is_empty() || self.remote.etag.is_empty() || etag == self.remote.etag;
+        let found = all.iter().find(|found| found.listed.name == self.name && is_same_version(&found.object.etag));
+        let Some(found) = found.filter(|found| found.listed.status != SnapshotStatus::Corrupt) else { return };
+        let finding = match finding {
+            Some(finding) => finding,
+            None => match s3::verify::verify(&self.store.bucket, found, |_| {}).await {
+                Err(error) if error.is_damage() => error.to_string(),
+                _ => return,
+            },
+        };
+        s3::verify::record_corrupt(&self.store, &all, found, finding).await;
+    }
+
     /// Downloads it into `dir`, resuming an earlier attempt. `progress` receives the bytes done, and the total.
+    ///
+    /// After a checksum mismatch the object is read once more, to tell a corrupt object from a transfer error, and is recorded if it is corrupt.
     pub async fn fetch(
+        &self,
+        dir: &Path,
+        job: &JobControl,
+        progress: &mut (dyn FnMut(u64, u64) + Send),
+    ) -> Result<PathBuf, AppError> {
+        let fetched = self.download(dir, job, progress).await;
+        if fetched.as_ref().is_err_and(|failure| failure.code() == Code::S3ChecksumMismatch) {
+            tokio::select! {
+                () = Box::pin(self.record_corrupt(None)) => {}
+                () = job.cancelled() => {}
+            }
+        }
+        fetched
+    }
+
+    async fn download(
         &self,
         dir: &Path,
         job: &JobControl,
@@ -128,7 +191,7 @@ impl RemoteSnapshot {
         tracing::info!(from = self.url(), size = self.remote.size, "downloading the snapshot");
         let begun = clock::monotonic();
         let done = Arc::new(AtomicU64::new(0));
-        let downloading = download::download(&self.bucket, &self.remote, &to, &done);
+        let downloading = download::download(&self.store.bucket, &self.remote, &to, &done);
         let mut downloading = std::pin::pin!(downloading);
         loop {
             tokio::select! {

@@ -16,14 +16,20 @@ use crate::plan::snapshot_name::NamePrefix;
 use crate::snapshot::list::{self, Listed, SnapshotStatus};
 use crate::snapshot::store::remote::{LIST, LIST_S3, LocateError, RemoteSnapshot};
 use crate::snapshot::store::s3::listing::InBucket;
-use crate::snapshot::store::s3::{Bucket, verify as remote};
+use crate::snapshot::store::s3::store::Remote;
+use crate::snapshot::store::s3::verify as remote;
+use crate::snapshot::store::source::SnapshotSource;
 use crate::snapshot::store::whose::{self, Meant, Whose};
 use crate::snapshot::verify::{self, VerifyOptions};
 use crate::text::{ago, escape_control};
 
 pub(super) enum SearchedPlace {
-    Here(PathBuf),
-    There(Box<Bucket>),
+    /// `snapshot_dir` is the configured directory, which `dir` may differ from.
+    Here {
+        dir: PathBuf,
+        snapshot_dir: PathBuf,
+    },
+    There(Box<Remote>),
 }
 
 pub(super) struct KnownSnapshots {
@@ -34,29 +40,33 @@ pub(super) struct KnownSnapshots {
 }
 
 impl KnownSnapshots {
-    pub(super) async fn in_directory(dir: &Path) -> Result<Self, AppError> {
+    pub(super) async fn in_directory(dir: &Path, snapshot_dir: &Path) -> Result<Self, AppError> {
         let path = dir.to_path_buf();
         let listed = blocking(move || list::list(&path)).await?;
-        Ok(Self { place: SearchedPlace::Here(dir.to_path_buf()), all: listed?, objects: Vec::new() })
+        Ok(Self {
+            place: SearchedPlace::Here { dir: dir.to_path_buf(), snapshot_dir: snapshot_dir.to_path_buf() },
+            all: listed?,
+            objects: Vec::new(),
+        })
     }
 
-    pub(super) fn in_bucket(bucket: Bucket, objects: Vec<InBucket>) -> Self {
+    pub(super) fn in_bucket(store: Remote, objects: Vec<InBucket>) -> Self {
         let all = objects.iter().map(|object| object.listed.clone()).collect();
-        Self { place: SearchedPlace::There(Box::new(bucket)), all, objects }
+        Self { place: SearchedPlace::There(Box::new(store)), all, objects }
     }
 
     fn shown(&self) -> String {
         escape_control(&match &self.place {
-            SearchedPlace::Here(dir) => dir.display().to_string(),
-            SearchedPlace::There(bucket) => bucket.target().to_string(),
+            SearchedPlace::Here { dir, .. } => dir.display().to_string(),
+            SearchedPlace::There(store) => store.bucket.target().to_string(),
         })
     }
 
     fn location(&self, index: usize) -> String {
         let name = &self.all[index].name;
         escape_control(&match &self.place {
-            SearchedPlace::Here(dir) => dir.join(name).display().to_string(),
-            SearchedPlace::There(bucket) => bucket.url(&bucket.key(name)),
+            SearchedPlace::Here { dir, .. } => dir.join(name).display().to_string(),
+            SearchedPlace::There(store) => store.bucket.url(&store.bucket.key(name)),
         })
     }
 
@@ -68,9 +78,9 @@ impl KnownSnapshots {
 
     async fn found(&self, index: usize) -> Result<Located, AppError> {
         Ok(match &self.place {
-            SearchedPlace::Here(dir) => Located::Local(dir.join(&self.all[index].name)),
-            SearchedPlace::There(bucket) => {
-                Located::Remote(Box::new(RemoteSnapshot::head((**bucket).clone(), &self.all[index].name).await?))
+            SearchedPlace::Here { dir, .. } => Located::Local(dir.join(&self.all[index].name)),
+            SearchedPlace::There(store) => {
+                Located::Remote(Box::new(RemoteSnapshot::head((**store).clone(), &self.all[index].name).await?))
             }
         })
     }
@@ -81,18 +91,27 @@ impl KnownSnapshots {
     /// If that is not known: it cannot be read now, and an older one must not take its place for that.
     async fn verify(&self, index: usize) -> Result<Option<String>, AppError> {
         match &self.place {
-            SearchedPlace::Here(dir) => {
+            SearchedPlace::Here { dir, snapshot_dir } => {
                 let path = dir.join(&self.all[index].name);
+                let source = SnapshotSource::file(&path, snapshot_dir);
                 let verified = blocking(move || verify::verify(&path, VerifyOptions::default(), &mut |_, _| CONTINUE));
                 match verified.await? {
                     Ok(_) => Ok(None),
-                    Err(error) if error.is_finding() => Ok(Some(error.to_string())),
+                    Err(error) if error.is_finding() => {
+                        source.record_if_corrupt().await;
+                        Ok(Some(error.to_string()))
+                    }
                     Err(error) => Err(error.into()),
                 }
             }
-            SearchedPlace::There(bucket) => match remote::verify(bucket, &self.objects[index], |_| {}).await {
+            SearchedPlace::There(store) => match remote::verify(&store.bucket, &self.objects[index], |_| {}).await {
                 Ok(_) => Ok(None),
-                Err(error) if error.is_finding() => Ok(Some(error.to_string())),
+                Err(error) if error.is_finding() => {
+                    if error.is_damage() {
+                        remote::record_corrupt(store, &self.objects, &self.objects[index], error.to_string()).await;
+                    }
+                    Ok(Some(error.to_string()))
+                }
                 Err(error) => Err(error.into()),
             },
         }
@@ -157,7 +176,7 @@ pub(super) async fn newest(
     }
     let candidates: Vec<SelectCandidate> = origins
         .iter()
-        .map(|(known, index)| candidate(&known.all[*index], matches!(known.place, SearchedPlace::Here(_)), &meant))
+        .map(|(known, index)| candidate(&known.all[*index], matches!(known.place, SearchedPlace::Here { .. }), &meant))
         .collect();
     let mut why = Vec::new();
     // One that cannot be read now; the same one may be in another place.
@@ -211,7 +230,7 @@ pub(super) async fn newest(
         return Err(failure);
     }
     let shown: Vec<String> = known.iter().map(KnownSnapshots::shown).collect();
-    let list = if known.iter().any(|known| matches!(known.place, SearchedPlace::Here(_))) { LIST } else { LIST_S3 };
+    let list = if known.iter().any(|known| matches!(known.place, SearchedPlace::Here { .. })) { LIST } else { LIST_S3 };
     if !why.is_empty() {
         return Err(LocateError::NoneGood { name: escape_control(word), places: shown, why, list }.into());
     }

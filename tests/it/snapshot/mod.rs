@@ -4,6 +4,7 @@ mod bounds;
 mod chosen;
 mod copy;
 mod copy_back;
+pub mod corrupt;
 mod drill;
 mod faults;
 mod leftovers;

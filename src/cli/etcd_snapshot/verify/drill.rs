@@ -70,7 +70,7 @@ pub(super) fn run(place: &SnapshotContext, args: &Args) -> Result<Exit, AppError
         let drill = Drill { config, program: &program, dir: &dir, skip_hash: args.skip_hash_check };
         let passed = one(&runtime, &drill, &got, &job);
         let is_cancelled = passed.as_ref().is_err_and(DrillError::is_cancelled);
-        let passed = passed.map_err(|error| AppError::from(if is_cancelled { DrillError::Cancelled } else { error }));
+        let passed = got.checked(passed.map_err(|error| if is_cancelled { DrillError::Cancelled } else { error }));
         if !is_cancelled {
             remember(place, &got, passed.as_ref());
         }

@@ -19,6 +19,7 @@ use crate::snapshot::store::s3::error::{S3Error, S3ErrorKind};
 use crate::snapshot::store::s3::store::Remote;
 use crate::snapshot::store::s3::upload::{self, MultipartState, UploadRequest};
 use crate::snapshot::store::s3::{self, Bucket, listing};
+use crate::snapshot::store::source::SnapshotSource;
 
 /// What an attempt has achieved.
 #[derive(Debug)]
@@ -73,6 +74,7 @@ pub(crate) async fn attempt(
                 });
             }
             Err(error) if error.kind == S3ErrorKind::SourceChanged => {
+                SnapshotSource::file(&pending.dir.join(&pending.name), &pending.dir).record_if_corrupt().await;
                 return Err(UploadError::Corrupt {
                     name: pending.name.clone(),
                     source: Box::new(AppError::from(error).to_report()),

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::plan::uploads;
+use crate::snapshot::status::SnapshotStatus;
 use crate::snapshot::store::s3::error::{S3Error, S3ErrorKind};
 use crate::snapshot::store::s3::small_object::{Cache, VerificationRecord};
 use crate::snapshot::store::s3::{Bucket, JSON, METADATA, WriteCondition};
@@ -18,6 +19,12 @@ pub(super) const NAME: &str = ".index.json";
 const ATTEMPTS: u32 = 8;
 /// The maximum first pause between attempts; later ones are longer.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Returns true if this node has learned that a snapshot in the bucket is corrupt. It reads only the local cache file.
+#[must_use]
+pub fn is_known_corrupt(cache: &Path, name: &str) -> bool {
+    Cache::open(Some(cache)).index().last_of(name).is_some_and(|found| found.status == SnapshotStatus::Corrupt)
+}
 
 /// Records a result. `is_there` is true for existing snapshots, `cache` is the local cache file.
 pub async fn record(

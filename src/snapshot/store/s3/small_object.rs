@@ -221,6 +221,11 @@ impl Index {
         self.verified.get(name).filter(|(known, _)| known == version).map(|(_, verification)| verification)
     }
 
+    /// The last result for any version of an object.
+    pub(super) fn last_of(&self, name: &str) -> Option<&Verification> {
+        self.verified.get(name).map(|(_, verification)| verification)
+    }
+
     /// Merged with another index; the later result wins.
     pub(super) fn merge(&mut self, other: Self) {
         for (name, (version, verification)) in other.verified {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use aws_lc_rs::digest;
 use aws_sdk_s3::types::{Delete, ObjectIdentifier};
 
+use crate::config::s3::Target;
 use crate::datadir::DataDir;
 use crate::error::AppError;
 use crate::snapshot::list::Listed;
@@ -22,11 +23,16 @@ impl Remote {
     /// A bucket, with its cache under `data`.
     #[must_use]
     pub fn new(bucket: Bucket, data: &DataDir) -> Self {
-        let target = bucket.target();
-        let digest = digest::digest(&digest::SHA256, format!("{}\n{target}", target.host).as_bytes());
-        let short: String = hex::encode(digest.as_ref()).chars().take(16).collect();
-        Self { cache: Some(data.cache().join(format!("s3-{short}.json"))), bucket }
+        Self { cache: Some(cache_path(bucket.target(), data)), bucket }
     }
+}
+
+/// Returns the file that caches the manifests and the verification results of a bucket's folder.
+#[must_use]
+pub fn cache_path(target: &Target, data: &DataDir) -> PathBuf {
+    let digest = digest::digest(&digest::SHA256, format!("{}\n{target}", target.host).as_bytes());
+    let short: String = hex::encode(digest.as_ref()).chars().take(16).collect();
+    data.cache().join(format!("s3-{short}.json"))
 }
 
 impl Remote {

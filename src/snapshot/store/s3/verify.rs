@@ -7,14 +7,17 @@ use tokio::sync::mpsc;
 
 use crate::clock;
 use crate::compression::ForeignFormat;
-use crate::error::diagnostic;
+use crate::error::{ErrorReport, diagnostic};
+use crate::log_failure;
 use crate::snapshot::manifest::Verification;
+use crate::snapshot::manifest_file::log_marked_corrupt;
 use crate::snapshot::status::SnapshotStatus;
-use crate::snapshot::store::s3::Bucket;
 use crate::snapshot::store::s3::download::{self, RemoteObject};
 use crate::snapshot::store::s3::error::S3Error;
 use crate::snapshot::store::s3::listing::InBucket;
 use crate::snapshot::store::s3::small_object::VerificationRecord;
+use crate::snapshot::store::s3::store::Remote;
+use crate::snapshot::store::s3::{Bucket, index};
 use crate::snapshot::stream::{self, StreamError, Streamed};
 
 const QUEUED_CHUNKS: usize = 16;
@@ -35,7 +38,8 @@ pub enum RemoteVerifyError {
 
 impl RemoteVerifyError {
     /// True if it is damaged, or no snapshot. One that only has to be unpacked is neither.
-    fn is_damage(&self) -> bool {
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
         match self {
             Self::Corrupt { .. } => true,
             Self::Foreign { format, .. } => format.unpack.is_none(),
@@ -138,11 +142,28 @@ pub async fn verify(
 /// The result to record, if it is about the snapshot itself.
 #[must_use]
 pub fn finding(found: &InBucket, verified: &Result<Streamed, RemoteVerifyError>) -> Option<VerificationRecord> {
-    let (status, finding) = match verified {
-        Ok(_) => (SnapshotStatus::Good, None),
-        Err(error) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
-        Err(_) => return None,
-    };
+    match verified {
+        Ok(_) => Some(record_of(found, None)),
+        Err(error) if error.is_damage() => Some(record_of(found, Some(error.to_string()))),
+        Err(_) => None,
+    }
+}
+
+/// Records that `found` is corrupt. `all` is the listing of its folder. A failure is logged, because it must not hide the caller's error.
+pub async fn record_corrupt(remote: &Remote, all: &[InBucket], found: &InBucket, finding: String) {
+    let location = remote.bucket.url(&found.object.key);
+    let is_there = |name: &str| all.iter().any(|other| other.listed.name == name);
+    match index::record(&remote.bucket, remote.cache.as_deref(), &[record_of(found, Some(finding))], is_there).await {
+        Ok(()) => log_marked_corrupt(&location),
+        Err(error) => {
+            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt")
+        }
+    }
+}
+
+/// A snapshot with a finding is corrupt, and a snapshot without one is good.
+fn record_of(found: &InBucket, finding: Option<String>) -> VerificationRecord {
+    let status = if finding.is_some() { SnapshotStatus::Corrupt } else { SnapshotStatus::Good };
     let verification = Verification {
         status: status.into(),
         at: clock::rfc3339(clock::now()),
@@ -150,5 +171,5 @@ pub fn finding(found: &InBucket, verified: &Result<Streamed, RemoteVerifyError>)
         modified: 0,
         finding,
     };
-    Some(VerificationRecord { name: found.listed.name.clone(), version: found.object.version(), verification })
+    VerificationRecord { name: found.listed.name.clone(), version: found.object.version(), verification }
 }
