@@ -200,6 +200,12 @@ fn follows<'a>(later: WholeLife<'a>, earlier: WholeLife<'_>) -> Option<&'a Life>
 }
 
 impl SurveyAnswer {
+    /// Returns true if a server of version 0.1.0 sent this answer. The answer has no version, but every later release sends `clock`.
+    #[must_use]
+    pub const fn is_from_version_0_1(&self) -> bool {
+        self.clock.is_none()
+    }
+
     fn life(&self) -> WholeLife<'_> {
         (self.epoch, &self.cluster_id, &self.lives)
     }

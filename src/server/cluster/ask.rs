@@ -125,6 +125,11 @@ impl Survey {
         self.heard.get(url)?.as_ref()?.free
     }
 
+    /// Returns true if the server at this URL has answered, and runs version 0.1.0.
+    pub fn is_version_0_1_at(&self, url: &ServerUrl) -> bool {
+        self.heard.get(url).and_then(Option::as_ref).is_some_and(SurveyAnswer::is_from_version_0_1)
+    }
+
     /// True if one of these servers has not answered yet.
     pub fn lacks(&self, urls: &[ServerUrl]) -> bool {
         urls.iter().any(|url| !self.heard.contains_key(url))

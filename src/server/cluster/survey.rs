@@ -9,6 +9,7 @@ use crate::cluster::{file, removal};
 use crate::datadir::DataDir;
 use crate::error::AppError;
 use crate::etcd::data_state::log_end;
+use crate::faults;
 use crate::host;
 use crate::job::blocking;
 use crate::plan::membership::member_number;
@@ -130,7 +131,8 @@ pub async fn answer(
         last_entry: last_entry(&service.context.data, request).await?,
         free: host::free_bytes(&service.context.data.storage()),
         maintenance_until: pause.present().await.map(|mode| mode.until),
-        clock: Some(clock::unix_seconds(clock::now())),
+        // The fault point lets a test imitate version 0.1.0, which does not send its clock.
+        clock: faults::point("survey::clock").ok().map(|()| clock::unix_seconds(clock::now())),
         heard: None,
     })
 }

@@ -20,6 +20,10 @@ pub enum RestoreRefusal {
     NoRoom { node: String, free: u64, needed: u64, is_alone: bool },
     #[error("{node} has built other data from the same snapshot")]
     DataDiffers { node: String },
+    #[error("the cluster is only partly upgraded: quorate 0.1.0 on {} cannot drop the leases in the snapshot ({leases})", nodes.join(" and "))]
+    OutdatedKeepLeases { nodes: Vec<String>, leases: u64 },
+    #[error("the cluster is only partly upgraded: quorate 0.1.0 on {} cannot restore a file without a hash", nodes.join(" and "))]
+    OutdatedNeedHash { nodes: Vec<String> },
     #[error("{}", unknown(operation))]
     UnknownOperation { operation: String },
     #[error("the data from before the restore {operation} is not on this server any more")]
@@ -65,6 +69,10 @@ diagnostic! { RestoreRefusal {
         Verbatim("quorate status")
     ),
     Self::DataDiffers { .. } => RestoreCheckFailed("run the same version of quorate on all servers, and try again"),
+    Self::OutdatedKeepLeases { .. } => RestoreCheckFailed(
+        "add --keep-leases to restore now, with the leases and the locks that they hold. To drop the leases, upgrade all servers first"
+    ),
+    Self::OutdatedNeedHash { .. } => SnapshotUnhashed("restore a snapshot that has a hash, or upgrade all servers first"),
     Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status"),
     Self::OrderedElsewhere { node, operation } => OperationUnknown(
         "on {node}: {}", Verbatim(format!("quorate etcd snapshot-restore --undo {operation}"))

@@ -8,6 +8,7 @@ pub mod decide;
 pub mod elsewhere;
 pub mod error;
 mod interrupted;
+mod mixed_versions;
 mod participants;
 pub mod prepare;
 mod preview;
@@ -134,7 +135,7 @@ async fn restore_from(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<RestorePlan, AppError> {
-    let Participants { members, servers, excluded, free } = participants;
+    let Participants { members, servers, excluded, free, outdated } = participants;
     let (path, manifest) = (source.path.clone(), source.manifest.clone());
     let (data, seal) = (state.context.data.clone(), manifest.as_ref().and_then(|manifest| manifest.seal.clone()));
     let note = blocking(move || identity::note_of_kept_cas(&data, &seal?)).await?;
@@ -177,6 +178,9 @@ async fn restore_from(
             preview::is_kubernetes_snapshot(path, manifest.as_ref()).await?
         };
         return Ok(with_warning(plan, is_kubernetes));
+    }
+    if !is_undo {
+        mixed_versions::check(outdated, request, &path, job).await?;
     }
     if request.dry_run {
         let passed =

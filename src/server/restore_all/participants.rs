@@ -26,6 +26,8 @@ pub(super) struct Participants {
     pub(super) excluded: Vec<String>,
     /// Bytes that are free for etcd's data, by node, as far as they are known.
     pub(super) free: BTreeMap<String, u64>,
+    /// The nodes among `servers` that still run version 0.1.0.
+    pub(super) outdated: Vec<String>,
 }
 
 /// Asks all servers, which must answer unless they are excluded.
@@ -86,6 +88,8 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
         Some((server.node.clone(), free?))
     };
     participants.free = participants.servers.iter().filter_map(free).collect();
+    let outdated = participants.servers.iter().filter(|server| survey.is_version_0_1_at(&server.control_url));
+    participants.outdated = outdated.map(|server| server.node.clone()).collect();
     Ok(participants)
 }
 
@@ -115,7 +119,7 @@ fn choose(
     if servers.len() < quorum(members) {
         return Err(RestoreRefusal::TooManyExcluded { nodes: exclude.to_vec(), members });
     }
-    Ok(Participants { members, servers, excluded: exclude.to_vec(), free: BTreeMap::new() })
+    Ok(Participants { members, servers, excluded: exclude.to_vec(), free: BTreeMap::new(), outdated: Vec::new() })
 }
 
 #[cfg(test)]

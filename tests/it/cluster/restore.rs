@@ -3,6 +3,8 @@
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
+use crate::snapshot::corrupt::{damage, status_of};
+use crate::snapshot::save::{path_of, save};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::error::Code;
@@ -500,4 +502,41 @@ fn a_restore_during_which_a_server_is_absent_at_any_step_ends_alike_on_all() {
     for absence in ABSENCES {
         absent_at_each_step(|_| absence);
     }
+}
+
+/// The dry run passed, and the restore then failed without mentioning `--keep-leases`.
+#[test]
+fn half_upgraded_cluster_is_told_to_keep_leases() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    cluster[1].env.push(("FAILPOINTS".into(), "survey::clock=return(eio)".into()));
+    cluster.start_in_order();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
+    let restore = |node: &Node, args: &[&str]| node.quorate(&[&["etcd", "snapshot-restore", "--name"], args].concat());
+    cluster[0].etcdctl(&["put", "a", "1"]);
+    save(&cluster[0], &["--name", "plain"]);
+    cluster[0].etcdctl(&["lease", "grant", "600"]);
+    save(&cluster[0], &["--name", "leased"]);
+    for mode in ["--dry-run", "--yes"] {
+        restore(&cluster[0], &["leased", mode]).fails(Code::RestoreCheckFailed, &["node2", "--keep-leases"]);
+    }
+    restore(&cluster[0], &["leased", "--dry-run", "--keep-leases"]).succeeds();
+    restore(&cluster[0], &["plain", "--dry-run"]).succeeds();
+    // From the other side, node1 looks like an upgraded server.
+    restore(&cluster[1], &["leased", "--dry-run"]).succeeds();
+    cluster.stop();
+}
+
+#[test]
+fn corrupt_snapshot_is_recorded_on_the_server_that_it_was_copied_from() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    cluster.start_in_order();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
+    let saved = save(&cluster[1], &[]);
+    damage(&path_of(&saved));
+    let name = saved["name"].as_str().unwrap();
+    cluster[0].quorate(&["etcd", "snapshot-restore", "--yes", "--name", name]).fails(Code::SnapshotCorrupt, &[]);
+    assert_eq!(status_of(&cluster[1], "--local", name), "corrupt");
+    cluster.stop();
 }

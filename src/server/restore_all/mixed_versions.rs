@@ -1,0 +1,87 @@
+//! Rejects a restore that servers of version 0.1.0 cannot take part in, before any server builds data.
+//!
+//! Those servers ignore the fields `drop_leases` and `skip_hash_check` of a prepare request. They would keep the leases and so build other
+//! data than the upgraded servers, and they would reject a file without a hash.
+
+use std::path::Path;
+
+use crate::api::restore_all::RestoreRequest;
+use crate::error::AppError;
+use crate::job::{JobControl, blocking};
+use crate::recovery::build::DroppedLeases;
+use crate::server::restore_all::error::RestoreRefusal;
+use crate::snapshot::file;
+
+/// The properties of a snapshot that version 0.1.0 handles differently.
+#[derive(Clone, Copy, Debug)]
+struct SnapshotTraits {
+    has_hash: bool,
+    leases: u64,
+}
+
+/// `outdated` are the participating nodes that run version 0.1.0. The snapshot is read only if there are any.
+pub(super) async fn check(
+    outdated: Vec<String>,
+    request: &RestoreRequest,
+    path: &Path,
+    job: &JobControl,
+) -> Result<(), AppError> {
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    let (path, job) = (path.to_path_buf(), job.clone());
+    let read = move || -> Result<SnapshotTraits, AppError> {
+        let snapshot = file::open(&path)?;
+        Ok(SnapshotTraits {
+            has_hash: snapshot.trailer.is_some(),
+            leases: DroppedLeases::find(&snapshot, &job)?.leases,
+        })
+    };
+    Ok(decide(outdated, request, blocking(read).await??)?)
+}
+
+fn decide(nodes: Vec<String>, request: &RestoreRequest, snapshot: SnapshotTraits) -> Result<(), RestoreRefusal> {
+    if request.skip_hash_check && !snapshot.has_hash {
+        Err(RestoreRefusal::OutdatedNeedHash { nodes })
+    } else if !request.keep_leases && snapshot.leases > 0 {
+        Err(RestoreRefusal::OutdatedKeepLeases { nodes, leases: snapshot.leases })
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::{Code, Diagnostic as _};
+    use crate::plan::rejoin::SurveyAnswer;
+
+    #[test]
+    fn restore_is_rejected_only_if_outdated_servers_would_fail_it() {
+        for (keep_leases, skip_hash_check, has_hash, leases, expected) in [
+            (false, false, true, 0, None),
+            (false, false, true, 1, Some(Code::RestoreCheckFailed)),
+            (true, false, true, 1, None),
+            (true, true, true, 1, None),
+            (true, true, false, 0, Some(Code::SnapshotUnhashed)),
+        ] {
+            let request = RestoreRequest { keep_leases, skip_hash_check, ..RestoreRequest::default() };
+            let decision = decide(vec!["old".into()], &request, SnapshotTraits { has_hash, leases });
+            assert_eq!(decision.err().map(|refusal| refusal.code()), expected, "{request:?}, {leases} leases");
+        }
+    }
+
+    #[test]
+    fn version_is_recognised_from_the_fields_that_releases_send() {
+        let mut answer = serde_json::json!({
+            "node": "n", "member_name": "n-1", "epoch": 1, "cluster_id": "c", "lives": [], "has_quorum": true, "is_member": true,
+            "removal": null, "applied": 5, "last_entry": null, "free": 1, "maintenance_until": null,
+        });
+        let is_outdated = |answer: &serde_json::Value| {
+            serde_json::from_value::<SurveyAnswer>(answer.clone()).unwrap().is_from_version_0_1()
+        };
+        assert!(is_outdated(&answer));
+        answer["clock"] = 1_800_000_000.into();
+        assert!(!is_outdated(&answer));
+    }
+}
