@@ -149,6 +149,28 @@ pub(super) fn run(
     given: &RawOptions,
     args: &Args,
 ) -> Result<Exit, AppError> {
+    restore((target, invocation), given, args).map_err(|failure| match (&args.name, target) {
+        (Some(name), ControlTarget::Local(_)) if failure.code() == Code::NotRunning => {
+            with_offline_restore(&failure, invocation, given, &named(name).unwrap_or_else(|_| name.clone()))
+        }
+        _ => failure,
+    })
+}
+
+/// Adds the command that restores without a running server, which is the way to restore on a new machine.
+fn with_offline_restore(failure: &AppError, invocation: &Invocation, given: &RawOptions, snapshot: &str) -> AppError {
+    let report = failure.to_report();
+    let s3 = if context::cli_overrides(given).is_empty() { "" } else { ", using the same S3 settings" };
+    let offline = format!("To restore without a running server{s3}: {}", invocation.restore(snapshot));
+    let next = report.next.as_ref().map_or_else(|| offline.clone(), |next| format!("{next}. {offline}"));
+    ErrorReport { next: Some(next), ..report }.into()
+}
+
+fn restore(
+    (target, invocation): (&ControlTarget, &Invocation),
+    given: &RawOptions,
+    args: &Args,
+) -> Result<Exit, AppError> {
     if let Some(operation) = &args.resume {
         let outcome = decide(target, operation, Decision::Commit, &args.exclude)?;
         let expected = outcome.nodes.len().saturating_sub(args.exclude.len());

@@ -234,3 +234,16 @@ fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
     assert!(!format!("{names:?}").contains("second") && format!("{names:?}").contains("first"), "{names:?}");
     node.stop();
 }
+
+/// RKE1's page restores on a new node before anything runs there.
+#[test]
+fn online_restore_without_a_server_names_the_offline_restore() {
+    let _timed = Timed::start();
+    let mut node = node();
+    node.start_ready();
+    node.etcdctl(&["put", "a", "1"]);
+    node.quorate(&["etcd-snapshot", "save", "--name", "saved"]).succeeds();
+    node.stop();
+    let ran = node.quorate(&["etcd", "snapshot-restore", "--yes", "--name", "saved"]);
+    ran.fails(Code::NotRunning, &["--cluster-reset --cluster-reset-restore-path=saved", "my data"]);
+}
