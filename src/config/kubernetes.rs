@@ -5,7 +5,11 @@
 //! --help`, `k3s agent --help`, `rke2 server --help` and `rke2 agent --help` (1.18 to 1.34), hidden and deprecated
 //! flags included.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
 use crate::config::options;
+use crate::config::problem::{ConfigProblem, OptionOrigin};
 use crate::config::suggest::kebab;
 use crate::config::yaml::{Node, YamlValue};
 use crate::text::escape_control;
@@ -153,6 +157,28 @@ pub fn is_key(name: &str) -> bool {
 pub fn counterpart(name: &str) -> Option<&'static str> {
     let name = kebab(name);
     COUNTERPARTS.iter().find(|(theirs, _)| *theirs == name).map(|(_, ours)| *ours)
+}
+
+/// Returns the variable of quorate that does what this variable of k3s or RKE2 does, if there is one.
+fn variable_counterpart(variable: &str) -> Option<String> {
+    let name = ["K3S_", "RKE2_"].iter().find_map(|prefix| variable.strip_prefix(prefix))?;
+    let name = name.to_lowercase().replace('_', "-");
+    let option = match name.as_str() {
+        "config-file" => return Some(options::CONFIG_VARIABLE.to_owned()),
+        "url" => options::SERVER.name,
+        "cluster-secret" => options::TOKEN.name,
+        name => counterpart(name).unwrap_or(name),
+    };
+    options::find(option).map(options::Spec::variable)
+}
+
+/// Returns a warning for each variable of k3s or RKE2 that has a counterpart. The warnings never contain a value, which may be a secret.
+pub(super) fn ignored_variables(variables: &BTreeMap<OsString, OsString>) -> Vec<ConfigProblem> {
+    let warning = |name: &str| {
+        let message = format!("quorate ignores this variable; set {} instead", variable_counterpart(name)?);
+        Some(ConfigProblem::new(OptionOrigin::Environment(name.to_owned()), message))
+    };
+    variables.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| warning(name.to_str()?)).collect()
 }
 
 /// True for a key about the SQL database that k3s and RKE2 can use instead of etcd.

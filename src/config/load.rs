@@ -7,11 +7,12 @@ use std::{fmt, fs};
 
 use crate::config::files::Draft;
 use crate::config::layers::{self, Reader, Resolved};
+use crate::config::merge::FileValues;
 use crate::config::model::Config;
 use crate::config::options::{self, OPTIONS, Spec};
 use crate::config::problem::{self, ConfigProblem, OptionOrigin, ProblemKind, log_filter_problem};
 use crate::config::raw::{self, RawOptions, command};
-use crate::config::{build, checks, datastore, files, shared_database, value_types};
+use crate::config::{build, checks, datastore, files, kubernetes, print, shared_database, value_types};
 use crate::environment;
 use crate::error::{Code, Diagnostic, Verbatim};
 use crate::host::HostFacts;
@@ -84,6 +85,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
             warnings.push(note.clone());
         }
     }
+    warnings.extend(kubernetes::ignored_variables(environment::all()));
     warnings.extend_from_slice(files.notes());
     warnings.extend_from_slice(&resolved.rke1_notes);
     warnings.extend(exposed_secrets(&resolved));
@@ -102,6 +104,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
         let (harmless, harmful) = problems.into_iter().partition(is_harmless);
         problems = harmful;
         warnings.extend::<Vec<ConfigProblem>>(harmless);
+        warnings.extend(ignored_empty_values(&files, &resolved, config));
         warnings.extend(checks::begins_and_joins(&resolved, config));
         warnings.extend(checks::dashboard_is_off(&resolved, config));
         warnings.extend(checks::arguments(&resolved, config));
@@ -114,6 +117,19 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
         _ => Err(ConfigErrors { problems, check: raw::command(given) }),
     };
     Loaded { config, tentative: built, resolved, warnings }
+}
+
+/// Warns about each empty value that follows a value in an earlier file. In version 0.1.0 it reset the option.
+fn ignored_empty_values(files: &FileValues, resolved: &Resolved, config: &Config) -> Vec<ConfigProblem> {
+    let warning = |(spec, origin): &(&Spec, OptionOrigin)| {
+        let (name, value, source) = (spec.name, print::shown(spec, resolved, config), resolved.origin(spec));
+        let message = format!(
+            "`{name}` is empty, which does not reset it. The value in effect is {} ({source}). To reset it, write `{name}: ~`",
+            escape_control(&value)
+        );
+        ConfigProblem::new(origin.clone(), message)
+    };
+    files.ignored_empty.iter().map(warning).collect()
 }
 
 /// A password in quotes differs from the one without on another server.

@@ -86,7 +86,7 @@ struct Merge<'a, At: Fn(usize) -> OptionOrigin> {
     of_rke1: Vec<String>,
     /// Keys that only k3s and RKE2 know, with their lines.
     of_kubernetes: Vec<(String, usize)>,
-    /// Keys without a value, with their lines.
+    /// Keys without a value that no earlier file has set, with their lines.
     empty: Vec<(&'static str, usize)>,
 }
 
@@ -114,7 +114,15 @@ impl<At: Fn(usize) -> OptionOrigin> Merge<'_, At> {
         let found = texts(spec, value, self.at);
         let is_empty = spec.kind != OptionKind::Snapshot && self.is_empty(spec, line, value);
         if is_empty {
-            self.empty.push((spec.name, line));
+            let has_items = found.as_ref().is_ok_and(|found| !found.is_empty());
+            let has_earlier_value = self.values.values.get(spec.name).is_some_and(|texts| !texts.is_empty());
+            if has_items {
+                self.note(line, format!("`{name}` has an empty item, which is ignored"));
+            } else if has_earlier_value {
+                self.values.ignored_empty.push((spec, (self.at)(line)));
+            } else {
+                self.empty.push((spec.name, line));
+            }
         }
         if let Some(text) = found.iter().flatten().find(|text| value_types::has_quotes(spec, &text.text)) {
             self.values
@@ -210,15 +218,9 @@ impl<At: Fn(usize) -> OptionOrigin> Merge<'_, At> {
     }
 
     fn end(mut self) {
-        let is_set = |(name, _): &(&str, usize)| self.values.values.get(name).is_some_and(|texts| !texts.is_empty());
-        let (kept, unset): (Vec<_>, Vec<_>) = std::mem::take(&mut self.empty).into_iter().partition(is_set);
-        for (empty, effect) in
-            [(kept, "without a value; that of the files before it stays"), (unset, "without a value, and so not set")]
-        {
-            if let Some((_, first)) = empty.first().copied() {
-                let names: Vec<String> = empty.iter().map(|(name, line)| format!("{name} (line {line})")).collect();
-                self.note(first, format!("{effect}: {}", names.join(", ")));
-            }
+        if let Some((_, first)) = self.empty.first().copied() {
+            let names: Vec<String> = self.empty.iter().map(|(name, line)| format!("{name} (line {line})")).collect();
+            self.note(first, format!("without a value, and so not set: {}", names.join(", ")));
         }
         let of_rke1 = std::mem::take(&mut self.of_rke1);
         if !of_rke1.is_empty() {
@@ -325,6 +327,8 @@ pub struct FileValues {
     pub(super) rke1_nodes_origin: Option<OptionOrigin>,
     /// The line of an empty `cluster-reset-restore-path` in the last file that has it.
     pub(super) blank_restore_path: Option<OptionOrigin>,
+    /// The lines whose empty value did not replace the value of an earlier file.
+    pub(super) ignored_empty: Vec<(&'static Spec, OptionOrigin)>,
     pub(super) notes: Vec<ConfigProblem>,
 }
 

@@ -33,7 +33,7 @@ pub fn print(resolved: &Resolved, config: &Config) -> String {
     text
 }
 
-fn shown(spec: &Spec, resolved: &Resolved, config: &Config) -> String {
+pub(super) fn shown(spec: &Spec, resolved: &Resolved, config: &Config) -> String {
     let found = resolved.all(spec);
     if spec.secret {
         let Some((text, _)) = found.first() else { return "~".into() };

@@ -124,3 +124,51 @@ fn an_empty_option_is_not_set_and_pointed_out() {
     let restore = ["--cluster-reset", "--cluster-reset-restore-path=latest", "--etcd-s3-bucket="].map(str::to_owned);
     run(&restore, "").fails(Code::InvalidConfiguration, &["--etcd-s3-bucket"]);
 }
+
+/// In version 0.1.0 an empty value reset the option, so an unchanged configuration can select another directory after an upgrade.
+#[test]
+fn empty_value_in_a_later_file_names_the_value_in_effect() {
+    let _timed = Timed::start();
+    let node = Node::new(&Etcd::usual()).config("etcd-s3-folder: prod-folder\ntoken: a-secret-password\n");
+    let later = node.config_path().with_extension("yaml.d");
+    fs::create_dir(&later).unwrap();
+    fs::write(later.join("50-x.yaml"), "etcd-s3-folder: \"\"\ntoken:\n").unwrap();
+    let ran = node.run_server_with(&["--print-config"]);
+    assert!(ran.succeeds().contains("etcd-s3-folder: prod-folder "), "{ran:?}");
+    let warning = |ran: &Ran| ran.err.lines().find(|line| line.contains("50-x.yaml:1")).unwrap().to_owned();
+    for fact in ["prod-folder", "config.yaml:1", "`etcd-s3-folder: ~`"] {
+        assert!(warning(&ran).contains(fact), "{fact}: {}", ran.err);
+    }
+    assert!(ran.err.contains("`token: ~`") && !ran.err.contains("a-secret-password"), "{}", ran.err);
+    let overridden = node.run_server_with(&["--print-config", "--etcd-s3-folder=from-flag"]);
+    assert!(warning(&overridden).contains("from-flag"), "{}", overridden.err);
+    fs::write(later.join("50-x.yaml"), "etcd-s3-folder: ~\n").unwrap();
+    let reset = node.run_server_with(&["--print-config"]);
+    assert!(reset.succeeds().contains("etcd-s3-folder: ~") && !reset.err.contains("50-x.yaml"), "{reset:?}");
+}
+
+/// `RKE2_CLUSTER_RESET=true` led to a normal start, without a word.
+#[test]
+fn variables_of_k3s_and_rke2_name_their_counterpart() {
+    let _timed = Timed::start();
+    let table = [
+        ("RKE2_CLUSTER_RESET", Some("QUORATE_CLUSTER_RESET")),
+        ("RKE2_TOKEN", Some("QUORATE_TOKEN")),
+        ("RKE2_CONFIG_FILE", Some("QUORATE_CONFIG")),
+        ("K3S_URL", Some("QUORATE_SERVER")),
+        ("K3S_CLUSTER_SECRET", Some("QUORATE_TOKEN")),
+        ("K3S_DATASTORE_ENDPOINT", Some("QUORATE_DATASTORE_ENDPOINT")),
+        ("K3S_KUBECONFIG_MODE", None),
+    ];
+    let node = table.iter().fold(Node::new(&Etcd::usual()), |node, (name, _)| node.env(name, "a-secret-value"));
+    for mode in ["--print-config", "--dry-run"] {
+        let ran = node.run_server_with(&[mode]);
+        let printed = format!("{}{}", ran.succeeds(), ran.err);
+        for (name, counterpart) in table {
+            let line = printed.lines().find(|line| line.contains(name));
+            let named = line.map(|line| line.split(' ').find(|word| word.starts_with("QUORATE_")).unwrap());
+            assert_eq!(named, counterpart, "{mode}: {printed}");
+        }
+        assert!(!printed.contains("a-secret-value"), "{printed}");
+    }
+}
