@@ -22,12 +22,23 @@ pub struct ClientCertificate {
 /// A mapping as one text.
 pub(super) fn flow(entries: &[(Node, Node)]) -> Result<String, (usize, String)> {
     let mut fields = serde_json::Map::new();
+    let has_name = entries
+        .iter()
+        .any(|(key, _)| matches!(&key.value, YamlValue::Text(key) if key.trim().eq_ignore_ascii_case("name")));
     for (key, value) in entries {
         let (YamlValue::Text(key), line) = (&key.value, key.line) else {
             return Err((key.line, "a key must be a word".into()));
         };
+        let is_field = FIELDS.contains(&key.trim().to_lowercase().as_str());
         let value = match &value.value {
             YamlValue::Text(text) => text.clone(),
+            YamlValue::Map(_) | YamlValue::Nothing if !is_field && !has_name => {
+                let key = escape_control(key);
+                return Err((
+                    line,
+                    format!("write `- name: {key}` instead of `{key}:`, and align its other fields with `name`"),
+                ));
+            }
             YamlValue::Nothing => continue,
             _ => return Err((line, format!("`{}` must have one value", escape_control(key)))),
         };

@@ -95,7 +95,7 @@ pub(super) fn check(spec: &Spec, text: &str, origin: &OptionOrigin, problems: &m
         let message = match text.trim() {
             "" => format!("`{}` {requirement}, and is empty", spec.name),
             // The wrong part is reported already, and another part may be a password.
-            _ if matches!(spec.kind, OptionKind::Endpoint | OptionKind::Datastore) => {
+            _ if matches!(spec.kind, OptionKind::Endpoint | OptionKind::Datastore | OptionKind::ClientCertificate) => {
                 format!("`{}` {requirement}", spec.name)
             }
             _ => format!("`{}` {requirement}, not `{}`", spec.name, crate::text::escape_control(shown)),
@@ -120,6 +120,10 @@ pub(super) fn split(spec: &Spec, text: &str, source: ValueSource) -> Vec<String>
     let text = value_types::meaning(spec, text);
     let parts: Vec<&str> = match spec.arity {
         Arity::Commas => text.split(',').filter(|part| !value_types::is_blank(spec, part)).collect(),
+        // A mapping has commas of its own, and the name of a program has none.
+        Arity::Entries if !text.starts_with('{') && text.contains(',') => {
+            text.split(',').filter(|part| !part.trim().is_empty()).collect()
+        }
         Arity::Words if source == ValueSource::Environment => text.split_whitespace().collect(),
         Arity::One | Arity::Words | Arity::Entries => vec![&text],
     };

@@ -258,3 +258,19 @@ fn a_certificate_that_names_a_user_has_the_rights_of_its_role() {
     assert!(access.put("/others/a").is_none());
     node.stop();
 }
+
+#[test]
+fn common_ways_to_list_programs_are_accepted_or_explained() {
+    let _timed = Timed::start();
+    let print = |yaml: &str| Node::new(&Etcd::usual()).config(yaml).run_server_with(&["--print-config"]);
+    let listed = print("client-certificates: patroni, apisix\n");
+    assert!(listed.succeeds().contains("client-certificates: [patroni, apisix]"), "{listed:?}");
+    for entry in
+        ["- patroni:\n      owner: postgres", "- patroni:\n    owner: postgres", "patroni:\n    owner: postgres"]
+    {
+        print(&format!("client-certificates:\n  {entry}\n")).fails(Code::InvalidConfiguration, &["- name: patroni"]);
+    }
+    let wrong = print("client-certificates: two words\n");
+    wrong.fails(Code::InvalidConfiguration, &[]);
+    assert_eq!(wrong.err.matches("two words").count(), 1, "{}", wrong.err);
+}
