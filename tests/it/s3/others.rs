@@ -261,3 +261,21 @@ fn secrets_on_the_command_line_are_not_seen_by_others() {
     }
     node.stop();
 }
+
+/// An entry with a port was ignored, and the proxy's 403 was reported as a missing permission of the key.
+#[test]
+fn no_proxy_matches_ports_and_a_refusing_proxy_is_named() {
+    let _timed = Timed::start();
+    let (store, refusing) = (Store::start(), Store::start());
+    refusing.inject(Fault::Answer(403, "", "", vec![]), 0, usize::MAX, |_| true);
+    let node = Node::new(&Etcd::usual()).config(&store.config());
+    let list = |no_proxy: &str| {
+        node.quorate_with(
+            &[("HTTP_PROXY", &refusing.endpoint()), ("NO_PROXY", no_proxy)],
+            &["etcd-snapshot", "ls", "--s3"],
+        )
+    };
+    list(&store.address.to_string()).succeeds();
+    assert!(refusing.seen().is_empty());
+    list("127.0.0.1:1").fails(Code::S3Proxy, &[&refusing.address.to_string(), "NO_PROXY"]);
+}

@@ -104,7 +104,11 @@ impl S3Error {
     where
         E: ProvideErrorMetadata + Error + 'static,
     {
-        let (kind, why) = classify(target, error);
+        let (kind, mut why) = classify(target, error);
+        let is_about_request = !matches!(kind, S3ErrorKind::Proxy | S3ErrorKind::NoCredentials);
+        if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_about_request) {
+            why = format!("{why}; the request went through the proxy {proxy}");
+        }
         Self::new(act, place, kind, why)
     }
 
@@ -227,6 +231,12 @@ fn answered(
     let region = raw.headers().get("x-amz-bucket-region").and_then(region_name);
     let code = code.unwrap_or_default();
     let message_text = message.unwrap_or_default();
+    // A store identifies itself by an error code or a request ID. A proxy can answer in its place only without TLS.
+    let is_anonymous = code.is_empty() && !raw.headers().contains_key("x-amz-request-id");
+    let is_refusal = status == 407 || (matches!(status, 401 | 403) && is_anonymous && target.is_plain);
+    if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_refusal) {
+        return (S3ErrorKind::Proxy, format!("the proxy {proxy} answered {status} to a request for {}", target.host));
+    }
     let kind = match (code, status) {
         ("NoSuchBucket", _) => S3ErrorKind::NoBucket,
         ("InvalidAccessKeyId" | "InvalidToken" | "NotSignedUp", _) => S3ErrorKind::UnknownKey,
@@ -348,7 +358,8 @@ fn transport_error<E: Error + 'static>(target: &Target, error: &SdkError<E, Http
         return (S3ErrorKind::Proxy, format!("cannot connect through the proxy {proxy} to {host}: {message_text}"));
     }
     if all.contains("proxy") || all.contains("tunnel") {
-        return (S3ErrorKind::Proxy, format!("the proxy refused the connection to {host}: {message_text}"));
+        let proxy = proxy::proxy_host(target).map(|proxy| format!(" {proxy}")).unwrap_or_default();
+        return (S3ErrorKind::Proxy, format!("the proxy{proxy} refused the connection to {host}: {message_text}"));
     }
     if all.contains("timed out") || all.contains("timeout") || all.contains("minimum throughput") {
         return (S3ErrorKind::Timeout, format!("{host} did not answer in time: {message_text}"));

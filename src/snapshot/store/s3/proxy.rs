@@ -4,6 +4,7 @@ use hyper::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use crate::config::s3::{Proxy, Target};
+use crate::environment;
 
 /// The value of `etcd-s3-proxy`: a URL including secrets, or `none`.
 #[must_use]
@@ -42,7 +43,63 @@ pub(super) fn proxy(target: &Target) -> Option<Intercept> {
     };
     match &target.proxy {
         Proxy::None => None,
-        Proxy::Environment => Matcher::from_env().intercept(&endpoint),
+        Proxy::Environment => {
+            let no_proxy = ["NO_PROXY", "no_proxy"].into_iter().find_map(environment::text).unwrap_or_default();
+            Matcher::from_env().intercept(&endpoint).filter(|_| !is_exempt(&endpoint, no_proxy))
+        }
         Proxy::Url(url) => Matcher::builder().all(url.reveal().to_owned()).build().intercept(&endpoint),
+    }
+}
+
+/// Returns true if `no_proxy` exempts the endpoint. It adds the forms that Go programs such as k3s accept and [`Matcher`] does not:
+/// `host:port`, `[address]`, `*.domain`, and capital letters.
+fn is_exempt(endpoint: &Uri, no_proxy: &str) -> bool {
+    let port = endpoint.port_u16().unwrap_or(if endpoint.scheme_str() == Some("http") { 80 } else { 443 });
+    let no_proxy = no_proxy.to_lowercase();
+    let hosts: Vec<&str> = no_proxy.split(',').filter_map(|entry| host_for_port(entry.trim(), port)).collect();
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(hosts.join(",")).build();
+    let Ok(endpoint) = endpoint.to_string().to_lowercase().parse::<Uri>() else { return false };
+    hosts.contains(&"*") || matcher.intercept(&endpoint).is_none()
+}
+
+/// Returns the host, domain or address range of a `NO_PROXY` entry, unless the entry is for another port.
+fn host_for_port(entry: &str, port: u16) -> Option<&str> {
+    let host = match entry.rsplit_once(':') {
+        // Without brackets, the last colon of an IPv6 address does not begin a port.
+        Some((host, given)) if !host.contains(':') || host.ends_with(']') => {
+            (given.parse() == Ok(port)).then_some(host)?
+        }
+        _ => entry,
+    };
+    let host = host.trim_matches(['[', ']']);
+    Some(host.strip_prefix("*.").unwrap_or(host)).filter(|host| !host.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_entries_match_as_in_go() {
+        for (endpoint, no_proxy, expected) in [
+            ("http://127.0.0.1:9000", "127.0.0.1:9000", true),
+            ("http://127.0.0.1:9000", "127.0.0.1:9001", false),
+            ("http://127.0.0.1:9000", "example.com, 127.0.0.0/8", true),
+            ("http://127.0.0.1:9000", "*", true),
+            ("http://127.0.0.1:9000", "", false),
+            ("https://s3.example.com", "s3.example.com:443", true),
+            ("http://s3.example.com", "s3.example.com:443", false),
+            ("http://s3.example.com", ".example.com:80", true),
+            ("https://s3.example.com:9000", "*.example.com", true),
+            ("https://S3.example.com:9000", "s3.EXAMPLE.com:9000", true),
+            ("https://s3.notexample.com:9000", "example.com:9000", false),
+            ("http://[fd00::5]:9000", "[fd00::5]:9000", true),
+            ("http://[fd00::5]:9000", "[fd00::5]:80", false),
+            ("http://[fd00::5]:9000", "[fd00::5]", true),
+            ("http://[fd00::5]:9000", "fd00::5", true),
+            ("http://[fd00::5]:9000", "fd00::/64", true),
+        ] {
+            assert_eq!(is_exempt(&endpoint.parse().unwrap(), no_proxy), expected, "{endpoint} with {no_proxy}");
+        }
     }
 }
