@@ -78,6 +78,8 @@ pub enum Fault {
     Page(usize, Option<&'static str>),
     /// What is answered has neither an ETag nor a checksum.
     NoEtag,
+    /// The response has this header twice, with the same value.
+    RepeatedHeader(&'static str),
 }
 
 type When = Box<dyn Fn(&Seen) -> bool + Send>;
@@ -428,6 +430,10 @@ async fn answer(
     }
     if matches!(fault, Some(Fault::NoEtag)) {
         response.headers_mut().insert("etag", "\"0123\"".parse().unwrap());
+    }
+    if let Some(Fault::RepeatedHeader(name)) = fault {
+        response.headers_mut().insert(name, "value".parse().unwrap());
+        response.headers_mut().append(name, "value".parse().unwrap());
     }
     Ok(response.map(|body| Altered::of(body, fault)))
 }

@@ -279,3 +279,15 @@ fn no_proxy_matches_ports_and_a_refusing_proxy_is_named() {
     assert!(refusing.seen().is_empty());
     list("127.0.0.1:1").fails(Code::S3Proxy, &[&refusing.address.to_string(), "NO_PROXY"]);
 }
+
+/// `SeaweedFS` repeats this header, which made every request with an SSE-C key fail.
+#[test]
+fn repeated_response_header_is_accepted() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    store.inject(Fault::RepeatedHeader("x-amz-server-side-encryption-customer-key-md5"), 0, usize::MAX, |_| true);
+    let mut node = started(&store, "etcd-s3-only: true\n");
+    let name = name_of(&save(&node, &[]));
+    node.quorate(&["etcd-snapshot", "status", &name]).succeeds();
+    node.stop();
+}

@@ -11,6 +11,7 @@ pub(crate) mod connector;
 pub mod credentials;
 pub mod download;
 pub mod error;
+mod headers;
 pub mod index;
 pub mod listing;
 pub mod proxy;
@@ -153,6 +154,7 @@ impl Bucket {
         let mut config = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
             .http_client(http)
+            .interceptor(headers::MergeRepeatedHeaders)
             .credentials_provider(credentials.clone())
             // Looking up credentials has a separate timeout.
             .identity_cache(IdentityCache::lazy().load_timeout(credentials::CREDENTIALS_TIMEOUT * 2).build())
