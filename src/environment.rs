@@ -11,6 +11,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+/// Variables of other programs that hold secrets which quorate uses, for object storage or for PostgreSQL.
+pub const FOREIGN_SECRETS: [&str; 6] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    // The SDK accepts this older name, too.
+    "SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_CONTAINER_AUTHORIZATION_TOKEN",
+    "PGPASSWORD",
+];
+
 static AT_START: OnceLock<BTreeMap<OsString, OsString>> = OnceLock::new();
 static COMMAND: OnceLock<(PathBuf, Vec<OsString>)> = OnceLock::new();
 

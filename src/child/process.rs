@@ -54,6 +54,7 @@ pub fn operator_environment(command: &mut Command) {
     for name in environment::all().keys() {
         let text = name.to_string_lossy();
         let is_unwanted = text == "NOTIFY_SOCKET"
+            || environment::FOREIGN_SECRETS.contains(&&*text)
             || ["WATCHDOG_", "LISTEN_", "ETCD_", "QUORATE_", "FAILPOINTS"]
                 .iter()
                 .any(|prefix| text.starts_with(prefix));

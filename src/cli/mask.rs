@@ -8,14 +8,17 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 
 use crate::cli::options::short_name;
 use crate::config::options::OPTIONS;
+use crate::environment::{self, FOREIGN_SECRETS};
 
-/// Overwrites the values of all secret options.
+/// Overwrites the values of all secret options and variables. Call it before the first thread is started.
 pub(super) fn secrets() {
-    let (flags, variables): (Vec<String>, Vec<String>) = OPTIONS
+    let (flags, mut variables): (Vec<String>, Vec<String>) = OPTIONS
         .iter()
         .filter(|spec| spec.secret)
         .map(|spec| (format!("--{}", spec.name), format!("{}=", spec.variable())))
         .unzip();
+    variables.extend(FOREIGN_SECRETS.map(|name| format!("{name}=")));
+    move_to_heap(&FOREIGN_SECRETS);
     let short = OPTIONS.iter().filter(|spec| spec.secret).filter_map(|spec| short_name(spec));
     // Those of RKE1's commands.
     let others = ["--access-key".to_owned(), "--secret-key".to_owned()];
@@ -34,6 +37,20 @@ pub(super) fn secrets() {
     }
     // Errors are ignored, see above.
     let _ = overwrite(&in_arguments, &in_environment);
+}
+
+/// Sets the variables again, so that the C library keeps their values outside the memory that is overwritten. Libraries such as the AWS SDK
+/// read them from there.
+fn move_to_heap(names: &[&str]) {
+    for name in names {
+        if let Some(value) = environment::value(name) {
+            // SAFETY: the process has no other thread yet that could read the environment.
+            #[allow(unsafe_code, reason = "the SDK has no public way to be given an environment")]
+            unsafe {
+                std::env::set_var(name, value);
+            }
+        }
+    }
 }
 
 fn entries(bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use crate::kit::events::lines_of;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
+use crate::kit::{Etcd, Node, Timed, eventually};
 
 fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -117,6 +118,31 @@ fn what_others_could_read_is_closed_and_named() {
         assert_eq!(mode & 0o077, 0, "{} has {mode:o}", path.display());
         let field = format!("path={}", path.display());
         assert!(lines_of(&log, "access-closed").iter().any(|line| line.ends_with(&field)), "{field} in {log}");
+    }
+    node.stop();
+}
+
+/// The keys were readable in the launcher's environment, and the operator's commands inherited them.
+#[test]
+fn aws_keys_and_pgpassword_are_used_but_masked_and_not_inherited() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let node = Node::new(&Etcd::usual());
+    let seen = node.dir.path().join("seen");
+    let program =
+        format!("{{name: app, directory: {0}-app, command: 'env >{0}.new && mv {0}.new {0}'}}", seen.display());
+    let config = format!("{}client-certificates: [{program}]\n", store.config_without("-key:"));
+    let secrets =
+        [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY), ("PGPASSWORD", "database-password")];
+    let mut node = secrets.iter().fold(node.config(&config), |node, (name, value)| node.env(name, value));
+    node.start_ready();
+    node.quorate(&["etcd-snapshot", "save"]).succeeds();
+    assert_eq!(store.objects("prod").len(), 1);
+    let own = fs::read_to_string(format!("/proc/{}/environ", node.launcher_pid())).unwrap();
+    let inherited = eventually("the command to run", || fs::read_to_string(&seen).ok());
+    for (name, value) in secrets {
+        assert!(own.contains(&format!("{name}=***")) && !own.contains(value), "{name} is readable");
+        assert!(!inherited.contains(name), "{name} is inherited");
     }
     node.stop();
 }
