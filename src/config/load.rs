@@ -129,7 +129,7 @@ fn ignored_empty_values(files: &FileValues, resolved: &Resolved, config: &Config
         );
         ConfigProblem::new(origin.clone(), message)
     };
-    files.ignored_empty.iter().map(warning).collect()
+    files.ignored_empty.iter().filter(|(spec, _)| resolved.is_set(spec)).map(warning).collect()
 }
 
 /// A password in quotes differs from the one without on another server.

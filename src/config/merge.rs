@@ -402,8 +402,9 @@ mod tests {
         let texts = |name: &str| values.values[name].iter().map(|text| text.text.clone()).collect::<Vec<_>>();
         assert_eq!([texts("data-dir"), texts("tls-san"), texts("node-name")], [vec!["/srv/x"], vec!["a"], vec![]]);
         let notes: Vec<String> = values.notes.iter().map(ToString::to_string).collect();
-        assert!(notes[0].ends_with("stays: data-dir (line 1), tls-san (line 2)"), "{notes:?}");
-        assert!(notes.len() == 2 && notes[1].ends_with("not set: token (line 4)") && problems.is_empty(), "{notes:?}");
+        let ignored: Vec<&str> = values.ignored_empty.iter().map(|(spec, _)| spec.name).collect();
+        assert_eq!(ignored, ["data-dir", "tls-san"]);
+        assert!(notes.len() == 1 && notes[0].ends_with("not set: token (line 4)") && problems.is_empty(), "{notes:?}");
     }
 
     #[test]

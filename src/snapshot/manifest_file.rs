@@ -90,7 +90,7 @@ pub fn record_if_corrupt(path: &Path, snapshot_dir: &Path) {
         Ok(Written::Nothing) => {}
         Ok(Written::Result | Written::Replaced) => log_marked_corrupt(&location),
         Err(error) => {
-            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt")
+            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt");
         }
     }
 }

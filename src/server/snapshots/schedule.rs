@@ -4,7 +4,6 @@
 //! `server::scheduler` wakes this task then. The wall clock is read again at least every half minute, so that clock jumps and
 //! changes of the members are noticed.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +13,6 @@ use crate::clock;
 use crate::config::SnapshotConfig;
 use crate::faults;
 use crate::plan::schedule::{Due, Schedule, newest};
-use crate::plan::snapshot_name::NamePrefix;
 use crate::plan::turns::{self, Voters};
 use crate::server::etcd_health::Health;
 use crate::server::snapshots::service::SnapshotService;

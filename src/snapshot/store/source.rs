@@ -42,7 +42,7 @@ impl SnapshotSource {
                 // The caller is about to report its own error, which matters more than a worker that panicked.
                 let _ = blocking(move || manifest_file::record_if_corrupt(&path, &snapshot_dir)).await;
             }
-            Self::Download { path, object } => object.record_if_download_is_corrupt(path).await,
+            Self::Download { path, object } => Box::pin(object.record_if_download_is_corrupt(path)).await,
             Self::Unlisted => {}
         }
     }

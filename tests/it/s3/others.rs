@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::error::Code;
 
-use crate::kit::s3::{DOMAIN, Store};
+use crate::kit::s3::{DOMAIN, Fault, Store};
 use crate::kit::{Etcd, Mount, Node, Timed, delete_dir, eventually, skip_without};
-use crate::s3::basic::{fill, list, name_of, plain, restore, save};
+use crate::s3::basic::{fill, list, name_of, plain, restore, save, started};
 
 /// A moto that ends with this.
 struct Moto {

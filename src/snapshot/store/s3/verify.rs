@@ -156,7 +156,7 @@ pub async fn record_corrupt(remote: &Remote, all: &[InBucket], found: &InBucket,
     match index::record(&remote.bucket, remote.cache.as_deref(), &[record_of(found, Some(finding))], is_there).await {
         Ok(()) => log_marked_corrupt(&location),
         Err(error) => {
-            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt")
+            log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt");
         }
     }
 }
