@@ -21,6 +21,7 @@ use crate::job::blocking;
 use crate::pki::Expiry;
 use crate::recovery::set_aside;
 use crate::sql::engine::comparison::DatabaseStatus;
+use crate::sql::engine::refusal::DATABASE_ERROR_PREFIX;
 use crate::sql::remote::copy;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::remote::pool::Pool;
@@ -39,9 +40,6 @@ const POLL_LEARNER: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the database that servers share is asked, once they do not serve.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What a refusal of that database begins with, among the errors of a member.
-const OF_DATABASE: &str = "quorate: ";
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Health {
@@ -221,7 +219,7 @@ impl HealthMonitor {
         };
         let state = self.child.borrow().state;
         match connected.check(&self.expected).await {
-            Ok(facts) => match facts.alarms.iter().find_map(|alarm| alarm.strip_prefix(OF_DATABASE)) {
+            Ok(facts) => match facts.alarms.iter().find_map(|alarm| alarm.strip_prefix(DATABASE_ERROR_PREFIX)) {
                 Some(why) => {
                     let without_remedy = Health::NoDatabase { why: why.to_owned(), next: None };
                     (self.cause().await.unwrap_or(without_remedy), true)

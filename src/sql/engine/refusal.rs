@@ -6,6 +6,10 @@ use crate::error::causes;
 use crate::sql::remote::error::DatabaseError;
 use crate::sql::store::StoreError;
 
+/// Marks a failure of the shared database among the errors in a member's status, which etcd's API carries only as text. The launcher
+/// recognises the failure by this prefix, so it must not be reworded.
+pub const DATABASE_ERROR_PREFIX: &str = "quorate: ";
+
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Refusal {
     #[error("etcdserver: key is not provided")]
@@ -51,7 +55,7 @@ pub enum Refusal {
     NoRoom(String),
     #[error("quorate: cannot store it: {}", whole(.0))]
     Store(Arc<StoreError>),
-    #[error("quorate: {0}")]
+    #[error("{DATABASE_ERROR_PREFIX}{0}")]
     Database(Arc<DatabaseError>),
     /// Any other refusal of a write that was forwarded to the leader.
     #[error("{0}")]

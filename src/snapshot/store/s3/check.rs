@@ -310,7 +310,9 @@ impl Check<'_> {
             }
             Err(error) => {
                 let why = bucket.fail("read the object lock of", "", &error);
-                let is_off = why.why().contains("ObjectLockConfigurationNotFound");
+                let is_off = ["ObjectLockConfigurationNotFoundError", "ObjectLockConfigurationNotFound"]
+                    .iter()
+                    .any(|code| why.has_store_code(code));
                 if is_off {
                     self.good("lock", "off");
                 } else {

@@ -54,6 +54,8 @@ pub struct S3Error {
     place: String,
     pub kind: S3ErrorKind,
     why: Cause,
+    /// The error code in the response of the store, such as `NoSuchUpload`.
+    store_code: Option<String>,
 }
 
 /// The end of the chain of causes.
@@ -84,7 +86,13 @@ impl S3Error {
     #[must_use]
     pub fn new(act: impl Into<String>, place: impl Into<String>, kind: S3ErrorKind, why: impl Into<String>) -> Self {
         let clean = |text: String| escape_control(&one_line(&text));
-        Self { act: clean(act.into()), place: clean(place.into()), kind, why: Cause(clean(why.into())) }
+        Self {
+            act: clean(act.into()),
+            place: clean(place.into()),
+            kind,
+            why: Cause(clean(why.into())),
+            store_code: None,
+        }
     }
 
     pub(super) fn set_up(target: &Target, kind: S3ErrorKind, why: impl Into<String>) -> Self {
@@ -109,7 +117,13 @@ impl S3Error {
         if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_about_request) {
             why = format!("{why}; the request went through the proxy {proxy}");
         }
-        Self::new(act, place, kind, why)
+        let store_code = error.as_service_error().and_then(|error| error.code()).map(str::to_owned);
+        Self { store_code, ..Self::new(act, place, kind, why) }
+    }
+
+    /// True if the store answered with this S3 error code.
+    pub(super) fn has_store_code(&self, code: &str) -> bool {
+        self.store_code.as_deref() == Some(code)
     }
 
     /// True if new credentials may help.

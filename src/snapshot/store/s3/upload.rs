@@ -368,7 +368,7 @@ async fn complete(
 /// reference, `CompleteMultipartUpload`, `NoSuchUpload`: "the multipart upload might have been aborted or completed".
 pub fn ended<T>(done: Result<T, S3Error>) -> Result<(), S3Error> {
     match done {
-        Err(error) if error.why().contains("NoSuchUpload") => Ok(()),
+        Err(error) if error.has_store_code("NoSuchUpload") => Ok(()),
         done => done.map(|_| ()),
     }
 }
@@ -377,7 +377,7 @@ pub fn ended<T>(done: Result<T, S3Error>) -> Result<(), S3Error> {
 pub async fn abort(bucket: &Bucket, key: &str, id: &str) -> Result<(), S3Error> {
     let request = bucket.client.abort_multipart_upload().bucket(&bucket.target.bucket).key(key).upload_id(id);
     match request.send().await.map_err(|error| bucket.fail("abort the upload of", key, &error)) {
-        Err(error) if error.why().contains("NoSuchUpload") || error.kind == S3ErrorKind::NoObject => Ok(()),
+        Err(error) if error.has_store_code("NoSuchUpload") || error.kind == S3ErrorKind::NoObject => Ok(()),
         done => done.map(|_| ()),
     }
 }
