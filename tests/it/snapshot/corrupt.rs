@@ -1,7 +1,9 @@
 //! Whatever finds a snapshot corrupt records that. Only `verify` used to, so a snapshot that a restore had rejected was still listed as good.
 
 use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use quorate::error::Code;
@@ -82,6 +84,26 @@ fn every_reader_records_a_corrupt_local_snapshot() {
     assert_eq!(status_of(&node, "--local", &intact), "changed");
     restore(&node, "latest", &["--dry-run"]).fails(Code::NoGoodSnapshot, &[]);
     assert_eq!(status_of(&node, "--local", &intact), "corrupt");
+}
+
+/// The dashboard browses and compares snapshots through this route.
+#[test]
+fn comparison_by_the_server_records_only_the_corrupt_snapshot() {
+    let _timed = Timed::start();
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    let intact = name_of(&save(&node, &["--name", "intact"]));
+    let saved = save(&node, &["--snapshot-compress=zip"]);
+    damage(&path_of(&saved));
+    let body = serde_json::json!({ "name": intact, "with": saved["name"] }).to_string();
+    let mut socket = UnixStream::connect(node.server_dir().join("quorate.sock")).unwrap();
+    let head = "POST /v1/snapshots/contents HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    assert!(response.contains(Code::ArchiveInvalid.name()), "{response}");
+    assert_eq!([&intact, &name_of(&saved)].map(|name| status_of(&node, "--local", name)), ["good", "corrupt"]);
+    node.stop();
 }
 
 #[test]
