@@ -58,6 +58,9 @@ pub struct SettingsSaved {
 pub struct S3CheckRequest {
     /// Options of object storage, by name, in addition to those of the server.
     pub s3: BTreeMap<String, String>,
+    /// Options of the server that the check leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unset: Vec<String>,
 }
 
 /// What `s3-check` has found.

@@ -459,6 +459,8 @@ mod tests {
         |o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20),
         |o| o.snapshot_failures = 3,
         |o| (o.upload_failures, o.upload_failure) = (8, Some("no route".into())),
+        |o| o.abandoned_upload = Some("the name is taken".into()),
+        |o| o.failed_s3_check = Some("access denied".into()),
         |o| o.s3_unusable = Some("no such file".into()),
         |o| (o.snapshot_age, o.snapshot_interval) = (7801, Some(3600)),
         |o| o.certificate = Some(("client".into(), 2)),

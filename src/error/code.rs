@@ -733,7 +733,7 @@ codes! {
         "The last three snapshots failed.",
         "The message has the reason; retry with `quorate etcd-snapshot save`.";
     UploadsFailing "uploads-failing" Failed
-        "Snapshots are saved on this node and do not reach object storage: its settings cannot be used, or many uploads in a row have failed.",
+        "Snapshots are saved on this node but do not reach object storage, because an upload or a check of the bucket has failed, or the settings cannot be used.",
         "The message has the reason; `quorate etcd-snapshot s3-check` tries each step. What waits is uploaded automatically afterwards.";
     SnapshotsUnlisted "snapshots-unlisted" Failed
         "The snapshot directory cannot be listed; the displayed snapshots are outdated.",

@@ -44,8 +44,8 @@ const MAX_DIFFERENCE: u64 = 64 << 20;
 /// This many failed snapshots in a row are a problem.
 pub const FAILING_SNAPSHOTS: u64 = 3;
 
-/// This many failed uploads in a row are a problem, as in the alert `QuorateUploadsFail`: with their pauses they take more than an hour.
-pub const FAILING_UPLOADS: u32 = 8;
+/// This many failed attempts to upload a snapshot are a problem. The S3 client has already retried each request of an attempt.
+pub const FAILING_UPLOADS: u32 = 1;
 
 /// Whether a file that etcd has open is still where etcd opened it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,6 +147,10 @@ pub struct ServerFacts {
     /// How often in a row the upload of a snapshot has failed, and how the last time.
     pub upload_failures: u32,
     pub upload_failure: Option<String>,
+    /// Why the latest upload was given up, unless another upload has succeeded since.
+    pub abandoned_upload: Option<String>,
+    /// Why the bucket failed its last check, unless an upload has succeeded since.
+    pub failed_s3_check: Option<String>,
     /// Why the settings of object storage cannot be used.
     pub s3_unusable: Option<String>,
     /// Why the snapshot directory cannot be used.
@@ -525,11 +529,27 @@ fn uploads(seen: &ServerFacts) -> Option<Problem> {
             let next = format!("correct it, then: systemctl reload quorate-server && {check}");
             (format!("snapshots are not uploaded: {}", in_one_line(why)), next)
         }
-        (None, Some(why)) if seen.upload_failures >= FAILING_UPLOADS => (
-            format!("a snapshot could not be uploaded {} times: {}", seen.upload_failures, in_one_line(why)),
-            format!("find out why: {check}"),
-        ),
-        _ => return None,
+        (None, Some(why)) if seen.upload_failures >= FAILING_UPLOADS => {
+            let attempts = match seen.upload_failures {
+                1 => String::new(),
+                count => format!(" in {count} attempts"),
+            };
+            (
+                format!("a snapshot could not be uploaded{attempts}: {}", in_one_line(why)),
+                format!("find out why: {check}"),
+            )
+        }
+        _ => {
+            let save = seen.invocation.command("etcd-snapshot save");
+            match (&seen.abandoned_upload, &seen.failed_s3_check) {
+                (Some(why), _) => (in_one_line(why), format!("take and upload another snapshot: {save}")),
+                (None, Some(why)) => (
+                    format!("the bucket failed its last check: {}", in_one_line(why)),
+                    format!("find out why: {check}. After you have fixed it, upload a snapshot: {save}"),
+                ),
+                (None, None) => return None,
+            }
+        }
     };
     Some(problem(Condition::Degraded, Code::UploadsFailing, message, next))
 }
@@ -680,7 +700,9 @@ mod tests {
             (|o| o.recent_exits = 1, Healthy, &[]),
             (|o| o.recent_exits = 2, Degraded, &["etcd-restarting"]),
             (|o| o.snapshot_failures = 3, Degraded, &["snapshots-failing"]),
-            (|o| (o.upload_failures, o.upload_failure) = (7, Some("no route".into())), Healthy, &[]),
+            (|o| (o.upload_failures, o.upload_failure) = (1, Some("no route".into())), Degraded, &["uploads-failing"]),
+            (|o| o.abandoned_upload = Some("the name is taken".into()), Degraded, &["uploads-failing"]),
+            (|o| o.failed_s3_check = Some("access denied".into()), Degraded, &["uploads-failing"]),
             (|o| (o.upload_failures, o.upload_failure) = (8, Some("no route".into())), Degraded, &["uploads-failing"]),
             (|o| o.s3_unusable = Some("no such file".into()), Degraded, &["uploads-failing"]),
             (|o| (o.snapshot_age, o.snapshot_interval) = (7800, Some(3600)), Healthy, &[]),

@@ -63,7 +63,9 @@ fn observe(state: &ServerState) -> ServerFacts {
     }
     let contents = state.disk_sampler.contents(&storage, &state.context.data, &state.snapshots);
     let (data_contents, snapshot_contents) = contents.unzip();
-    let upload = state.snapshots.uploads.present().into_iter().max_by_key(|upload| upload.failures);
+    let (uploads, s3) = (&state.snapshots.uploads, state.snapshots.settings.borrow().s3.clone());
+    let wanted = uploads.present().into_iter().filter(|upload| upload.is_wanted(&s3));
+    let upload = wanted.max_by_key(|upload| upload.failures);
     ServerFacts {
         not_serving,
         database_remedy: if let Health::NoDatabase { next, .. } = &health { next.clone() } else { None },
@@ -82,6 +84,8 @@ fn observe(state: &ServerState) -> ServerFacts {
         snapshot_failure: history.last_failure,
         upload_failures: upload.as_ref().map_or(0, |upload| upload.failures),
         upload_failure: upload.and_then(|upload| upload.last_failure),
+        abandoned_upload: uploads.abandoned().filter(|_| s3.is_on),
+        failed_s3_check: uploads.failed_check(&s3),
         s3_unusable: state.disk_sampler.s3_unusable(),
         snapshots_unusable: history.unusable,
         snapshot_age: snapshot_age(state, history.last_good.as_ref()),

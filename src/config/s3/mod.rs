@@ -139,6 +139,14 @@ impl S3Config {
         Ok(Self { is_asked: self.is_asked, ..Self::of_texts(texts) })
     }
 
+    /// Returns the configuration without the named options.
+    #[must_use]
+    pub fn without(&self, names: &[String]) -> Self {
+        let mut texts = self.texts.clone();
+        texts.retain(|name, _| names.iter().all(|unset| unset != name));
+        Self { is_asked: self.is_asked, ..Self::of_texts(texts) }
+    }
+
     /// All values, by option name, including secrets: for the command that requests them as root over the control
     /// socket.
     #[must_use]

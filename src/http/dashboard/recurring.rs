@@ -386,7 +386,7 @@ pub async fn order(
             .filter(|(name, _)| name.starts_with("etcd-s3"))
             .filter_map(|(name, text)| Some((name, text?)))
             .collect();
-        let request = S3CheckRequest { s3 };
+        let request = S3CheckRequest { s3, unset: Vec::new() };
         let asked = dashboard.target.stream("/v1/s3/check", &request, CHECK_TIMEOUT, |_, _, _| {});
         asked.await.map(Done::Checked).map_err(AppError::from)
     } else {

@@ -53,8 +53,17 @@ pub async fn check_bucket(
         return stream::of(&refusal.into());
     }
     stream::stream_response(state, ON_DISCONNECT, |state, _| async move {
-        let bucket = manage::stores(&state.snapshots, request.s3)?.bucket_to_check().await?;
+        let is_in_use = request.s3.is_empty() && request.unset.is_empty();
+        let mut stores = manage::stores(&state.snapshots, request.s3)?;
+        stores.s3 = stores.s3.without(&request.unset);
+        let bucket = stores.bucket_to_check().await?;
         let (place, policy) = (bucket.target().to_string(), check::policy_for(&bucket));
-        Ok::<_, AppError>(S3Checked::of(place, check::check(&bucket).await, policy))
+        let steps = check::check(&bucket).await;
+        if is_in_use {
+            // Keys for an append-only bucket may not delete, and uploads still work with them.
+            let failed = steps.iter().find(|step| step.verdict == check::StepResult::Bad && step.name != "delete");
+            state.snapshots.uploads.record_check(&stores.s3, failed.map(|step| step.what.clone()));
+        }
+        Ok::<_, AppError>(S3Checked::of(place, steps, policy))
     })
 }

@@ -41,12 +41,18 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut connected: Option<(Target, Bucket)> = None;
     let tidy_every = faults::tunable("QUORATE_TEST_UPLOAD_MS", CLEAN_UP_INTERVAL);
     let mut tidied: Option<Instant> = None;
+    let mut previous = settings.borrow().s3.clone();
     loop {
         service.uploads.read_late(&service.context.data);
         let config = settings.borrow_and_update().s3.clone();
         let now = clock::monotonic();
         let uploads = &service.uploads;
-        let wanted = |pending: &PendingUploadEntry| config.is_on || !pending.options.is_empty();
+        if config != previous {
+            // The operator may have corrected the settings, and should not have to wait out a long pause to find out.
+            uploads.retry_now();
+            previous = config.clone();
+        }
+        let wanted = |pending: &PendingUploadEntry| pending.is_wanted(&config);
         let left_to_others = |pending: &PendingUploadEntry| pending.left_to_others(clock::now());
         let all = uploads.pending();
         for unwanted in all.iter().filter(|pending| !wanted(pending) && uploads.is_waited_for(pending)) {
@@ -149,6 +155,7 @@ async fn upload_one(
         Err(error) => {
             let is_over = error.is_final();
             let is_missing = matches!(error, UploadError::Unavailable(_));
+            let is_deleted = matches!(error, UploadError::NotFound(_));
             let cause = error.cause();
             let report = AppError::from(error).to_report();
             let failures = pending.failures + 1;
@@ -165,6 +172,9 @@ async fn upload_one(
             service.uploads.record(&service.context.data, |file| {
                 if is_over {
                     file.complete(&pending);
+                    if !is_deleted {
+                        file.abandoned = Some(report.to_string());
+                    }
                 } else if let Some(entry) = file.pending.iter_mut().find(|other| other.is(&pending)) {
                     let since = entry.missing_since.take().or_else(|| Some(clock::rfc3339(clock::now())));
                     entry.missing_since = since.filter(|_| is_missing);
@@ -188,10 +198,14 @@ async fn complete(service: &SnapshotService, config: &S3Config, pending: &Pendin
     service.uploads.record(&service.context.data, |file| {
         file.complete(pending);
         file.uploaded(last);
+        file.abandoned = None;
         if remote_only {
             file.unwanted.push((pending.dir.clone(), pending.name.clone()));
         }
     });
+    if pending.options.is_empty() {
+        service.uploads.record_check(config, None);
+    }
     delete_local_copies(service).await;
 }
 

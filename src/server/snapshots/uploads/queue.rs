@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock;
+use crate::config::S3Config;
 use crate::datadir::DataDir;
 use crate::durable::{self, PRIVATE_FILE, WriteError};
 use crate::error::ErrorReport;
@@ -55,6 +56,11 @@ impl PendingUploadEntry {
     fn new(dir: &Path, name: &str) -> Self {
         let since = clock::rfc3339(clock::now());
         Self { name: name.to_owned(), dir: dir.to_path_buf(), since, ..Self::default() }
+    }
+
+    /// False while the upload is paused because `etcd-s3` is off.
+    pub(crate) fn is_wanted(&self, config: &S3Config) -> bool {
+        config.is_on || !self.options.is_empty()
     }
 
     /// True if the snapshot was deleted. A directory without manifests may be an unmounted disk, for a while.
@@ -110,6 +116,9 @@ pub(crate) struct QueueFile {
     pub(crate) left: Vec<MultipartUpload>,
     /// Uploaded with `etcd-s3-only`, with a local copy still to delete: directory and name.
     pub(crate) unwanted: Vec<(PathBuf, String)>,
+    /// Why an upload was given up. The next successful upload clears it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) abandoned: Option<String>,
 }
 
 impl QueueFile {
@@ -145,6 +154,8 @@ pub struct Uploads {
     /// Bytes done and total of the present upload.
     pub(crate) progress: (Arc<AtomicU64>, AtomicU64),
     under_way: Mutex<Option<(PathBuf, String)>>,
+    /// The settings with which the bucket failed its last check, and the reason.
+    failed_check: Mutex<Option<(S3Config, String)>>,
     /// The duration of uploads, by result.
     pub seconds: Family<SaveLabels, Histogram>,
 }
@@ -159,6 +170,7 @@ impl Default for Uploads {
             wake: Notify::new(),
             progress: (Arc::default(), AtomicU64::new(0)),
             under_way: Mutex::default(),
+            failed_check: Mutex::default(),
             seconds: Family::new_with_constructor(histogram),
         }
     }
@@ -209,6 +221,7 @@ impl Uploads {
         found.pending.extend(since.pending);
         found.left.extend(since.left);
         found.unwanted.extend(since.unwanted);
+        found.abandoned = since.abandoned.or(found.abandoned.filter(|_| since.last.is_none()));
         if let Some(last) = since.last {
             found.uploaded(last);
         }
@@ -229,6 +242,31 @@ impl Uploads {
         let now = clock::now();
         let is_here = |pending: &PendingUploadEntry| !pending.is_gone() && pending.left_to_others(now).is_none();
         self.pending().into_iter().filter(is_here).collect()
+    }
+
+    /// Returns why an upload was given up, unless another upload has succeeded since.
+    #[must_use]
+    pub fn abandoned(&self) -> Option<String> {
+        self.file.lock().abandoned.clone()
+    }
+
+    /// Records the result of a check of the bucket with the settings that are in use.
+    pub fn record_check(&self, config: &S3Config, failure: Option<String>) {
+        *self.failed_check.lock() = failure.map(|why| (config.clone(), why));
+    }
+
+    /// Returns why the bucket failed its last check, if uploads still use the same settings.
+    #[must_use]
+    pub fn failed_check(&self, config: &S3Config) -> Option<String> {
+        let (checked, why) = self.failed_check.lock().clone()?;
+        (config.is_on && checked == *config).then_some(why)
+    }
+
+    /// Makes every pending upload due now.
+    pub(crate) fn retry_now(&self) {
+        for pending in &mut self.file.lock().pending {
+            pending.due = None;
+        }
     }
 
     /// True if there are multipart uploads to abort.
