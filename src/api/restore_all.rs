@@ -25,6 +25,12 @@ pub struct RestoreRequest {
     /// Node names of servers that do not have to answer.
     #[serde(default)]
     pub exclude: Vec<String>,
+    /// Also exclude every server that does not answer.
+    #[serde(default)]
+    pub exclude_unreachable: bool,
+    /// Let a minority of the servers restore, as long as the cluster has no quorum. They form a new cluster, as after a reset.
+    #[serde(default)]
+    pub without_quorum: bool,
     #[serde(default)]
     pub dry_run: bool,
     /// With `dry_run`: do not try the snapshot. Only `kubernetes` and `servers` of the result are meaningful.
@@ -131,6 +137,19 @@ pub struct RestoreOutcome {
     pub decision: Option<Decision>,
     /// Why it was rolled back, as far as this server knows.
     pub failure: Option<ErrorReport>,
+}
+
+/// An item of `GET /v1/restore/undoable`: a restore whose previous data is still on this server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UndoableRestore {
+    pub operation: String,
+    /// When it was started (RFC 3339).
+    pub started: String,
+    /// The name of the snapshot. `None` if the restore was itself an undo.
+    pub snapshot: Option<String>,
+    /// The revision right after the restore. `None` if an earlier version ran it, or if the data was replaced again since.
+    pub restored_revision: Option<i64>,
 }
 
 /// `POST /v1/restore/decide`: the server that is asked takes over, and tries to have this decided.

@@ -107,6 +107,7 @@ fn table() -> Vec<Route<ServerState>> {
         ("/v1/settings", Right::Operator, get(routes::settings::show).post(routes::settings::order)),
         ("/v1/s3/check", Right::Operator, post(routes::settings::check_bucket)),
         ("/v1/restore", Right::Operator, get(routes::restore_all::outcome).post(routes::restore_all::restore)),
+        ("/v1/restore/undoable", Right::Operator, get(routes::restore_all::undoable)),
         ("/v1/restore/cancel", Right::Operator, post(routes::restore_all::cancel)),
         ("/v1/restore/decide", Right::Operator, post(routes::restore_all::decide)),
         ("/v1/restore/prepare", Right::Server, post(routes::restore_all::prepare_here)),

@@ -197,6 +197,7 @@ fn restore(
         keep_leases: args.keep_leases,
         skip_hash_check: args.skip_hash_check,
         allow_empty: args.allow_empty,
+        ..RestoreRequest::default()
     };
     if !args.dry_run {
         confirm_restore(target, &RestoreRequest { preview: true, ..request(true) }, args.yes)?;

@@ -39,6 +39,10 @@ pub async fn outcome(State(state): State<Arc<ServerState>>) -> Response {
     stream::respond(state.restore.outcome().await)
 }
 
+pub async fn undoable(State(state): State<Arc<ServerState>>) -> Response {
+    stream::respond(undo::undoable(&state.restore).await)
+}
+
 pub async fn decide(State(state): State<Arc<ServerState>>, Asked(request): Asked<DecideRequest>) -> Response {
     stream::stream_response(state, ON_DISCONNECT, |state, _| async move {
         if request.decision == Decision::RollBack {

@@ -118,7 +118,8 @@ async fn coordinate(
     if let Some(operation) = &request.undo {
         sharing::check_undo(state, operation).await?;
     }
-    let participants = participants::find(state, &request.exclude).await?;
+    let participants = participants::find(state, request).await?;
+    let request = &RestoreRequest { without_quorum: participants.without_quorum, ..request.clone() };
     let source = tokio::select! {
         found = source(state, request, &participants.servers, job, progress.clone()) => found?,
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
@@ -135,7 +136,7 @@ async fn restore_from(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<RestorePlan, AppError> {
-    let Participants { members, servers, excluded, free, outdated } = participants;
+    let Participants { members, servers, excluded, free, outdated, .. } = participants;
     let (path, manifest) = (source.path.clone(), source.manifest.clone());
     let (data, seal) = (state.context.data.clone(), manifest.as_ref().and_then(|manifest| manifest.seal.clone()));
     let note = blocking(move || identity::note_of_kept_cas(&data, &seal?)).await?;
@@ -283,7 +284,8 @@ async fn source(
         return Ok(RestoreSource::unlisted(PathBuf::new(), None));
     }
     if let Some(operation) = &request.undo {
-        return Ok(RestoreSource::unlisted(undo::source(&state.restore, operation, job, progress).await?, None));
+        let path = undo::source(&state.restore, operation, request.without_quorum, job, progress).await?;
+        return Ok(RestoreSource::unlisted(path, None));
     }
     progress("looking for the snapshot", 0, 0);
     let here = match find(state, request, job, progress.clone()).await {

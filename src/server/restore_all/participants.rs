@@ -1,8 +1,12 @@
-//! Who takes part in a restore of all servers: every member of the cluster, unless it is excluded by name.
+//! Who takes part in a restore of all servers: every member of the cluster, unless it is excluded.
+//!
+//! A minority may restore only on request, and only while no server that answers has a quorum. The minority then votes on its own. If the
+//! other servers were only cut off, the result is the same as after `--cluster-reset`: both sides report `cluster-conflict`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use crate::api::restore_all::NewServer;
+use crate::api::restore_all::{NewServer, RestoreRequest};
 use crate::client::others;
 use crate::cluster::file;
 use crate::cluster::record::ServerRecord;
@@ -17,9 +21,12 @@ use crate::server::cluster::ask::Survey;
 use crate::server::restore_all::error::RestoreRefusal;
 use crate::server::state::ServerState;
 
+/// How long etcd may take to prove that it has a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Participants {
-    /// All members of the cluster at present.
+    /// The number of members of which a majority decides: all of them, or only `servers` in a restore without quorum.
     pub(super) members: usize,
     /// The members of the new cluster, this server first.
     pub(super) servers: Vec<NewServer>,
@@ -28,13 +35,15 @@ pub(super) struct Participants {
     pub(super) free: BTreeMap<String, u64>,
     /// The nodes among `servers` that still run version 0.1.0.
     pub(super) outdated: Vec<String>,
+    /// True if `servers` are a minority of the cluster.
+    pub(super) without_quorum: bool,
 }
 
 /// Asks all servers, which must answer unless they are excluded.
 ///
 /// # Errors
 /// If one does not answer, or too many are excluded.
-pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Participants, AppError> {
+pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Result<Participants, AppError> {
     let (data, config) = (state.context.data.clone(), &state.context.config);
     let record = blocking(move || file::load(&data)).await??.unwrap_or_default();
     let others = if state.context.binary.datastore.is_shared() {
@@ -79,7 +88,17 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
         peer_urls: vec![Addresses::peer_url(config)],
         control_url: config.control_url(),
     };
-    let mut participants = choose(own, known.collect(), exclude)?;
+    let known: Vec<(String, Option<Answering>)> = known.collect();
+    let mut exclude = restore.exclude.clone();
+    if restore.exclude_unreachable {
+        let silent = known.iter().filter(|(node, answering)| answering.is_none() && !restore.exclude.contains(node));
+        exclude.extend(silent.map(|(node, _)| node.clone()));
+    }
+    let allows_minority = restore.without_quorum
+        && !exclude.is_empty()
+        && !survey.answers().iter().any(|answer| answer.has_quorum)
+        && !has_quorum(state).await;
+    let mut participants = choose(own, known, &exclude, allows_minority)?;
     check_names(participants.servers.iter().map(|server| server.node.as_str()))?;
     let free = |server: &NewServer| {
         let is_own = server.node == config.node_name;
@@ -93,6 +112,12 @@ pub(super) async fn find(state: &ServerState, exclude: &[String]) -> Result<Part
     Ok(participants)
 }
 
+/// Asks etcd for a linearizable read, because the last health check may be older than the loss of the quorum.
+async fn has_quorum(state: &ServerState) -> bool {
+    let read = async { state.context.etcd().await?.revision().await };
+    matches!(tokio::time::timeout(QUORUM_TIMEOUT, read).await, Ok(Ok(_)))
+}
+
 /// A member that answers: its name, peer URLs and control URL.
 type Answering = (String, Vec<String>, ServerUrl);
 
@@ -101,6 +126,7 @@ fn choose(
     own: NewServer,
     others: Vec<(String, Option<Answering>)>,
     exclude: &[String],
+    allows_minority: bool,
 ) -> Result<Participants, RestoreRefusal> {
     if let Some(unknown) = exclude.iter().find(|node| !others.iter().any(|(known, _)| known == *node)) {
         return Err(RestoreRefusal::UnknownNode(unknown.clone()));
@@ -116,10 +142,19 @@ fn choose(
     if !silent.is_empty() {
         return Err(RestoreRefusal::Silent { nodes: silent });
     }
-    if servers.len() < quorum(members) {
+    let without_quorum = servers.len() < quorum(members);
+    if without_quorum && !allows_minority {
         return Err(RestoreRefusal::TooManyExcluded { nodes: exclude.to_vec(), members });
     }
-    Ok(Participants { members, servers, excluded: exclude.to_vec(), free: BTreeMap::new(), outdated: Vec::new() })
+    let members = if without_quorum { servers.len() } else { members };
+    Ok(Participants {
+        members,
+        servers,
+        excluded: exclude.to_vec(),
+        free: BTreeMap::new(),
+        outdated: Vec::new(),
+        without_quorum,
+    })
 }
 
 #[cfg(test)]
@@ -140,7 +175,7 @@ mod tests {
         let chosen = |others: &[(&str, bool)], exclude: &[&str]| {
             let exclude: Vec<String> = exclude.iter().map(|node| (*node).to_owned()).collect();
             let others = others.iter().map(|(node, answers)| other(node, *answers)).collect();
-            let found = choose(server("a"), others, &exclude);
+            let found = choose(server("a"), others, &exclude, false);
             found.map(|found| found.servers.into_iter().map(|server| server.node).collect::<Vec<_>>().join(" "))
         };
         assert_eq!(chosen(&[("b", true), ("c", true)], &[]).unwrap(), "a b c");
@@ -152,5 +187,18 @@ mod tests {
         assert!(matches!(chosen(&[("b", true)], &["d"]), Err(RestoreRefusal::UnknownNode(node)) if node == "d"));
         let too_many = chosen(&[("b", false), ("c", false)], &["b", "c"]);
         assert!(matches!(too_many, Err(RestoreRefusal::TooManyExcluded { members: 3, .. })));
+    }
+
+    #[test]
+    fn only_a_minority_votes_on_its_own() {
+        for (size, down, expected) in [(3, 1, (3, false)), (3, 2, (1, true)), (2, 1, (1, true)), (5, 3, (2, true))] {
+            let other = |number: usize| {
+                let NewServer { node, name, peer_urls, control_url } = server(&format!("n{number}"));
+                (node, (number > down).then_some((name, peer_urls, control_url)))
+            };
+            let exclude: Vec<String> = (1..=down).map(|number| format!("n{number}")).collect();
+            let found = choose(server("a"), (1..size).map(other).collect(), &exclude, true).unwrap();
+            assert_eq!((found.members, found.without_quorum), expected, "{down} of {size} are down");
+        }
     }
 }

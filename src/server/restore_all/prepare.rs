@@ -153,12 +153,13 @@ async fn build(
     }
     let participants: BTreeMap<String, ServerUrl> =
         order.servers.iter().map(|server| (server.node.clone(), server.control_url.clone())).collect();
-    let record = VoteRecord::new(
+    let mut record = VoteRecord::new(
         order.operation.clone(),
         order.coordinator.clone(),
         (order.started.clone(), order.snapshot.clone()),
         (order.members, participants),
     );
+    record.restored_revision = prepared.journal.expected.map(|data| data.revision);
     let data = context.data.clone();
     blocking(move || record.write(&data)).await??;
     service.prepared.notify_one();

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::api::restore_all::{OperationRequest, RetiredAnswer};
+use crate::api::restore_all::{OperationRequest, RetiredAnswer, UndoableRestore};
 use crate::client::{ClientTls, Credentials, RemoteConnection};
 use crate::cluster::life::LogPosition;
 use crate::datadir::DataDir;
@@ -15,7 +15,7 @@ use crate::etcd::data_state;
 use crate::job::{JobControl, blocking};
 use crate::plan::membership::quorum;
 use crate::plan::vote::Decision;
-use crate::recovery::replay;
+use crate::recovery::{self, replay};
 use crate::server::restore_all::error::RestoreRefusal;
 use crate::server::restore_all::service::{OfferedSnapshot, RestoreService};
 use crate::server::restore_all::vote::VoteRecord;
@@ -38,6 +38,30 @@ pub(super) async fn undone(service: &RestoreService, operation: &str) -> Result<
         return Err(RestoreRefusal::NothingToUndo { operation: record.operation }.into());
     }
     Ok(record)
+}
+
+/// Lists the restores whose previous data is on this server, newest first.
+///
+/// # Errors
+/// If the record of a restore cannot be read.
+pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, AppError> {
+    let data = service.context.data.clone();
+    blocking(move || {
+        let mut restores = Vec::new();
+        for (index, old) in recovery::retired::list(&data).into_iter().enumerate() {
+            let Some(operation) = old.operation else { continue };
+            let record = VoteRecord::find(&data, &operation)?;
+            let Some(record) = record.filter(|record| record.voter.decided == Some(Decision::Commit)) else { continue };
+            restores.push(UndoableRestore {
+                operation,
+                started: record.started,
+                snapshot: Some(record.snapshot).filter(|name| name != DATABASE),
+                restored_revision: record.restored_revision.filter(|_| index == 0),
+            });
+        }
+        Ok(restores)
+    })
+    .await?
 }
 
 /// The `member` directory of the data that this server has kept.
@@ -89,10 +113,11 @@ pub async fn export(
 /// Gets the newest of the data that the servers have kept. To be run on a thread that may block.
 ///
 /// # Errors
-/// If no majority of the members of that time still has its data.
+/// If no majority of the members of that time still has its data. With `without_quorum`, the data of one server is enough.
 pub(super) async fn source(
     service: &RestoreService,
     operation: &str,
+    without_quorum: bool,
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<PathBuf, AppError> {
@@ -104,7 +129,8 @@ pub(super) async fn source(
     let mut newest: (Option<LogPosition>, Option<&str>) = (own.as_ref().ok().and_then(|own| own.last_entry), None);
     // Others may have joined the restored cluster as new members since, or be gone.
     let found = || answers.iter().filter_map(|(node, answer)| Some((node.as_str(), answer.as_ref().ok()?)));
-    if found().count() + usize::from(own.is_ok()) < quorum(members) {
+    let needed = if without_quorum { 1 } else { quorum(members) };
+    if found().count() + usize::from(own.is_ok()) < needed {
         own?;
         let failure = answers.iter().find_map(|(node, answer)| Some((node, answer.as_ref().err()?)));
         let (node, error) = failure.ok_or_else(|| RestoreRefusal::NoDataFromBefore { operation: operation.clone() })?;

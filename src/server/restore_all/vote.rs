@@ -42,7 +42,7 @@ pub struct VoteRecord {
     pub started: String,
     /// The name of the snapshot.
     pub snapshot: String,
-    /// All members of the cluster, with those that were excluded: a majority is one of these.
+    /// The number of members of which a majority decides. It includes excluded members, except in a restore without quorum.
     pub members: usize,
     /// The control URLs of the servers that take part, by node, this one included.
     pub participants: BTreeMap<String, ServerUrl>,
@@ -50,6 +50,9 @@ pub struct VoteRecord {
     /// The previous data, once it is committed.
     #[serde(default)]
     pub retired: Option<PathBuf>,
+    /// The revision at which the restored data begins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_revision: Option<i64>,
     /// Why it was rolled back, as far as this server knows.
     pub failure: Option<ErrorReport>,
 }
@@ -101,6 +104,7 @@ impl VoteRecord {
             participants,
             voter,
             retired: None,
+            restored_revision: None,
             failure: None,
         }
     }
