@@ -5,22 +5,40 @@ use std::time::Duration;
 use crate::api::settings::{NewSettings, SettingsOrder, SettingsSaved};
 use crate::client::others::{self, node_of};
 use crate::client::target::ControlTarget;
-use crate::error::{AppError, ErrorReport, diagnostic, verbatim};
+use crate::error::{AppError, Code, ErrorReport, diagnostic, verbatim};
+use crate::plan::command::{on, service};
 
 /// Longer than a server takes to reload.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, thiserror::Error)]
 pub enum NotSaved {
-    #[error("{node} does not take these settings, so that they are on no server: {}", .why.message)]
+    #[error("nothing was saved, because {node} {}", refusal(.why))]
     Refused { node: String, why: Box<ErrorReport> },
     /// Some servers have them.
     #[error("the settings are not the same on all servers: {} keeps the new ones ({})", .nodes.join(", "), .why.message)]
     Divided { nodes: Vec<String>, why: Box<ErrorReport> },
 }
 
+fn refusal(why: &ErrorReport) -> String {
+    match why.code {
+        Code::ServerUnreachable => "is unreachable".to_owned(),
+        _ => format!("rejected the settings: {}", why.message),
+    }
+}
+
+fn remedy(node: &str, why: &ErrorReport) -> String {
+    match (why.code, &why.next) {
+        (Code::ServerUnreachable, _) => {
+            format!("start {node} and save again. Run this {}", on(node, &service("start")))
+        }
+        (_, Some(next)) => next.clone(),
+        (_, None) => format!("check the status {}", on(node, "quorate status")),
+    }
+}
+
 diagnostic! { NotSaved {
-    Self::Refused { why, .. } => {why.code}(verbatim(why.next.as_deref().unwrap_or("quorate status there"))),
+    Self::Refused { node, why } => {why.code}(verbatim(&remedy(node, why))),
     Self::Divided { .. } => OutcomeUnknown("save them again when all servers answer"),
 }}
 

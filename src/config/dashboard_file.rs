@@ -7,10 +7,13 @@ use std::path::{Path, PathBuf};
 use crate::config::files;
 use crate::config::merge::{FileValues, merge_file};
 use crate::config::options::{self, Spec};
-use crate::config::problem::ConfigProblem;
+use crate::config::problem::{ConfigProblem, OptionOrigin};
 use crate::config::raw::RawOptions;
+use crate::text::is_control;
 
 const NAME: &str = "95-dashboard.yaml";
+/// The longest value except for the CA, in bytes. The settings form sends every value back, and has a size limit of its own.
+const MAX_VALUE_BYTES: usize = 1024;
 
 /// What it may have.
 pub const SETTINGS: &[Spec] = &[
@@ -45,26 +48,46 @@ pub fn path(given: &RawOptions) -> PathBuf {
     files::drop_in_dir(&files::base(given)).join(NAME)
 }
 
-/// What the file has now.
+/// Returns the values in the file, including invalid ones, so that the next save can replace them.
 ///
 /// # Errors
-/// If it is there, but cannot be read, or has a mistake.
+/// If the file exists but no value can be read from it.
 pub fn read(path: &Path) -> Result<Values, ConfigProblem> {
     let text = match files::read_text(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Values::default()),
         Err(error) => return Err(files::unreadable(path, &error)),
     };
-    let (mut values, mut problems) = (FileValues::default(), Vec::new());
-    merge_file(path, &text, &mut values, &mut problems);
-    match problems.into_iter().next() {
-        Some(problem) => Err(problem),
-        None => Ok(values
-            .values
-            .into_iter()
-            .map(|(name, texts)| (name, texts.into_iter().next().map(|it| it.text)))
-            .collect()),
+    match parse(path, &text) {
+        (values, Some(problem)) if values.is_empty() => Err(problem),
+        (values, _) => Ok(values),
     }
+}
+
+/// Returns the values in `text`, and its first problem.
+fn parse(path: &Path, text: &str) -> (Values, Option<ConfigProblem>) {
+    let (mut values, mut problems) = (FileValues::default(), Vec::new());
+    merge_file(path, text, &mut values, &mut problems);
+    let values = values.values.into_iter().map(|(name, texts)| (name, texts.into_iter().next().map(|it| it.text)));
+    (values.collect(), problems.into_iter().next())
+}
+
+/// Checks a value before it is written. This is stricter than a start, which only warns about some mistakes.
+///
+/// # Errors
+/// If the value is invalid, too long, or contains a control character.
+pub fn check(path: &Path, name: &'static str, value: &str) -> Result<(), ConfigProblem> {
+    let refuse = |why: &str| {
+        Err(ConfigProblem::new(OptionOrigin::File { path: path.to_path_buf(), line: 0 }, format!("`{name}` {why}")))
+    };
+    let is_pem = name == options::ETCD_S3_ENDPOINT_CA.name;
+    if value.chars().any(|c| is_control(c) && !(is_pem && matches!(c, '\n' | '\r'))) {
+        return refuse("contains a control character or an invisible character");
+    }
+    if !is_pem && value.len() > MAX_VALUE_BYTES {
+        return refuse(&format!("is longer than {MAX_VALUE_BYTES} bytes"));
+    }
+    parse(path, &text(&Values::from([(name, Some(value.to_owned()))]))).1.map_or(Ok(()), Err)
 }
 
 /// The text of a file with these values.
@@ -94,7 +117,26 @@ mod tests {
         ]);
         std::fs::write(&path, text(&values)).unwrap();
         assert_eq!(read(&path).unwrap(), values);
-        std::fs::write(&path, "etcd-s3: perhaps\n").unwrap();
-        assert!(read(&path).unwrap_err().message.contains("etcd-s3"));
+        std::fs::write(&path, "etcd-s3: [\n").unwrap();
+        assert!(read(&path).is_err());
+    }
+
+    /// `${HOME}` as the folder was saved, and every later save was refused because the file could not be read.
+    #[test]
+    fn invalid_values_are_refused_but_stay_replaceable() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(NAME);
+        let long = "x".repeat(MAX_VALUE_BYTES + 1);
+        for spec in SETTINGS {
+            for value in ["${HOME}", "{{ x }}", "a\u{1b}[2J", "a\0b", "a\u{202e}b"] {
+                assert!(check(&path, spec.name, value).is_err(), "{}: {value:?}", spec.name);
+            }
+            let values = Values::from([(spec.name, Some("${HOME}".to_owned()))]);
+            std::fs::write(&path, text(&values)).unwrap();
+            assert_eq!(read(&path), Ok(values));
+        }
+        assert!(check(&path, "etcd-s3-folder", &long).is_err());
+        assert_eq!(check(&path, "etcd-s3-folder", "prod/ä 1"), Ok(()));
+        assert_eq!(check(&path, "etcd-s3-endpoint-ca", &format!("{long}\n{long}")), Ok(()));
     }
 }

@@ -44,7 +44,7 @@ enum SettingsError {
 diagnostic! { SettingsError {
     Self::Unknown(_) | Self::Unchanged => RequestRefused,
     Self::File(_) => InvalidConfiguration("correct the file, or delete it"),
-    Self::Invalid(_) => InvalidConfiguration("correct that; nothing was changed"),
+    Self::Invalid(_) => InvalidConfiguration("correct the value and save again"),
     Self::ReadOnly(dir) => ReadOnlyFileSystem(
         "the unit makes /etc read-only but for this directory, if it is there at the start: mkdir -p {}; systemctl restart quorate-server",
         shell::word(dir)
@@ -180,9 +180,13 @@ fn merged(given: &RawOptions, path: &Path, present: &Values, new: NewSettings) -
         let spec = dashboard_file::find(&name).ok_or_else(|| SettingsError::Unknown(escape_control(&name)))?;
         if text_of(&inherited, spec) == value {
             values.remove(spec.name);
-        } else {
-            values.insert(spec.name, value);
+            continue;
         }
+        // A value that is already in the file must not block changes to the other values.
+        if let Some(text) = value.as_ref().filter(|_| present.get(spec.name) != Some(&value)) {
+            dashboard_file::check(path, spec.name, text).map_err(|problem| SettingsError::Invalid(problem.message))?;
+        }
+        values.insert(spec.name, value);
     }
     Ok(values)
 }
