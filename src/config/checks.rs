@@ -9,7 +9,7 @@ use crate::config::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MI
 use crate::config::options::{self, OptionKind, Spec};
 use crate::config::problem::{ConfigProblem, ProblemKind};
 use crate::config::value_types::{EtcdArg, millis};
-use crate::config::{rke1, shared_database};
+use crate::config::{dashboard_password, rke1, shared_database};
 use crate::host::HostFacts;
 use crate::text::escape_control;
 
@@ -212,6 +212,29 @@ pub(super) fn dashboard_is_off(resolved: &Resolved, config: &Config) -> Option<C
     let set = OTHERS.into_iter().find(|spec| resolved.is_set(spec)).filter(|_| config.dashboard.is_none())?;
     let message = format!("`{}` has no effect without `dashboard: true`", set.name);
     Some(ConfigProblem::new(resolved.origin(set), message))
+}
+
+/// Warns about files of the dashboard that cannot be used. They are no reason to keep etcd from starting.
+pub(super) fn dashboard_files(resolved: &Resolved, config: &Config) -> Vec<ConfigProblem> {
+    let Some(dashboard) = &config.dashboard else { return Vec::new() };
+    let warning = |spec: &Spec, path: &Path, why: String| {
+        let message = format!("`{}`: cannot use {}: {why}", spec.name, escape_control(&path.display().to_string()));
+        ConfigProblem::new(resolved.origin(spec), message)
+    };
+    let mut warnings = Vec::new();
+    if let Some(path) = &dashboard.password_file
+        && let Err(error) = dashboard_password::read(path)
+    {
+        warnings.push(warning(&options::DASHBOARD_PASSWORD_FILE, path, error.to_string()));
+    }
+    if let Some(own) = &dashboard.own {
+        for (spec, path) in
+            [(&options::DASHBOARD_CERT_FILE, &own.certificate), (&options::DASHBOARD_KEY_FILE, &own.key)]
+        {
+            warnings.extend(fs::metadata(path).err().map(|error| warning(spec, path, error.to_string())));
+        }
+    }
+    warnings
 }
 
 pub(super) fn reset(builder: &mut Builder<'_>) {

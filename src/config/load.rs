@@ -107,6 +107,9 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: Reader, draft: Option<
         warnings.extend(ignored_empty_values(&files, &resolved, config));
         warnings.extend(checks::begins_and_joins(&resolved, config));
         warnings.extend(checks::dashboard_is_off(&resolved, config));
+        if reader == Reader::Server {
+            warnings.extend(checks::dashboard_files(&resolved, config));
+        }
         warnings.extend(checks::arguments(&resolved, config));
         warnings.extend(checks::unusable_name(&resolved, config, host));
     }

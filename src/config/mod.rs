@@ -7,7 +7,7 @@
 //! | files of other programs | `kubernetes` recognises them, `rke1` translates a `cluster.yml` |
 //! | single values | `value_types`, `server_url`, `datastore`, `s3`, `client_certificates`, `token_file` |
 //! | the whole | `build` makes the [`Config`] of `model`, `checks` compares options, `shared_database` completes the endpoint, `load` does all steps |
-//! | what is said | `problem`, `suggest` (the intended name), `print`, `dashboard_file` |
+//! | what is said | `problem`, `suggest` (the intended name), `print`, `dashboard_file`, `dashboard_password` |
 //!
 //! All problems are reported at once, and nothing starts with an invalid configuration. This module reads files, and never uses the
 //! network.
@@ -16,6 +16,7 @@ mod build;
 mod checks;
 mod client_certificates;
 pub mod dashboard_file;
+pub mod dashboard_password;
 pub mod datastore;
 pub mod files;
 pub mod kubernetes;

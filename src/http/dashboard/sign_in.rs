@@ -6,7 +6,7 @@ use std::sync::Arc;
 use maud::html;
 
 use super::document::{Html, document};
-use crate::config::read_token_file;
+use crate::config::dashboard_password;
 use crate::http::remote::session::{RemoteAccess, Session};
 use crate::job::blocking;
 use crate::pki::token;
@@ -69,7 +69,7 @@ impl SignIn {
     /// `None` also if the file is empty or cannot be read, which is logged: that must never admit those who know nothing.
     async fn password(&self) -> Option<Secret> {
         let path = self.password_file.clone()?;
-        let read = blocking(move || read_token_file(&path).map_err(|error| (path, error))).await.ok()?;
+        let read = blocking(move || dashboard_password::read(&path).map_err(|error| (path, error))).await.ok()?;
         let refused = |(path, error): (PathBuf, _)| {
             tracing::warn!(path = %path.display(), %error, "cannot read the password of the dashboard");
         };
