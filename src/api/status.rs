@@ -45,6 +45,9 @@ pub struct ServerStatus {
     /// What the configuration says, which counts for a server without data.
     #[serde(default)]
     pub configured_datastore: Datastore,
+    /// The recorded ID of the cluster, in hexadecimal. Unlike `member`, it is also known while etcd does not answer.
+    #[serde(default)]
+    pub cluster_id: Option<String>,
     /// The status of etcd; absent while it does not answer.
     pub member: Option<MemberStatus>,
     /// All servers of the cluster, as this one sees them.

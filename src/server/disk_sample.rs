@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::clock;
+use crate::cluster;
 use crate::config::S3Config;
 use crate::datadir::DataDir;
 use crate::durable::DirHandle;
@@ -40,6 +41,8 @@ const MAX_CHANGE: u64 = 16 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct DiskSample {
     pub free: Option<u64>,
+    /// The ID in `cluster.json`.
+    pub cluster_id: Option<String>,
     /// Data that resets and restores replaced, the newest first.
     pub old_data: Vec<RetiredData>,
     pub drills: DrillRecord,
@@ -149,6 +152,11 @@ fn observe(data: &DataDir, snapshots: Option<&Path>, s3: &S3Config) -> DiskSampl
         listed.into_iter().rev().filter(|listed| listed.status == SnapshotStatus::Good && listed.created <= now);
     DiskSample {
         free: host::free_bytes(&data.storage()),
+        cluster_id: cluster::file::load(data)
+            .ok()
+            .flatten()
+            .map(|record| record.cluster_id)
+            .filter(|id| !id.is_empty()),
         old_data: retired::list(data),
         lost_certificate: lost_certificate(data),
         drills: DrillRecord::read(data),

@@ -121,6 +121,7 @@ fn observe(
         },
         datastore: state.context.binary.datastore,
         configured_datastore: state.context.config.datastore_or(state.context.binary.datastore),
+        cluster_id: sample.cluster_id.clone(),
         member,
         servers: Vec::new(),
         servers_seen: None,
