@@ -2,6 +2,33 @@
 
 use std::path::Path;
 
+/// The programs that the commands in messages begin with.
+pub const PROGRAMS: &[&str] = &[
+    "quorate",
+    "systemctl",
+    "journalctl",
+    "rm",
+    "mv",
+    "du",
+    "df",
+    "ls",
+    "chmod",
+    "chown",
+    "mount",
+    "umount",
+    "fsck",
+    "readlink",
+    "ip",
+    "timedatectl",
+    "mkdir",
+    "dmesg",
+    "fuser",
+    "useradd",
+    "apt-get",
+    "tar",
+    "xz",
+];
+
 /// `text` as one word: unchanged if it has no special characters, otherwise in single quotes.
 #[must_use]
 pub fn quote(text: &str) -> String {

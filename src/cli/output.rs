@@ -13,6 +13,7 @@ use unicode_width::UnicodeWidthStr as _;
 use crate::cli::output;
 use crate::error::{AppError, GROUPS, VERBS, diagnostic, with_given_flags};
 use crate::host::stderr_is_journal;
+use crate::shell::PROGRAMS;
 use crate::terminal::Stderr;
 use crate::text::{escape_json, is_control};
 
@@ -123,33 +124,6 @@ pub(super) fn width(text: &str) -> usize {
     // Colors have no width.
     console::strip_ansi_codes(text).width()
 }
-
-/// The words with which a command in a text begins.
-const PROGRAMS: &[&str] = &[
-    "quorate",
-    "systemctl",
-    "journalctl",
-    "rm",
-    "mv",
-    "du",
-    "df",
-    "ls",
-    "chmod",
-    "chown",
-    "mount",
-    "umount",
-    "fsck",
-    "readlink",
-    "ip",
-    "timedatectl",
-    "mkdir",
-    "dmesg",
-    "fuser",
-    "useradd",
-    "apt-get",
-    "tar",
-    "xz",
-];
 
 /// The words of `text`, of which each command is one. It follows a colon or begins the text, and ends with a punctuation mark.
 fn words(text: &str) -> Vec<String> {

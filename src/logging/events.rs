@@ -32,6 +32,7 @@ pub const EVENTS: &[(&str, &str)] = &[
         "Others vote, and etcd was restarted with the settings of a cluster: its timing, or for founders the checks of new members.",
     ),
     ("token-refused", "A client of the control API tried a wrong token; `address` is its address."),
+    ("dashboard-signed-in", "A browser at `address` signed in to the dashboard; `read_only` is true for the password."),
     ("data-resumed", "etcd resumes the existing data."),
     ("etcd-ready", "etcd serves clients at the address in the message; again after each restart."),
     ("etcd-exited", "etcd exited unexpectedly and is restarted; `exit` is its exit status."),

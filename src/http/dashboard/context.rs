@@ -3,19 +3,24 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::orders::Orders;
 use super::visitors::Visitors;
-use crate::api::status::ServerStatus;
+use crate::api::status::{Reachable, ServerStatus, ServerView};
 use crate::client::others::{self, node_of};
 use crate::client::{ControlError, ControlTarget};
 use crate::clock;
+use crate::cluster::record::ServerRecord;
 use crate::error::{AppError, diagnostic};
 
 /// How long a page waits for the server.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a page waits for the status of another server.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long pictures are used.
 const FRESH: Duration = Duration::from_secs(300);
@@ -32,6 +37,13 @@ pub struct Dashboard {
     pub visitors: Arc<Visitors>,
     pub orders: Orders,
     pub pictures: Pictures,
+}
+
+/// A server with its own status.
+#[derive(Debug)]
+pub struct AnsweringServer {
+    pub target: ControlTarget,
+    pub status: ServerStatus,
 }
 
 /// The pictures of all servers, as HTML: drawn now and then, for each one who has a page open.
@@ -74,6 +86,25 @@ impl Dashboard {
         let found = all.iter().find(|server| node_of(server) == node).ok_or_else(|| NoServer(node.to_owned()))?;
         let (url, credentials) = others::reach(&self.target, found).await?;
         Ok(ControlTarget::Remote { url, credentials })
+    }
+
+    /// Returns the server that `status` is from, followed by the other servers that answer.
+    pub async fn answering_servers(&self, status: &ServerStatus) -> Vec<AnsweringServer> {
+        let others =
+            status.servers.iter().filter(|server| !server.is_self && server.reachable == Reachable::ControlApi);
+        let answers =
+            join_all(others.map(|server| tokio::time::timeout(OTHERS_TIMEOUT, self.ask_status(server)))).await;
+        let own = AnsweringServer { target: self.target.clone(), status: status.clone() };
+        std::iter::once(own).chain(answers.into_iter().filter_map(|answer| answer.ok().flatten())).collect()
+    }
+
+    async fn ask_status(&self, server: &ServerView) -> Option<AnsweringServer> {
+        let record =
+            ServerRecord { control_url: Some(server.control_url.as_ref()?.to_string()), ..ServerRecord::default() };
+        let (url, credentials) = others::reach(&self.target, &record).await.ok()?;
+        let target = ControlTarget::Remote { url, credentials };
+        let status = target.get("/v1/status/own", OTHERS_TIMEOUT).await.ok()?;
+        Some(AnsweringServer { target, status })
     }
 
     /// The status as the server knows it: it asks the others every few seconds.

@@ -63,6 +63,11 @@ impl Parameters {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
     }
 
+    /// All values of a field that may be repeated.
+    pub fn all(&self, name: &str) -> Vec<String> {
+        self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
+    }
+
     /// The same with another value for one of them, as a link on the same page.
     pub fn link_with(&self, name: &str, value: &str) -> String {
         let others = self.0.iter().filter(|(known, value)| known != name && !value.is_empty());

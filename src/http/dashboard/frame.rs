@@ -1,20 +1,19 @@
-//! The frame of each page, and the words of its figures.
-
-use std::borrow::Cow;
+//! The frame of each page, and the parts that several pages share.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use chrono::{DateTime, Datelike as _};
-use maud::{Markup, PreEscaped, html};
+use maud::{Markup, html};
 
+use super::advice;
 use super::document::document;
 use super::visitors::{FORM_KEY, Visitor};
+pub use super::words::{breakable, capital, count, grouped, moment, seconds, span, time, worded};
 use crate::api::members::MemberRole;
-use crate::api::status::{ServerStatus, ServerView};
+use crate::api::status::{Reachable, ServerStatus, ServerView};
 use crate::client::ControlError;
 use crate::clock;
-use crate::error::ErrorReport;
-use crate::plan::condition::Condition;
+use crate::error::{Code, ErrorReport};
+use crate::plan::condition::{Condition, Problem};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
@@ -44,20 +43,33 @@ pub const fn class(condition: Condition) -> &'static str {
     }
 }
 
-/// How a server is, as this one sees it: class and words.
-pub fn condition_of(server: &ServerView) -> (&'static str, Cow<'static, str>) {
-    match server.health {
-        _ if server.role == MemberRole::Unreachable => ("broken", "not reachable".into()),
-        Some(condition) => (class(condition), condition.word().into()),
-        None => ("attention", "etcd alone answers".into()),
+/// The class and the words for the condition of a server. A server whose launcher answers is never shown as unreachable.
+pub fn condition_of(status: &ServerStatus, server: &ServerView) -> (&'static str, &'static str) {
+    let lacks_quorum = status.problems.iter().any(|problem| problem.code == Code::NoQuorum);
+    match (server.role, server.reachable, server.health) {
+        (MemberRole::Unreachable, Reachable::No, _) => ("broken", "not reachable"),
+        (MemberRole::Unreachable, ..) if lacks_quorum => ("attention", "running, no quorum"),
+        (MemberRole::Unreachable, ..) => ("attention", "running, not serving"),
+        (.., Some(condition)) => (class(condition), condition.word()),
+        (.., None) => ("attention", "only etcd answers"),
     }
+}
+
+/// Identifies the cluster by its ID, its datastore and its servers.
+fn cluster_label(status: &ServerStatus) -> String {
+    let id = status.member.as_ref().map(|member| &member.cluster_id).or(status.cluster_id.as_ref());
+    let datastore =
+        if status.datastore.is_etcd() { format!("etcd {}", status.etcd.version) } else { status.datastore.to_string() };
+    let nodes: Vec<&str> = status.servers.iter().map(|server| server.node.as_str()).collect();
+    let nodes = if nodes.is_empty() { status.node.clone() } else { nodes.join(", ") };
+    format!("Cluster {} · {datastore} · {nodes}", id.map_or("without an ID yet", String::as_str))
 }
 
 /// The mark of each server, which every page has.
 fn marks(status: &ServerStatus) -> Markup {
     let mut all: Vec<(&str, String)> = Vec::new();
     for server in &status.servers {
-        let (class, words) = condition_of(server);
+        let (class, words) = condition_of(status, server);
         all.push((class, format!("{} {words}", server.node)));
     }
     if all.is_empty() {
@@ -79,6 +91,8 @@ pub fn page(frame: &Frame<'_>, status: Option<&ServerStatus>, contents: &Markup)
         (Place::Space, "space", "Space"),
     ];
     let now = clock::unix_seconds(clock::now());
+    // The last known label also names the cluster while its server is down.
+    let cluster = visitor.remember_cluster(status.map(cluster_label));
     let body = html! {
         body.reads[visitor.only_reads()] data-refresh=[refresh] {
             a.skip href="#content" { "Skip to the contents" }
@@ -90,9 +104,12 @@ pub fn page(frame: &Frame<'_>, status: Option<&ServerStatus>, contents: &Markup)
                     }
                 } }
                 form.session.note method="post" action="sign-out" {
-                    (form_key(visitor)) (node) " "
+                    (form_key(visitor))
+                    @if visitor.only_reads() { span.badge id="read-only" title="Sign in with the token to make changes." { "read-only" } " " }
+                    (node) " "
                     button.plain { "Sign out" }
                 }
+                @if let Some(cluster) = cluster { p.note id="cluster" { (cluster) } }
             }
             main id="content" {
                 p.lost role="alert" hidden { "No connection. What you see is from before; the page tries again." }
@@ -100,8 +117,8 @@ pub fn page(frame: &Frame<'_>, status: Option<&ServerStatus>, contents: &Markup)
             }
             footer.foot.note id="foot" {
                 span {
-                    "Read at " span id="read-at" { (time(now)) }
-                    @match refresh { Some(1) => ", and again all the time", Some(refresh) => { ", every " (refresh) " seconds" }, None => "" }
+                    "Updated at " span id="read-at" { (time(now)) }
+                    @match refresh { Some(1) => ", every second", Some(refresh) => { ", every " (refresh) " seconds" }, None => "" }
                 }
                 span { "Times in UTC" }
                 @if let Some(status) = status { span { "quorate " (status.launcher.version) " on " (node) } }
@@ -121,11 +138,58 @@ pub fn title(class: &str, text: &str) -> Markup {
     html! { @if class.is_empty() { h1 { (text) } } @else { h1.marked.(class) { (text) } } }
 }
 
+/// The first sentence of a page for a message that may be long. The rest of the message has to be shown below it.
+pub fn headline(message: &str) -> String {
+    const MAX_BYTES: usize = 100;
+    let is_long_enough = |(at, _): &(usize, &str)| *at > "on a-node-name".len();
+    let end = message.match_indices(": ").find(is_long_enough).filter(|_| message.len() > MAX_BYTES);
+    let short = end.and_then(|(at, _)| message.get(..at)).unwrap_or(message);
+    format!("{}.", capital(short.trim_end_matches('.')))
+}
+
+/// Something that needs the operator's attention: a problem of the status, or a failure that is not a problem yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Issue {
+    pub class: &'static str,
+    pub message: String,
+    pub next: Option<String>,
+    pub code: Option<Code>,
+}
+
+impl From<&Problem> for Issue {
+    fn from(problem: &Problem) -> Self {
+        let Problem { code, condition, message, next, .. } = problem.clone();
+        Self { class: class(condition), message, next, code: Some(code) }
+    }
+}
+
+/// Lists the issues with their next steps. It is empty if there are none.
+pub fn issues(issues: &[Issue]) -> Markup {
+    html! {
+        @if !issues.is_empty() {
+            section id="problems" {
+                div.head { h2 { "What to do" } }
+                ol.problems {
+                    @for issue in issues {
+                        li {
+                            div {
+                                span.is.(issue.class) { (capital(&issue.message)) }
+                                @if let Some(code) = issue.code { br; span.note { "Code: " (code.name()) } }
+                            }
+                            @if let Some(next) = &issue.next { (advice::show(next)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
 /// What has failed, why, and what to do.
 pub fn failure(report: &ErrorReport) -> Markup {
     html! {
         @for why in &report.because { p { "Because: " (why) } }
-        @if let Some(next) = &report.next { p { "What to do: " (next) } }
+        @if let Some(next) = &report.next { (advice::show(next)) }
         p.note { "Code: " code { (report.code.name()) } }
     }
 }
@@ -145,131 +209,4 @@ pub fn unanswered(visitor: &Visitor, place: Place, error: &ControlError) -> Resp
     let contents = failed_answer(&ErrorReport::of(error));
     let frame = Frame { title: "No answer", place, visitor, refresh: Some(5) };
     (StatusCode::SERVICE_UNAVAILABLE, page(&frame, None, &contents)).into_response()
-}
-
-// Words
-
-/// With a capital letter, unless it begins with a name.
-pub fn capital(text: &str) -> String {
-    let first = text.split(' ').next().unwrap_or_default();
-    let is_word = first.chars().all(|c| c.is_ascii_lowercase() || c == '\'') && first != "etcd" && first != "quorate";
-    match text.chars().next().filter(|_| is_word) {
-        Some(letter) => letter.to_uppercase().chain(text.chars().skip(1)).collect(),
-        None => text.to_owned(),
-    }
-}
-
-/// `three servers`, `1 server`, `17 servers`.
-pub fn count(number: usize, what: &str) -> String {
-    format!("{} {what}{}", worded(number), if number == 1 { "" } else { "s" })
-}
-
-/// `three`, `17`.
-pub fn worded(number: usize) -> String {
-    const WORDS: [&str; 13] =
-        ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"];
-    WORDS.get(number).map_or_else(|| grouped(number as u64), |word| (*word).to_owned())
-}
-
-/// `8,395,167`.
-pub fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (place, digit) in digits.char_indices() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// `2 h 27 min`.
-pub fn span(seconds: u64) -> String {
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
-    let two = |large: u64, unit: &str, small: u64, lesser: &str| {
-        if small == 0 { format!("{large} {unit}") } else { format!("{large} {unit} {small} {lesser}") }
-    };
-    match seconds {
-        ..60 => format!("{seconds} s"),
-        60..3600 => format!("{minutes} min"),
-        3600..86_400 => two(hours, "h", minutes, "min"),
-        86_400..864_000 => two(days, "d", hours, "h"),
-        _ => format!("{days} d"),
-    }
-}
-
-fn utc(seconds: u64) -> DateTime<chrono::Utc> {
-    i64::try_from(seconds).ok().and_then(|seconds| DateTime::from_timestamp(seconds, 0)).unwrap_or_default()
-}
-
-/// `14:31:07`.
-pub fn time(seconds: u64) -> String {
-    utc(seconds).format("%H:%M:%S").to_string()
-}
-
-/// `12:04` today, `17 June, 12:04` this year, else with the year.
-pub fn moment(seconds: u64, now: u64) -> String {
-    let (at, now) = (utc(seconds), utc(now));
-    let format = match at.date_naive() {
-        day if day == now.date_naive() => "%H:%M",
-        day if day.year() == now.year() => "%-d %B, %H:%M",
-        _ => "%-d %B %Y, %H:%M",
-    };
-    at.format(format).to_string()
-}
-
-/// Seconds since 1970 of a time in RFC 3339.
-pub fn seconds(rfc3339: &str) -> Option<u64> {
-    clock::parse_rfc3339(rfc3339).map(clock::unix_seconds)
-}
-
-/// A long name or path, which may be broken after some of its characters.
-pub fn breakable(name: &str) -> Markup {
-    let mut text = String::new();
-    for part in name.split_inclusive(['-', '/', '.']) {
-        text.push_str(&html! { (part) }.into_string());
-        text.push_str("<wbr>");
-    }
-    PreEscaped(text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn figures_have_words() {
-        assert_eq!((count(0, "server"), count(1, "server")), ("no servers".into(), "one server".into()));
-        assert_eq!((count(3, "server"), count(1300, "key")), ("three servers".into(), "1,300 keys".into()));
-        for (number, text) in [(0, "0"), (999, "999"), (1000, "1,000"), (8_395_167, "8,395,167")] {
-            assert_eq!(grouped(number), text);
-        }
-        for (seconds, text) in [
-            (0, "0 s"),
-            (59, "59 s"),
-            (60, "1 min"),
-            (3600, "1 h"),
-            (8820, "2 h 27 min"),
-            (86_400, "1 d"),
-            (100_800, "1 d 4 h"),
-            (9_000_000, "104 d"),
-        ] {
-            assert_eq!(span(seconds), text);
-        }
-        let now = 1_781_706_667;
-        assert_eq!((time(now), moment(now, now)), ("14:31:07".into(), "14:31".into()));
-        assert_eq!(moment(now - 86_400, now), "16 June, 14:31");
-        assert_eq!(moment(now - 400 * 86_400, now), "13 May 2025, 14:31");
-        assert_eq!(
-            ["the disk is full", "etcd has ended", "node3 is not reachable"].map(capital),
-            ["The disk is full", "etcd has ended", "node3 is not reachable"]
-        );
-    }
-
-    #[test]
-    fn texts_stay_texts() {
-        let name = "<b>-\"x\"&/y";
-        assert_eq!(breakable(name).into_string(), "&lt;b&gt;-<wbr>&quot;x&quot;&amp;/<wbr>y<wbr>");
-    }
 }

@@ -4,7 +4,10 @@
 //! All pages are in one directory and name each other relative to it, so that they can be served from anywhere. Nothing is loaded from
 //! elsewhere, and without a script they can be read and used, too.
 
+mod advice;
+mod backups;
 mod context;
+mod deletion;
 mod document;
 mod frame;
 mod orders;
@@ -12,13 +15,19 @@ mod overview;
 mod pictures;
 mod recurring;
 mod restore;
+mod restore_plan;
+mod restore_progress;
 mod router;
+mod settings_fields;
+mod settings_form;
 mod sign_in;
 pub mod site;
 mod snapshot;
 mod snapshots;
 mod space;
+mod undo;
 mod visitors;
+mod words;
 
 pub use context::Dashboard;
 pub use orders::Orders;

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::frame;
 use crate::api::maintenance::Defragmented;
-use crate::api::restore_all::RestorePlan;
+use crate::api::restore_all::{RestorePlan, UndoableRestore};
 use crate::api::snapshots::{Saved, SavedOnAll};
 use crate::client::ControlTarget;
 use crate::clock;
@@ -20,19 +20,66 @@ use crate::text::format_bytes;
 /// The server sends an event every half second.
 const STALL: Duration = Duration::from_secs(60);
 
+/// The data that a restore brings back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreSubject {
+    /// The snapshot with this name.
+    Snapshot(String),
+    /// The data from before the restore with this ID.
+    Undo(String),
+}
+
+impl RestoreSubject {
+    /// What the pages call it.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Snapshot(name) => name,
+            Self::Undo(_) => "the previous data",
+        }
+    }
+
+    /// What the operator has to type to confirm.
+    pub fn confirmation(&self) -> &str {
+        match self {
+            Self::Snapshot(name) => name,
+            Self::Undo(_) => "undo",
+        }
+    }
+
+    /// The name and value that identify it in an address or a form. The name is also the flag of `quorate etcd snapshot-restore`.
+    pub fn parameter(&self) -> (&'static str, &str) {
+        match self {
+            Self::Snapshot(name) => ("name", name),
+            Self::Undo(operation) => ("undo", operation),
+        }
+    }
+}
+
+/// Everything that the plan of a restore depends on. The plan is made again when any of it changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlanInputs {
+    pub subject: RestoreSubject,
+    /// The servers that the operator has chosen to leave out.
+    pub exclude: Vec<String>,
+    /// The servers that did not answer.
+    pub down: Vec<String>,
+}
+
+/// The point in the history of the cluster to which a restore returns.
+#[derive(Clone, Debug)]
+pub struct RestorePoint {
+    /// The revision after which all writes are lost. `None` if it cannot be compared with the current revision.
+    pub revision: Option<i64>,
+    /// The restore that is undone, if this is an undo.
+    pub undone: Option<UndoableRestore>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
     Save,
-    /// Tries a snapshot, and changes nothing.
-    Plan {
-        name: String,
-        /// Its name, or its location for one that is only in the bucket.
-        source: String,
-    },
-    /// Of this snapshot, on all servers.
-    Restore(String),
-    /// Brings the data from before the last restore back.
-    Undo,
+    /// A dry run of a restore, which changes nothing.
+    Plan(PlanInputs),
+    Restore(RestoreSubject),
     /// Compacts and defragments, or defragments alone.
     Free,
 }
@@ -42,7 +89,7 @@ pub enum What {
 pub enum Outcome {
     Saved(Box<Saved>),
     SavedOnAll(SavedOnAll),
-    Planned(Box<RestorePlan>),
+    Planned(Box<RestorePlan>, RestorePoint),
     /// The servers go on with it.
     Started(Box<RestorePlan>),
     /// Of a single server.
@@ -54,6 +101,8 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub struct Order {
     pub what: What,
+    /// The server that does the work.
+    pub target: ControlTarget,
     /// Seconds since 1970.
     pub begun: u64,
     step: String,
@@ -67,14 +116,14 @@ pub struct Order {
 
 #[derive(Debug, thiserror::Error)]
 enum OrderError {
-    #[error("another order from this dashboard is not finished yet")]
+    #[error("another operation from this dashboard is still running")]
     Busy,
     #[error("the order ended without a result")]
     Lost,
 }
 
 diagnostic! { OrderError {
-    Self::Busy => Busy("wait for its end"),
+    Self::Busy => Busy("wait for it to finish"),
     Self::Lost => InternalError("see what was done: quorate status"),
 }}
 
@@ -108,7 +157,16 @@ impl Orders {
             return Err(OrderError::Busy.into());
         }
         let begun = clock::unix_seconds(clock::now());
-        *last = Some(Order { what, begun, step: String::new(), done: 0, total: 0, ended: 0, end: None });
+        *last = Some(Order {
+            what,
+            target: target.clone(),
+            begun,
+            step: String::new(),
+            done: 0,
+            total: 0,
+            ended: 0,
+            end: None,
+        });
         drop(last);
         let (target, order) = (target.clone(), Arc::clone(&self.0));
         let seen = Arc::clone(&self.0);

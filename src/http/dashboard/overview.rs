@@ -8,13 +8,15 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
 
+use super::backups::{self, UploadSummary};
 use super::context::Dashboard;
-use super::frame::{self, Frame, Place, capital, class, condition_of, count, grouped, moment, seconds, span, worded};
-use super::pictures;
+use super::frame::{self, Frame, Issue, Place, class, condition_of, count, grouped, moment, seconds, span, worded};
 use super::visitors::Visitor;
+use super::{pictures, undo};
 use crate::api::members::MemberRole;
 use crate::api::status::{Reachable, ServerStatus, ServerView};
 use crate::clock;
+use crate::error::Code;
 use crate::plan::condition::Condition;
 use crate::plan::finding::FEW_DAYS;
 use crate::text::format_bytes;
@@ -28,14 +30,26 @@ pub async fn page(State(dashboard): State<Arc<Dashboard>>, Extension(visitor): E
         Err(error) => return frame::unanswered(&visitor, Place::Overview, &error),
     };
     let now = clock::unix_seconds(clock::now());
-    let title = answer(&status);
-    let contents = html! {
-        section.answer.(class(status.condition())) id="answer" aria-live="polite" {
-            h1.marked.(class(status.condition())) { (title) }
-            p { (evidence(&status, now)) }
+    let answering = dashboard.answering_servers(&status).await;
+    let mut issues: Vec<Issue> = status.problems.iter().map(Issue::from).collect();
+    for issue in backups::issues(&answering) {
+        if !issues.contains(&issue) {
+            issues.push(issue);
         }
-        (problems(&status))
-        (facts(&status, now))
+    }
+    let uploads = UploadSummary::of(&answering);
+    let (class, title) = answer(&status, &issues, backups::has_snapshot(&answering));
+    let contents = html! {
+        section.answer.(class) id="answer" aria-live="polite" {
+            (frame::title(class, &title))
+            p { (evidence(&status, now)) }
+            @if status.problems.iter().any(|problem| problem.code == Code::NoQuorum) && !visitor.only_reads() {
+                p { "If the other servers are lost, you can also " a href="snapshots#all" { "restore a snapshot without them" } "." }
+            }
+        }
+        (frame::issues(&issues))
+        (facts(&status, uploads, now))
+        (undo::section(&answering, now).await)
         (servers(&status))
         (pictures::latest(&dashboard, &status).await)
     };
@@ -43,7 +57,7 @@ pub async fn page(State(dashboard): State<Arc<Dashboard>>, Extension(visitor): E
         title: &title,
         place: Place::Overview,
         visitor: &visitor,
-        refresh: Some(REFRESH[usize::from(!status.healthy)]),
+        refresh: Some(REFRESH[usize::from(!issues.is_empty())]),
     };
     frame::page(&frame, Some(&status), &contents)
 }
@@ -54,21 +68,26 @@ pub async fn missing(State(dashboard): State<Arc<Dashboard>>, Extension(visitor)
     (StatusCode::NOT_FOUND, frame::page(&frame, dashboard.status().await.ok().as_ref(), &contents)).into_response()
 }
 
-/// One sentence that says whether all is well, and if not, what is wrong.
-fn answer(status: &ServerStatus) -> String {
+/// The class of the page, and one sentence that says whether all is well.
+fn answer(status: &ServerStatus, issues: &[Issue], has_snapshot: bool) -> (&'static str, String) {
     let size = status.size;
-    match (status.condition(), status.problems.first()) {
-        (Condition::Healthy, _) if size.voters > 1 => {
+    match (status.condition(), issues.first()) {
+        (_, Some(worst)) => (worst.class, frame::headline(&worst.message)),
+        (Condition::Healthy, None) if !has_snapshot => {
+            ("attention", "Clients are being served, but there is no backup yet.".to_owned())
+        }
+        (Condition::Healthy, None) if size.voters > 1 => {
             let may_fail = match status.failures_tolerated {
                 0 => "none of them may fail".to_owned(),
                 1 => "one of them may fail".to_owned(),
                 more => format!("{} of them may fail", worded(more)),
             };
-            format!("All is well: {} serve, and {may_fail}.", count(size.reachable, "server"))
+            ("good", format!("All is well: {} serve, and {may_fail}.", count(size.reachable, "server")))
         }
-        (Condition::Healthy, _) => format!("All is well: {} serves.", status.node),
-        (_, Some(worst)) => format!("{}.", capital(worst.message.trim_end_matches('.'))),
-        (_, None) => format!("{}.", capital(status.reason.as_deref().unwrap_or("something is wrong"))),
+        (Condition::Healthy, None) => ("good", format!("All is well: {} serves.", status.node)),
+        (condition, None) => {
+            (class(condition), frame::headline(status.reason.as_deref().unwrap_or("something is wrong")))
+        }
     }
 }
 
@@ -84,38 +103,16 @@ fn evidence(status: &ServerStatus, now: u64) -> String {
             let at = seconds(&last.created).map_or_else(|| last.created.clone(), |at| moment(at, now));
             format!("The last good snapshot was taken at {at}.")
         }
-        (None, _) => "There is no good snapshot yet.".to_owned(),
+        (None, _) => format!("There is no good snapshot on {}.", status.node),
     };
     clients + &last
-}
-
-fn problems(status: &ServerStatus) -> Markup {
-    if status.problems.is_empty() {
-        return Markup::default();
-    }
-    html! {
-        section id="problems" {
-            div.head { h2 { "What to do" } }
-            ol.problems {
-                @for problem in &status.problems {
-                    li {
-                        div {
-                            span.is.(class(problem.condition)) { (capital(&problem.message)) }
-                            br; span.note { "Code: " (problem.code.name()) }
-                        }
-                        p { @if let Some(next) = &problem.next { (capital(next)) } }
-                    }
-                }
-            }
-        }
-    }
 }
 
 fn fact(name: &str, value: &str, more: &str) -> Markup {
     html! { div { dt { (name) } dd { (value) } dd { (more) } } }
 }
 
-fn facts(status: &ServerStatus, now: u64) -> Markup {
+fn facts(status: &ServerStatus, uploads: Option<UploadSummary>, now: u64) -> Markup {
     let snapshots = &status.snapshots;
     let ago =
         |at: Option<u64>| at.map_or_else(|| "never".to_owned(), |at| format!("{} ago", span(now.saturating_sub(at))));
@@ -130,7 +127,7 @@ fn facts(status: &ServerStatus, now: u64) -> Markup {
     let next_at = snapshots.next.as_deref().and_then(seconds);
     let next = match next_at {
         Some(at) => (format!("in {}", span(at.saturating_sub(now))), moment(at, now)),
-        None if snapshots.is_scheduled == Some(true) => ("planned".to_owned(), "when etcd serves".to_owned()),
+        None if snapshots.is_scheduled == Some(true) => ("planned".to_owned(), "once the server is serving".to_owned()),
         None => ("none".to_owned(), "no schedule".to_owned()),
     };
     let days = status.certificates.iter().min_by_key(|certificate| certificate.days_left);
@@ -143,6 +140,7 @@ fn facts(status: &ServerStatus, now: u64) -> Markup {
                     dd { "of " (count(status.size.voters.max(1), "server")) }
                 }
                 (fact("Last good snapshot", &ago(last_at), &last.map_or_else(String::new, |last| format_bytes(last.size))))
+                @if let Some(uploads) = uploads { (fact("Last upload to S3", &ago(uploads.last), &uploads.waiting())) }
                 (fact("Last verified", &ago(verified_at), &drill))
                 (fact("Next snapshot", &next.0, &next.1))
                 (database(status))
@@ -160,7 +158,7 @@ fn facts(status: &ServerStatus, now: u64) -> Markup {
 }
 
 fn database(status: &ServerStatus) -> Markup {
-    let Some(member) = &status.member else { return fact("Database", "not known", "etcd does not answer") };
+    let Some(member) = &status.member else { return fact("Database", "unknown", "the server is not serving") };
     let size = u64::try_from(member.db_size).unwrap_or(0);
     match (size * 100).checked_div(member.db_quota) {
         Some(share) => {
@@ -192,38 +190,49 @@ fn own_view(status: &ServerStatus) -> ServerView {
 fn servers(status: &ServerStatus) -> Markup {
     let all = if status.servers.is_empty() { vec![own_view(status)] } else { status.servers.clone() };
     let dash = || "–".to_owned();
+    // An SQL datastore has neither raft roles nor an etcd version of its own.
+    let is_etcd = status.datastore.is_etcd();
     html! {
         section id="servers" {
             div.head { h2 { "Servers" } }
             div.scroll role="region" aria-label="Servers" tabindex="0" {
                 table {
                     thead { tr {
-                        th scope="col" { "Server" } th scope="col" { "Condition" } th scope="col" { "Role" }
-                        th.n scope="col" { "Lag" } th.n scope="col" { "Revision" } th.n scope="col" { "Database" }
+                        th scope="col" { "Server" } th scope="col" { "Condition" }
+                        @if is_etcd { th scope="col" { "Role" } th.n scope="col" { "Lag" } }
+                        th.n scope="col" { "Revision" } th.n scope="col" { "Database" }
                         th.n scope="col" { "Clock" } th.n scope="col" { "Certificates" }
-                        th scope="col" { "etcd" } th scope="col" { "quorate" }
+                        @if is_etcd { th scope="col" { "etcd" } }
+                        th scope="col" { "quorate" }
                     } }
                     tbody { @for server in &all {
-                        @let (class, words) = condition_of(server);
+                        @let (class, words) = condition_of(status, server);
                         tr {
                             th scope="row" {
                                 strong { (server.node) } " "
                                 span.note { (host(server.client_urls.first().or(server.peer_urls.first()))) }
                             }
                             td { span.is.(class) title=[&server.reason] { (words) } }
-                            td { (if server.is_learner { "learner" } else { server.role.word() }) }
-                            td.n { (server.raft_lag.map_or_else(dash, grouped)) }
+                            @if is_etcd { td { (role(server)) } td.n { (server.raft_lag.map_or_else(dash, grouped)) } }
                             td.n { (server.revision.map_or_else(dash, |revision| grouped(revision.unsigned_abs()))) }
                             td.n { (server.db_size.map_or_else(dash, |size| format_bytes(size.unsigned_abs()))) }
                             td.n { (server.clock_offset_ms.map_or_else(dash, |offset| format!("{offset:+} ms"))) }
                             td.n { (days_left(status, server).map_or_else(dash, |days| format!("{days} days"))) }
-                            td { (server.etcd_version.clone().unwrap_or_else(dash)) }
+                            @if is_etcd { td { (server.etcd_version.clone().unwrap_or_else(dash)) } }
                             td { (server.version.clone().unwrap_or_else(dash)) }
                         }
                     } }
                 }
             }
         }
+    }
+}
+
+fn role(server: &ServerView) -> &'static str {
+    match server.role {
+        _ if server.is_learner => "learner",
+        MemberRole::Unreachable => "voter",
+        role => role.word(),
     }
 }
 

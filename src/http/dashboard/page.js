@@ -44,6 +44,7 @@ async function read(order) {
     const from = new DOMParser().parseFromString(await answer.text(), "text/html");
     // A server that starts has no pages yet.
     if (answer.status !== 403 && !from.querySelector("#top")) throw new Error(answer.statusText);
+    if (order && answer.redirected) history.replaceState(null, "", answer.url);
     if (order || answer.status === 403) whole(from);
     else replace(from);
     lost(false);
@@ -59,7 +60,23 @@ function plan() {
 }
 
 document.addEventListener("visibilitychange", () => { if (!document.hidden && refresh() > 0) read(); });
-document.addEventListener("input", (event) => event.target.form?.setAttribute("data-begun", ""));
+document.addEventListener("input", (event) => {
+  event.target.form?.setAttribute("data-begun", "");
+  // Typing into the field next to a radio button selects that button.
+  const radio = event.target.closest("label")?.querySelector("[type=radio]");
+  if (radio) radio.checked = true;
+});
+document.addEventListener("click", async (event) => {
+  const button = event.target.closest(".copy");
+  if (!button) return;
+  const command = button.previousElementSibling;
+  // If the browser denies access to the clipboard, the command is at least selected.
+  getSelection().selectAllChildren(command);
+  const isCopied = await navigator.clipboard?.writeText(command.textContent).then(() => true, () => false);
+  button.textContent = isCopied || document.execCommand("copy") ? "Copied" : "Selected";
+  setTimeout(() => { button.textContent = "Copy"; button.blur(); }, 2000);
+});
+document.documentElement.classList.add("scripted");
 document.addEventListener("submit", (event) => {
   const form = event.target;
   // A second click must not order something twice.

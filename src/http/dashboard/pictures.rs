@@ -9,7 +9,8 @@ use chrono::{Datelike as _, Local, TimeZone as _};
 use maud::{Markup, PreEscaped, html};
 
 use super::context::Dashboard;
-use super::frame::{grouped, seconds};
+use super::frame::{grouped, moment, seconds};
+use super::settings_form;
 use super::snapshots::{self, BUCKET, Row};
 use crate::api::history::{History, INTERVAL, Sample};
 use crate::api::settings::Settings;
@@ -47,7 +48,7 @@ pub async fn latest(dashboard: &Arc<Dashboard>, status: &ServerStatus) -> Markup
     let drawn = seen.borrow().clone();
     let waiting = || {
         html! {
-            section id="schedule" { p.note { "The pictures of the last seven days are being drawn." } }
+            section id="schedule" { p.note { "Loading the charts of the last seven days…" } }
             div.cols.near id="pictures" {}
         }
     };
@@ -165,12 +166,12 @@ fn slots(schedule: &Schedule, week: &Week) -> Vec<u64> {
 }
 
 fn schedule(week: &Week, settings: &Settings, rows: &[Row], servers: &[History], next: Option<u64>) -> Markup {
-    let value = |name: &str| settings.options.get(name).and_then(|setting| setting.value.as_deref());
-    let is_on = |name: &str| value(name) == Some("true");
-    let due: Option<Schedule> = value(options::ETCD_SNAPSHOT_SCHEDULE_CRON.name).and_then(|text| text.parse().ok());
-    let due = due.filter(|_| !is_on(options::ETCD_DISABLE_SNAPSHOTS.name)).map(|due| slots(&due, week));
+    let is_on = |spec| settings_form::is_on(settings, spec);
+    let due = settings_form::saved(settings, &options::ETCD_SNAPSHOT_SCHEDULE_CRON);
+    let due: Option<Schedule> = due.and_then(|text| text.parse().ok());
+    let due = due.filter(|_| !is_on(&options::ETCD_DISABLE_SNAPSHOTS)).map(|due| slots(&due, week));
     let Some(due) = due else { return Markup::default() };
-    let (has_bucket, is_s3_only) = (is_on(options::ETCD_S3.name), is_on(options::ETCD_S3_ONLY.name));
+    let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
     let lane = |place: &str| {
         let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place)).map(|row| row.at);
@@ -219,32 +220,65 @@ fn drawn(week: &Week, place: &str, lane: &Lane, next: Option<u64>) -> Markup {
 /// Units of a line from top to bottom.
 const HEIGHT: f64 = 32.0;
 
-/// A line through the samples, and where its last one is. `most` is at the top.
-fn line(week: &Week, samples: &[Sample], most: f64, value: impl Fn(&Sample) -> Option<f64>) -> (String, Option<f64>) {
-    let (mut path, mut last) = (String::new(), None);
-    let mut before = 0;
+/// The vertical scale of a chart, which begins at zero.
+struct Scale {
+    top: f64,
+    /// A value that is marked with a dashed line if it is within the scale.
+    limit: Option<f64>,
+    /// Writes a value with its unit.
+    label: fn(f64) -> String,
+}
+
+/// The lowest of 1, 2, 5, 10, 20, 50 and so on that is at least `largest`.
+fn round_up(largest: f64) -> f64 {
+    let steps = (0..9).flat_map(|power| [1.0, 2.0, 5.0].map(|step| step * 10_f64.powi(power)));
+    steps.into_iter().find(|top| *top >= largest).unwrap_or(largest)
+}
+
+/// The top of the scale for a database of `largest` bytes. It follows the data, because a small database is invisible next to its quota.
+fn size_scale(largest: u64, quota: u64) -> u64 {
+    let top = largest.max(1024).checked_next_power_of_two().unwrap_or(largest);
+    if quota >= largest && quota > 0 { top.min(quota) } else { top }
+}
+
+/// A line through the samples, and the time and value of the last sample. `top` is the value at the top.
+fn line(
+    week: &Week,
+    samples: &[Sample],
+    top: f64,
+    value: impl Fn(&Sample) -> Option<f64>,
+) -> (String, Option<(u64, f64)>) {
+    let (mut path, mut last) = (String::new(), None::<(u64, f64)>);
     for sample in samples.iter().filter(|sample| sample.at >= week.begin) {
         let Some(found) = value(sample) else { continue };
-        // The server was off, or etcd did not serve.
-        let letter = if path.is_empty() || sample.at - before > 3 * INTERVAL { 'M' } else { 'L' };
-        let height = HEIGHT * (1.0 - (found / most).clamp(0.0, 1.0));
-        let _ = write!(path, "{letter}{} {height:.1}", week.place(sample.at));
-        (before, last) = (sample.at, Some(found));
+        let (x, y) = (week.place(sample.at), HEIGHT * (1.0 - (found / top).clamp(0.0, 1.0)));
+        // A gap means that the server was not serving. `h0` makes a single sample visible as a dot.
+        let _ = match last {
+            Some((before, _)) if sample.at.saturating_sub(before) <= 3 * INTERVAL => write!(path, "L{x} {y:.1}"),
+            _ => write!(path, "M{x} {y:.1}h0"),
+        };
+        last = Some((sample.at, found));
     }
     (path, last)
 }
 
-/// `limit`: how high it is, from 0 to 1.
-fn plot(name: &str, words: &str, path: &str, limit: Option<f64>) -> Markup {
-    let limit = limit.map(|limit| format!("M0 {:.1}H{WIDTH}", HEIGHT * (1.0 - limit)));
+fn plot(week: &Week, name: &str, samples: &[Sample], scale: &Scale, value: impl Fn(&Sample) -> Option<f64>) -> Markup {
+    let (path, last) = line(week, samples, scale.top, value);
+    // Samples are taken every twenty minutes, so the last value is shown with its time.
+    let words = last.map_or_else(
+        || "no data".to_owned(),
+        |(at, last)| format!("{} at {}", (scale.label)(last), moment(at, week.now)),
+    );
+    let limit = scale.limit.filter(|limit| *limit <= scale.top);
+    let limit = limit.map(|limit| format!("M0 {:.1}H{WIDTH}", HEIGHT * (1.0 - limit / scale.top)));
     html! {
-        span { (name) }
+        div.caption { span { (name) } span.note { (words) } }
+        div.scale.note { span { ((scale.label)(scale.top)) } span { "0" } }
         svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(format!("{name}: {words}")) {
             (Week::days(32))
             @if let Some(limit) = limit { path.limit d=(limit) {} }
             path.line d=(path) {}
         }
-        span { (words) }
     }
 }
 
@@ -252,49 +286,45 @@ fn plot(name: &str, words: &str, path: &str, limit: Option<f64>) -> Markup {
 fn database(week: &Week, servers: &[History]) -> Markup {
     let quota = servers.first().map_or(0, |server| server.quota);
     let largest = servers.iter().flat_map(|server| &server.samples).map(|sample| sample.db_size).max().unwrap_or(0);
-    let most = if quota > 0 { quota } else { largest }.max(1) as f64;
-    let limit = (quota > 0).then_some(QUOTA_PERCENT as f64 / 100.0);
+    let scale = Scale {
+        top: size_scale(largest, quota) as f64,
+        limit: (quota > 0).then_some((quota / 100 * QUOTA_PERCENT) as f64),
+        label: |bytes| format_bytes(rounded(bytes)),
+    };
     html! {
         section id="database" {
-            div.head { h2 { "Database" } @if quota > 0 { span.note { "against its quota of " (format_bytes(quota)) } } }
-            div.lanes.plots {
-                @for server in servers {
-                    @let (path, _) = line(week, &server.samples, most, |sample| Some(sample.db_size as f64));
-                    @let size = server.samples.last().map_or_else(|| "–".to_owned(), |sample| format_bytes(sample.db_size));
-                    (plot(&server.node, &size, &path, limit))
-                }
+            div.head { h2 { "Database size" } @if quota > 0 { span.note { "The quota is " (format_bytes(quota)) "." } } }
+            div.plots {
+                @for server in servers { (plot(week, &server.node, &server.samples, &scale, |sample| Some(sample.db_size as f64))) }
                 (week.axis())
             }
         }
     }
 }
 
-fn millis(value: Option<f64>) -> String {
-    value.map_or_else(
-        || "–".to_owned(),
-        |value| if value < 100.0 { format!("{value:.1} ms") } else { format!("{} ms", grouped(rounded(value))) },
-    )
+fn millis(value: f64) -> String {
+    if value < 10.0 { format!("{value:.1} ms") } else { format!("{} ms", grouped(rounded(value))) }
 }
 
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "milliseconds")]
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates, and the value is only shown"
+)]
 fn rounded(value: f64) -> u64 {
-    value.clamp(0.0, 1e9) as u64
+    value.round() as u64
 }
 
 fn fsyncs(week: &Week, servers: &[History]) -> Markup {
-    const MOST: f64 = SLOW_FSYNC * 1.2;
-    // SQLite has none of them.
-    if !servers.iter().flat_map(|server| &server.samples).any(|sample| sample.fsync_ms.is_some()) {
-        return Markup::default();
-    }
+    let all = servers.iter().flat_map(|server| &server.samples).filter_map(|sample| sample.fsync_ms);
+    // SQL datastores do not report this.
+    let Some(largest) = all.reduce(f64::max) else { return Markup::default() };
+    let scale = Scale { top: round_up(largest.max(2.0 * SLOW_FSYNC)), limit: Some(SLOW_FSYNC), label: millis };
     html! {
         section id="fsyncs" {
-            div.head { h2 { "fsync" } span.note { "99 of 100 are faster; limit " (format!("{SLOW_FSYNC}")) " ms" } }
-            div.lanes.plots {
-                @for server in servers {
-                    @let (path, last) = line(week, &server.samples, MOST, |sample| sample.fsync_ms);
-                    (plot(&server.node, &millis(last), &path, Some(SLOW_FSYNC / MOST)))
-                }
+            div.head { h2 { "fsync latency" } span.note { "The p99 should stay below the dashed line at " (millis(SLOW_FSYNC)) "." } }
+            div.plots {
+                @for server in servers { (plot(week, &server.node, &server.samples, &scale, |sample| sample.fsync_ms)) }
                 (week.axis())
             }
         }
@@ -308,14 +338,12 @@ fn round_trips(week: &Week, from: Option<&History>) -> Markup {
     };
     let others: Vec<&String> = from.samples.last().into_iter().flat_map(|last| last.round_trips.keys()).collect();
     let largest = from.samples.iter().flat_map(|sample| sample.round_trips.values()).copied().fold(1.0, f64::max);
+    let scale = Scale { top: round_up(largest), limit: None, label: millis };
     html! {
         section id="round-trips" {
             div.head { h2 { "Round trip" } span.note { "from " (from.node) } }
-            div.lanes.plots {
-                @for other in others {
-                    @let (path, last) = line(week, &from.samples, largest, |sample| sample.round_trips.get(other).copied());
-                    (plot(other, &millis(last), &path, None))
-                }
+            div.plots {
+                @for other in others { (plot(week, other, &from.samples, &scale, |sample| sample.round_trips.get(other).copied())) }
                 (week.axis())
             }
         }
@@ -361,6 +389,24 @@ mod tests {
         let samples = [sample(0, 0), sample(1200, 50), sample(DAY, 200)];
         #[allow(clippy::cast_precision_loss, reason = "small")]
         let (path, last) = line(&week, &samples, 100.0, |sample| Some(sample.db_size as f64));
-        assert_eq!((path.as_str(), last), ("M0.0 32.0L1.3 16.0M100.0 0.0", Some(200.0)));
+        assert_eq!((path.as_str(), last), ("M0.0 32.0h0L1.3 16.0M100.0 0.0h0", Some((week.begin + DAY, 200.0))));
+    }
+
+    #[test]
+    fn scales_follow_the_data() {
+        const GIB: u64 = 1 << 30;
+        for (largest, quota, top) in [
+            (0, 8 * GIB, 1024),
+            (3 << 20, 8 * GIB, 4 << 20),
+            (5 * GIB, 6 * GIB, 6 * GIB),
+            (7 * GIB, 6 * GIB, 8 * GIB),
+            (GIB, 0, GIB),
+        ] {
+            assert_eq!(size_scale(largest, quota), top, "{largest} of {quota}");
+        }
+        assert_eq!(
+            [0.3, 1.1, 20.0, 340.0].map(|largest| millis(round_up(largest))),
+            ["1.0 ms", "2.0 ms", "20 ms", "500 ms"]
+        );
     }
 }

@@ -1,4 +1,7 @@
-//! A restore on all servers: what will be lost, how far is it, did it work?
+//! Restores a snapshot or undoes a restore: a dry run first, then a confirmation, then the restore itself.
+//!
+//! Servers that do not answer are left out of the plan, and the confirmation repeats exactly that choice. The browser only ever names a
+//! snapshot or an operation, never a file.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,45 +12,65 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
 
 use super::context::Dashboard;
-use super::document::{Parameters, link};
-use super::frame::{self, Frame, Place, capital, condition_of, count, grouped};
-use super::orders::{Order, Outcome, What};
+use super::document::Parameters;
+use super::frame::{self, Frame, Place};
+use super::orders::{Order, Outcome, PlanInputs, RestorePoint, RestoreSubject, What};
+use super::restore_plan::{self, EXCLUDE, WITHOUT_QUORUM};
 use super::snapshots::{self, BUCKET, Row};
 use super::visitors::Visitor;
-use crate::api::restore_all::{RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole};
-use crate::api::status::ServerStatus;
-use crate::client::ControlError;
+use super::{restore_progress, undo};
+use crate::api::restore_all::{RestoreOutcome, RestorePlan, RestoreRequest};
+use crate::api::status::{Reachable, ServerStatus};
+use crate::client::ControlTarget;
 use crate::clock;
 use crate::error::{AppError, ErrorReport, diagnostic};
-use crate::plan::restore::written_between;
 use crate::plan::vote::Decision;
-use crate::text::format_bytes;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-const STEPS: [&str; 4] = ["Plan", "Confirmation", "Progress", "Outcome"];
+/// After this many seconds, opening the page makes a new plan.
+const PLAN_TTL: u64 = 600;
+/// Marks the address of a plan whose confirmation was mistyped.
+const MISTYPED: &str = "mistyped";
 
 #[derive(Debug, thiserror::Error)]
 enum RestoreOrderError {
     #[error("the restore was rolled back; all servers use their previous data")]
     RolledBack,
-    #[error("the typed name is another one; nothing was changed")]
-    OtherName,
-    #[error("it is not known any more what was ordered here")]
+    #[error("the result of this restore is no longer available here")]
     Forgotten,
+    #[error("no server that answers has the snapshot {0}, and neither has the bucket")]
+    NoSnapshot(String),
+    #[error("no server that answers has the data from before this restore")]
+    NoPreviousData,
 }
 
 diagnostic! { RestoreOrderError {
     Self::RolledBack => ResetRolledBack("see which servers are missing, and their logs: quorate status"),
-    Self::OtherName => Usage("type the name as the page shows it"),
     Self::Forgotten => OperationUnknown("see what was done: quorate status"),
+    Self::NoSnapshot(_) => SnapshotNotFound("choose a snapshot on the Snapshots page"),
+    Self::NoPreviousData => NoEarlierData("start the servers that are down, or restore a snapshot from before that restore"),
 }}
 
-/// A page between its frame.
-struct Shown {
-    title: String,
+/// The contents of the page.
+struct RestoreView {
     contents: Markup,
-    /// It is read again and again.
+    /// True if the page refreshes every second.
     is_moving: bool,
+}
+
+impl RestoreView {
+    const fn still(contents: Markup) -> Self {
+        Self { contents, is_moving: false }
+    }
+
+    const fn moving(contents: Markup) -> Self {
+        Self { contents, is_moving: true }
+    }
+}
+
+fn subject_of(asked: &Parameters) -> Option<RestoreSubject> {
+    let snapshot = asked.get("name").map(|name| RestoreSubject::Snapshot(name.to_owned()));
+    snapshot.or_else(|| asked.get("undo").map(|operation| RestoreSubject::Undo(operation.to_owned())))
 }
 
 pub async fn page(
@@ -55,86 +78,99 @@ pub async fn page(
     Extension(visitor): Extension<Visitor>,
     Extension(asked): Extension<Parameters>,
 ) -> Response {
-    show(&dashboard, &visitor, asked.get("name"), None).await
-}
-
-async fn show(dashboard: &Dashboard, visitor: &Visitor, name: Option<&str>, refused: Option<ErrorReport>) -> Response {
     let status = match dashboard.status().await {
         Ok(status) => status,
-        Err(error) => return frame::unanswered(visitor, Place::Snapshots, &error),
+        Err(error) => return frame::unanswered(&visitor, Place::Snapshots, &error),
     };
-    let shown = match state(dashboard, visitor, &status, name).await {
-        Ok(shown) => shown,
-        Err(failure) => Shown { title: "Restore".into(), contents: frame::failed_answer(&failure), is_moving: false },
+    let view = match subject_of(&asked) {
+        Some(subject) => {
+            let down = status.servers.iter().filter(|server| server.reachable != Reachable::ControlApi);
+            let down = down.map(|server| server.node.clone()).collect();
+            let inputs = PlanInputs { subject, exclude: asked.all(EXCLUDE), down };
+            let planned = plan(&dashboard, &visitor, &status, &inputs, asked.get(MISTYPED).is_some()).await;
+            planned.unwrap_or_else(|report| RestoreView::still(restore_plan::failed(&status, &inputs, &report)))
+        }
+        None => progress(&dashboard, &visitor, &status).await,
     };
-    let contents = html! {
-        @if let Some(report) = refused { section.answer.attention id="refused" { h2.marked.attention { (capital(&report.message)) "." } (frame::failure(&report)) } }
-        (shown.contents)
-    };
-    let refresh = shown.is_moving.then_some(1);
-    frame::page(&Frame { title: &shown.title, place: Place::Snapshots, visitor, refresh }, Some(&status), &contents)
+    let refresh = view.is_moving.then_some(1);
+    let frame = Frame { title: "Restore", place: Place::Snapshots, visitor: &visitor, refresh };
+    frame::page(&frame, Some(&status), &view.contents)
 }
 
-/// A plan is made again when the page is opened later.
-fn is_outdated(order: &Order) -> bool {
-    const KEPT: u64 = 600;
-    let is_plan = matches!(order.what, What::Plan { .. });
-    is_plan && !order.is_running() && clock::unix_seconds(clock::now()).saturating_sub(order.ended) > KEPT
-}
-
-/// It is shown once: the next look at the page tries again.
-fn failed_plan(report: &ErrorReport, name: &str) -> Shown {
-    let contents = html! {
-        (frame::failed_answer(report))
-        p { a.button id="again" href=(link("restore", "name", name)) { "Try again" } }
-    };
-    Shown { title: format!("Restore {name}"), contents, is_moving: false }
-}
-
-/// What there is to show: a restore that goes on or has just ended, or the plan of the one that is asked for.
-async fn state(
+/// Shows the plan for `inputs`, and starts a dry run if there is no current plan.
+async fn plan(
     dashboard: &Dashboard,
     visitor: &Visitor,
     status: &ServerStatus,
-    name: Option<&str>,
-) -> Result<Shown, ErrorReport> {
-    let last = dashboard.orders.last().filter(|order| !is_outdated(order));
-    match (&last, name) {
-        (Some(order @ Order { what: What::Restore(_) | What::Undo, .. }), None) => {
-            return going_on(dashboard, visitor, status, order).await;
+    inputs: &PlanInputs,
+    is_mistyped: bool,
+) -> Result<RestoreView, ErrorReport> {
+    let now = clock::unix_seconds(clock::now());
+    if let Some(order) = dashboard.orders.last()
+        && let What::Plan(planned) = &order.what
+    {
+        let is_current = planned == inputs && now.saturating_sub(order.ended) <= PLAN_TTL;
+        match &order.end {
+            // A dry run with other inputs is waited for too, because only one can run at a time.
+            None => return Ok(RestoreView::moving(restore_plan::testing(&order, &planned.subject))),
+            Some(Ok(Outcome::Planned(plan, point))) if is_current => {
+                let confirmation = restore_plan::Confirmation { inputs, plan, point, is_mistyped };
+                return Ok(RestoreView::still(confirmation.show(visitor, status, now)));
+            }
+            Some(Err(report)) if is_current => {
+                // The next request tries again.
+                dashboard.orders.forget();
+                return Err(report.clone());
+            }
+            Some(_) => {}
         }
-        (Some(order @ Order { what: What::Plan { name: planned, source }, .. }), Some(name)) if planned == name => {
-            return match &order.end {
-                None => Ok(trying(order, name)),
-                Some(Ok(Outcome::Planned(plan))) => Ok(planned_restore(visitor, status, (name, source), plan)),
-                Some(Ok(_)) => Err(ErrorReport::of(&RestoreOrderError::Forgotten)),
-                Some(Err(report)) => {
-                    dashboard.orders.forget();
-                    Ok(failed_plan(report, name))
-                }
-            };
-        }
-        _ => {}
     }
-    let Some(name) = name else {
-        let contents = html! { section.answer id="answer" { h1 { "No restore was ordered here." } p { a href="snapshots" { "Choose a snapshot" } } } };
-        return Ok(Shown { title: "Restore".into(), contents, is_moving: false });
+    let started = async {
+        let RestoreSource { coordinator, request, point } = locate(dashboard, status, &inputs.subject).await?;
+        let request = RestoreRequest {
+            exclude: inputs.exclude.clone(),
+            exclude_unreachable: true,
+            without_quorum: true,
+            dry_run: true,
+            ..request
+        };
+        let planned = |plan: RestorePlan| Outcome::Planned(Box::new(plan), point);
+        dashboard.orders.start(What::Plan(inputs.clone()), &coordinator, ("/v1/restore", request), planned)
     };
-    let of_query = |error: ControlError| ErrorReport::of(&error);
-    let found = snapshots::find(dashboard, status).await.map_err(of_query)?;
-    let Some(row) = found.rows.iter().find(|row| row.name == name) else {
-        let contents = html! { section.answer id="answer" { h1 { "There is no snapshot of this name." } p { span.mono { (name) } } } };
-        return Ok(Shown { title: "Restore".into(), contents, is_moving: false });
-    };
-    let source = source(row);
-    let request = RestoreRequest { snapshot: source.clone(), dry_run: true, ..RestoreRequest::default() };
-    let planned = |plan: RestorePlan| Outcome::Planned(Box::new(plan));
-    let what = What::Plan { name: name.to_owned(), source };
-    let ordered = dashboard.orders.start(what, &dashboard.target, ("/v1/restore", request), planned);
-    ordered.map_err(|refusal: AppError| refusal.to_report())?;
-    match dashboard.orders.last() {
-        Some(order) => Ok(trying(&order, name)),
-        None => Err(ErrorReport::of(&RestoreOrderError::Forgotten)),
+    started.await.map_err(|refusal| refusal.to_report())?;
+    let order = dashboard.orders.last().ok_or_else(|| ErrorReport::of(&RestoreOrderError::Forgotten))?;
+    Ok(RestoreView::moving(restore_plan::testing(&order, &inputs.subject)))
+}
+
+/// Where the data for a restore comes from.
+struct RestoreSource {
+    coordinator: ControlTarget,
+    request: RestoreRequest,
+    point: RestorePoint,
+}
+
+async fn locate(
+    dashboard: &Dashboard,
+    status: &ServerStatus,
+    subject: &RestoreSubject,
+) -> Result<RestoreSource, AppError> {
+    match subject {
+        RestoreSubject::Snapshot(name) => {
+            let found = snapshots::find(dashboard, status).await?;
+            let row = found.rows.iter().find(|row| row.name == *name);
+            let row = row.ok_or_else(|| RestoreOrderError::NoSnapshot(name.clone()))?;
+            let request = RestoreRequest { snapshot: source(row), ..RestoreRequest::default() };
+            let point = RestorePoint { revision: row.comparable_revision(status), undone: None };
+            Ok(RestoreSource { coordinator: dashboard.target.clone(), request, point })
+        }
+        RestoreSubject::Undo(operation) => {
+            let offers = undo::find(&dashboard.answering_servers(status).await).await;
+            let offer = offers.into_iter().find(|offer| offer.restore.operation == *operation);
+            let offer = offer.ok_or(RestoreOrderError::NoPreviousData)?;
+            let request = RestoreRequest { undo: Some(operation.clone()), ..RestoreRequest::default() };
+            let point = RestorePoint { revision: offer.restore.restored_revision, undone: Some(offer.restore) };
+            Ok(RestoreSource { coordinator: offer.coordinator, request, point })
+        }
     }
 }
 
@@ -147,205 +183,80 @@ fn source(row: &Row) -> String {
     }
 }
 
-fn steps(present: usize) -> Markup {
-    html! { ol.steps { @for (step, name) in STEPS.iter().enumerate() { li aria-current=[(step == present).then_some("step")] { (name) } } } }
+/// Shows the restore that was started last from this dashboard, or else the restores that can be undone.
+async fn progress(dashboard: &Dashboard, visitor: &Visitor, status: &ServerStatus) -> RestoreView {
+    if let Some(order) = dashboard.orders.last()
+        && let What::Restore(subject) = &order.what
+    {
+        return follow(visitor, status, &order, subject).await.unwrap_or_else(|report| {
+            let inputs = PlanInputs { subject: subject.clone(), exclude: Vec::new(), down: Vec::new() };
+            RestoreView::still(restore_plan::failed(status, &inputs, &report))
+        });
+    }
+    let restores = undo::section(&dashboard.answering_servers(status).await, clock::unix_seconds(clock::now())).await;
+    RestoreView::still(html! {
+        section.answer id="answer" { h1 { "No restore is in progress here." } p { a href="snapshots" { "Choose a snapshot" } } }
+        (restores)
+    })
 }
 
-fn trying(order: &Order, name: &str) -> Shown {
-    let contents = html! {
-        section.answer id="answer" aria-live="polite" { (steps(0)) h1 { "An etcd is tried on " (name) "." } p { "Nothing has changed yet." } }
-        section id="progress" { (order.progress("Restore")) }
-    };
-    Shown { title: format!("Restore {name}"), contents, is_moving: true }
-}
-
-fn lost_writes(status: &ServerStatus, plan: &RestorePlan) -> Option<u64> {
-    let now = status.member.as_ref()?.revision;
-    Some(written_between(plan.revision, now))
-}
-
-fn everywhere(servers: usize) -> String {
-    if servers > 1 { format!("on all {}", count(servers, "server")) } else { "on this server".to_owned() }
-}
-
-fn planned_restore(
-    visitor: &Visitor,
-    status: &ServerStatus,
-    (name, source): (&str, &str),
-    plan: &RestorePlan,
-) -> Shown {
-    let everywhere = everywhere(plan.servers.len());
-    let lost = match lost_writes(status, plan) {
-        Some(0) => "Nothing was written since this snapshot".to_owned(),
-        Some(lost) => format!("All later writes will be lost: {} revisions", grouped(lost)),
-        None => "All later writes will be lost".to_owned(),
-    };
-    let contents = html! {
-        section.answer id="answer" { (steps(0)) h1 { "Restore " (name) " " (everywhere) "?" } p { (lost) ". Nothing has changed yet." } }
-        div.cols id="plan" {
-            section.stack {
-                h2 { "What each server does" }
-                div.scroll role="region" aria-label="Plan by server" tabindex="0" { table {
-                    thead { tr { th scope="col" { "Server" } th.n scope="col" { "Needs" } th.n scope="col" { "Free" } th scope="col" { "Part" } } }
-                    tbody { @for server in &plan.servers { tr {
-                        th scope="row" { (server.node) }
-                        td.n { (format_bytes(server.needed)) }
-                        td.n { (server.free.map_or_else(|| "–".into(), format_bytes)) }
-                        td { (match server.role { RestoreRole::Restores => "restores the snapshot", RestoreRole::Excluded => "copies the restored data when it is back" }) }
-                    } } }
-                } }
-            }
-            section.stack {
-                h2 { "What happens" }
-                ul {
-                    li { "An etcd ran on the snapshot: " (grouped(plan.keys)) " keys, revision " (grouped(plan.revision.unsigned_abs())) "." }
-                    li { "Clients are served while the new data is prepared. Then they wait for some seconds." }
-                    li { "Watches end with " code { "compacted" } ", so that clients list again." }
-                    li { "The previous data is kept, and the restore can be undone." }
-                    @for note in &plan.notes { li { (capital(note)) } }
-                }
-            }
-        }
-        section.answer.attention id="confirmation" {
-            (steps(1))
-            h2.marked.attention { (lost) "." }
-            p id="typed-note" { "To restore the snapshot, type its name: " strong.mono { (name) } }
-        }
-        form.stack id="confirm" method="post" action="restore" data-restarts {
-            (frame::form_key(visitor))
-            input type="hidden" name="name" value=(name);
-            input type="hidden" name="snapshot" value=(source);
-            div.typed {
-                label for="typed" { "Name of the snapshot" }
-                input.mono id="typed" name="typed" required autocomplete="off" spellcheck="false" aria-describedby="typed-note";
-            }
-            div.actions { button.danger.first name="act" value="restore" { "Restore " (everywhere) } " " a.button href=(link("snapshot", "name", name)) { "Cancel" } }
-        }
-    };
-    Shown { title: format!("Restore {name}"), contents, is_moving: false }
-}
-
-/// A restore after it was ordered: first the answer to the order, then what the servers say of it.
-async fn going_on(
-    dashboard: &Dashboard,
+async fn follow(
     visitor: &Visitor,
     status: &ServerStatus,
     order: &Order,
-) -> Result<Shown, ErrorReport> {
-    let name = match &order.what {
-        What::Restore(name) => name.as_str(),
-        _ => "the previous data",
-    };
-    let outcome = dashboard.target.get::<RestoreOutcome>("/v1/restore", TIMEOUT).await.unwrap_or_default();
+    subject: &RestoreSubject,
+) -> Result<RestoreView, ErrorReport> {
+    // The coordinator does not answer while it restarts.
+    let outcome = order.target.get::<RestoreOutcome>("/v1/restore", TIMEOUT).await.unwrap_or_default();
     let plan = match &order.end {
         Some(Err(report)) => return Err(report.clone()),
-        Some(Ok(Outcome::Started(plan))) => Some(plan),
-        _ => None,
+        Some(Ok(Outcome::Started(plan))) => plan,
+        _ => return Ok(RestoreView::moving(restore_progress::running(visitor, order, &outcome))),
     };
-    let is_this = plan.is_some_and(|plan| plan.operation == outcome.operation);
-    let title = format!("Restore {name}");
-    match outcome.decision.filter(|_| is_this) {
+    if outcome.operation.is_some() && outcome.operation != plan.operation {
+        return Err(ErrorReport::of(&RestoreOrderError::Forgotten));
+    }
+    match outcome.decision {
         Some(Decision::RollBack) => {
             Err(outcome.failure.unwrap_or_else(|| ErrorReport::of(&RestoreOrderError::RolledBack)))
         }
-        Some(Decision::Commit) => Ok(Shown {
-            title,
-            contents: restored(visitor, status, name, outcome.operation.as_deref()),
-            is_moving: true,
-        }),
-        None => Ok(Shown { title, contents: moving(visitor, order, &outcome, plan.is_some()), is_moving: true }),
+        Some(Decision::Commit) => Ok(RestoreView::moving(restore_progress::restored(status, subject, plan))),
+        None => Ok(RestoreView::moving(restore_progress::running(visitor, order, &outcome))),
     }
 }
 
-fn moving(visitor: &Visitor, order: &Order, outcome: &RestoreOutcome, is_begun: bool) -> Markup {
-    html! {
-        section.answer id="answer" aria-live="polite" {
-            (steps(2))
-            @if is_begun { h1 { "The servers try the new data; clients wait." } p { "If etcd is not healthy on all of them, the previous data comes back." } }
-            @else { h1 { "The servers prepare the new data; clients are served meanwhile." } p { "Nothing has changed yet." } }
-        }
-        section id="progress" {
-            @if !is_begun { (order.progress("Restore")) }
-            @if !outcome.progress.is_empty() {
-                div.scroll role="region" aria-label="Progress by server" tabindex="0" { table {
-                    thead { tr { th scope="col" { "Server" } th scope="col" { "Step" } th scope="col" { "Progress" } th.n scope="col" { "Done" } } }
-                    tbody { @for (node, step) in &outcome.progress { tr {
-                        th scope="row" { (node) }
-                        td { (step.step) }
-                        td { @if step.total > 0 { progress value=(step.done) max=(step.total) aria-label=(node) {} } }
-                        td.n { @if step.total > 0 { (format_bytes(step.done)) " of " (format_bytes(step.total)) } }
-                    } } }
-                } }
-            }
-            @if !is_begun {
-                form.actions method="post" action="restore" data-restarts { (frame::form_key(visitor)) button name="act" value="cancel" { "Cancel the restore" } }
-            }
-        }
-    }
-}
-
-fn restored(visitor: &Visitor, status: &ServerStatus, name: &str, operation: Option<&str>) -> Markup {
-    let everywhere = everywhere(status.servers.len());
-    html! {
-        section.answer.good id="answer" { (steps(3)) h1.marked.good { (capital(name)) " is restored " (everywhere) "." } p { "The previous data is kept." } }
-        section id="outcome" {
-            @if !status.servers.is_empty() {
-                div.scroll role="region" aria-label="Outcome by server" tabindex="0" { table {
-                    thead { tr { th scope="col" { "Server" } th scope="col" { "Condition" } th scope="col" { "Role" } th.n scope="col" { "Revision" } } }
-                    tbody { @for server in &status.servers {
-                        @let (class, words) = condition_of(server);
-                        tr {
-                            th scope="row" { (server.node) }
-                            td { span.is.(class) { (words) } }
-                            td { (if server.is_learner { "copies the data" } else { server.role.word() }) }
-                            td.n { (server.revision.map_or_else(|| "–".into(), |revision| grouped(revision.unsigned_abs()))) }
-                        }
-                    } }
-                } }
-            }
-        }
-        form.stack id="undo" method="post" action="restore" data-restarts {
-            (frame::form_key(visitor))
-            h2 { "Undo" }
-            p { "Brings the previous data back " (everywhere) ". The writes since the restore are lost." }
-            input type="hidden" name="operation" value=(operation.unwrap_or_default());
-            div.actions { button.danger name="act" value="undo" { "Undo the restore" } }
-        }
-    }
-}
-
-/// Restores, cancels or undoes.
+/// Starts a confirmed restore or undo, or cancels the one that is being prepared.
 pub async fn order(
     State(dashboard): State<Arc<Dashboard>>,
     Extension(visitor): Extension<Visitor>,
     Extension(form): Extension<Parameters>,
 ) -> Response {
-    let name = form.get("name");
-    let started = |plan: RestorePlan| Outcome::Started(Box::new(plan));
-    let start = |what, request| dashboard.orders.start(what, &dashboard.target, ("/v1/restore", request), started);
-    let ordered = match form.get("act") {
-        Some("restore") if name.is_some() && name == form.get("typed") => {
-            let snapshot = form.get("snapshot").or(name).unwrap_or_default().to_owned();
-            start(
-                What::Restore(name.unwrap_or_default().to_owned()),
-                RestoreRequest { snapshot, ..RestoreRequest::default() },
-            )
+    let ordered = match (form.get("act"), subject_of(&form)) {
+        (Some("cancel"), _) => cancel(&dashboard).await,
+        (_, Some(subject)) if form.get("typed") == Some(subject.confirmation()) => {
+            start(&dashboard, subject, &form).await
         }
-        Some("undo") => {
-            let undo = Some(form.get("operation").unwrap_or_default().to_owned());
-            start(What::Undo, RestoreRequest { undo, ..RestoreRequest::default() })
+        (_, Some(subject)) => {
+            let plan = restore_plan::address(&subject, &form.all(restore_plan::CHOSEN));
+            return Redirect::to(&format!("{plan}&{MISTYPED}=yes")).into_response();
         }
-        Some("cancel") => {
-            let cancelled = dashboard.target.stream::<()>("/v1/restore/cancel", &(), TIMEOUT, |_, _, _| {}).await;
-            cancelled.map_err(Into::into)
-        }
-        _ => {
-            let refusal = ErrorReport::of(&RestoreOrderError::OtherName);
-            return show(&dashboard, &visitor, name, Some(refusal)).await;
-        }
+        (_, None) => Ok(()),
     };
-    match ordered {
-        Ok(()) => Redirect::to("restore").into_response(),
-        Err(refusal) => show(&dashboard, &visitor, name, Some(refusal.to_report())).await,
-    }
+    let Err(refusal) = ordered else { return Redirect::to("restore").into_response() };
+    let frame = Frame { title: "Restore", place: Place::Snapshots, visitor: &visitor, refresh: None };
+    frame::page(&frame, dashboard.status().await.ok().as_ref(), &frame::failed_answer(&refusal.to_report()))
+}
+
+async fn start(dashboard: &Dashboard, subject: RestoreSubject, form: &Parameters) -> Result<(), AppError> {
+    let status = dashboard.status().await?;
+    let RestoreSource { coordinator, request, .. } = locate(dashboard, &status, &subject).await?;
+    let request =
+        RestoreRequest { exclude: form.all(EXCLUDE), without_quorum: form.get(WITHOUT_QUORUM).is_some(), ..request };
+    let started = |plan: RestorePlan| Outcome::Started(Box::new(plan));
+    dashboard.orders.start(What::Restore(subject), &coordinator, ("/v1/restore", request), started)
+}
+
+async fn cancel(dashboard: &Dashboard) -> Result<(), AppError> {
+    let coordinator = dashboard.orders.last().map_or_else(|| dashboard.target.clone(), |order| order.target);
+    Ok(coordinator.stream::<()>("/v1/restore/cancel", &(), TIMEOUT, |_, _, _| {}).await?)
 }

@@ -99,6 +99,7 @@ impl SignIn {
                         p.note id="secret-note" {
                             "With the token you can change everything; " code { "quorate token show" } " prints it on a server."
                             @if has_password { " With the password you can only read." }
+                            " A session ends after a day, or when the server restarts."
                         }
                     }
                 } }

@@ -1,6 +1,5 @@
 //! One snapshot: can it be restored, what is in it, where is it?
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,21 +13,22 @@ use maud::{Markup, html};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::advice;
 use super::context::Dashboard;
+use super::deletion::{CONFIRM, DeletionScope};
 use super::document::{Parameters, link};
 use super::frame::{self, Frame, Place, breakable, count, grouped, moment, seconds, span};
 use super::snapshots::{self, BUCKET, Row, status_of};
 use super::space;
 use super::visitors::Visitor;
 use crate::api::snapshots::{
-    Contents, ContentsRequest, DeleteRequestBody, DeletedBody, FileRequest, HeldBody, HoldRequestBody, VerifiedBody,
-    VerifyRequest,
+    Contents, ContentsRequest, FileRequest, HeldBody, HoldRequestBody, VerifiedBody, VerifyRequest,
 };
 use crate::api::status::ServerStatus;
 use crate::client::ControlTarget;
 use crate::clock;
-use crate::error::{AppError, ErrorReport};
-use crate::plan::restore::written_between;
+use crate::error::{AppError, ErrorReport, with_given_flags};
+use crate::shell::quote;
 use crate::snapshot::status::SnapshotStatus;
 use crate::text::format_bytes;
 use crate::text::keyword::OpenEnum;
@@ -72,7 +72,11 @@ async fn show(dashboard: &Dashboard, visitor: &Visitor, asked: &Parameters, mut 
         }
     }
     let (code, contents) = match row.first() {
-        Some(row) => (StatusCode::OK, contents(visitor, &status, row, &others, now, &more)),
+        Some(row) => {
+            let deletion = asked.get(CONFIRM).and_then(DeletionScope::of_act);
+            let confirmation = deletion.and_then(|scope| scope.confirmation(visitor, row, now));
+            (StatusCode::OK, confirmation.unwrap_or_else(|| contents(visitor, &status, row, &others, now, &more)))
+        }
         None => (
             StatusCode::NOT_FOUND,
             html! { section.answer id="answer" { h1 { "There is no snapshot of this name." } p { span.mono { (name) } } p { a href="snapshots" { "Show all" } } } },
@@ -117,10 +121,9 @@ fn answer(status: &OpenEnum<SnapshotStatus>) -> (&'static str, &'static str) {
 
 fn contents(visitor: &Visitor, status: &ServerStatus, row: &Row, others: &[Row], now: u64, more: &More) -> Markup {
     let (class, title) = answer(&row.status);
-    let revision = status.member.as_ref().map(|member| member.revision);
-    let writes = revision.zip(row.revision).map(|(now, then)| written_between(then, now));
+    let writes = snapshots::revisions_since(row.comparable_revision(status), status);
     let act = |act: &str, words: &str, class: &str, is_disabled: bool| {
-        html! { button name="act" value=(act) class=[(!class.is_empty()).then_some(class)] disabled[is_disabled] { (words) } }
+        html! { button name="act" value=(act) class=[(!class.is_empty()).then_some(class)] disabled[is_disabled || visitor.only_reads()] { (words) } }
     };
     html! {
         section.answer.(class) id="answer" {
@@ -142,8 +145,8 @@ fn contents(visitor: &Visitor, status: &ServerStatus, row: &Row, others: &[Row],
                 a.button href=(link("download", "name", &row.name)) { "Download" }
                 (act("verify", "Verify again", "", false))
                 @if row.held { (act("release", "Release", "", false)) } @else { (act("hold", "Hold", "", false)) }
-                @if row.damaged().next().is_some() { (act("delete-damaged", "Delete the damaged copy", "", false)) }
-                (act("delete", "Delete", "danger", row.held))
+                @if row.damaged().next().is_some() { (act("delete-damaged", "Delete the damaged copy…", "", false)) }
+                (act("delete", "Delete…", "danger", row.held))
                 @if row.held { span.note { "It is held: release it before you delete it." } }
             }
         }
@@ -194,7 +197,8 @@ fn look(row: &Row, others: &[Row], now: u64, contents: Option<&Contents>) -> Mar
                     tbody { @for key in &found.first { tr { th.name scope="row" { span.mono { (breakable(&key.key)) } } td { (key.how) } } } }
                 } }
                 @if found.first.len() < usize::try_from(found.added + found.removed + found.changed).unwrap_or(usize::MAX) {
-                    p.note { "These are the first ones. All: " code { "quorate etcd-snapshot diff " (row.name) " " (found.with) } }
+                    p { "Only the first keys are shown. To list all of them, run:" }
+                    (advice::command(&with_given_flags(&format!("quorate etcd-snapshot diff {} {}", quote(&row.name), quote(&found.with)))))
                 }
             }
         }
@@ -271,57 +275,48 @@ fn facts(row: &Row) -> Markup {
     }
 }
 
-/// Deletes the copies that are of no use. Gives the first failure.
-async fn delete_damaged(
-    dashboard: &Dashboard,
-    status: &ServerStatus,
-    row: &Row,
-) -> Result<Option<ErrorReport>, AppError> {
-    for copy in row.damaged() {
-        let is_elsewhere = copy.place != BUCKET && copy.place != status.node;
-        let target = if is_elsewhere { dashboard.server(&copy.place).await? } else { dashboard.target.clone() };
-        let request = DeleteRequestBody { names: vec![copy.location.clone()], ..DeleteRequestBody::default() };
-        let deleted: DeletedBody =
-            target.stream("/v1/snapshots/delete", &request, CHANGE_TIMEOUT, |_, _, _| {}).await?;
-        if deleted.failure.is_some() {
-            return Ok(deleted.failure);
-        }
-    }
-    Ok(None)
-}
-
-/// Verifies, holds, releases or deletes it.
+/// Verifies, holds, releases or deletes a snapshot. Only a name from the list is passed on to the server, never a path.
 pub async fn change(
     State(dashboard): State<Arc<Dashboard>>,
     Extension(visitor): Extension<Visitor>,
     Extension(form): Extension<Parameters>,
 ) -> Response {
-    let name = form.get("name").unwrap_or_default().to_owned();
-    let changed = async {
-        let (status, found) = snapshots::read(&dashboard).await?;
-        let row = found.rows.into_iter().find(|row| row.name == name).unwrap_or_default();
-        let (names, s3) = (vec![name.clone()], BTreeMap::new());
-        let (dashboard, status, row) = (&dashboard, &status, &row);
-        Ok::<_, AppError>(match form.get("act") {
-            Some("delete") => {
-                let request = DeleteRequestBody { names, s3, ..DeleteRequestBody::default() };
-                ask::<DeletedBody>(dashboard, status, row, "/v1/snapshots/delete", &request).await?.failure
-            }
-            Some("delete-damaged") => delete_damaged(dashboard, status, row).await?,
-            Some(act @ ("hold" | "release")) => {
-                let request = HoldRequestBody { names, held: act == "hold", s3, ..HoldRequestBody::default() };
-                ask::<HeldBody>(dashboard, status, row, "/v1/snapshots/hold", &request).await?.failure
-            }
-            Some("verify") => {
-                let request = VerifyRequest { name: name.clone() };
-                ask::<VerifiedBody>(dashboard, status, row, "/v1/snapshots/verify", &request).await.map(|_| None)?
-            }
-            _ => None,
-        })
-    };
-    match changed.await.unwrap_or_else(|error| Some(error.to_report())) {
-        None if form.get("act") == Some("delete") => Redirect::to("snapshots").into_response(),
-        None => Redirect::to(&link("snapshot", "name", &name)).into_response(),
-        refused => show(&dashboard, &visitor, &form, More { refused, contents: None }).await,
+    match apply(&dashboard, &visitor, &form).await {
+        Ok(next_page) => Redirect::to(&next_page).into_response(),
+        Err(error) => {
+            show(&dashboard, &visitor, &form, More { refused: Some(error.to_report()), contents: None }).await
+        }
     }
+}
+
+/// Returns the address of the page to show next.
+async fn apply(dashboard: &Dashboard, visitor: &Visitor, form: &Parameters) -> Result<String, AppError> {
+    let (name, act) = (form.get("name").unwrap_or_default(), form.get("act").unwrap_or_default());
+    let page = link("snapshot", "name", name);
+    let (status, found) = snapshots::read(dashboard).await?;
+    let Some(row) = found.rows.iter().find(|row| row.name == name) else { return Ok(page) };
+    if let Some(scope) = DeletionScope::of_act(act) {
+        if !scope.is_confirmed(row, form) {
+            return Ok(format!("{page}&{CONFIRM}={}", scope.act()));
+        }
+        visitor.leave_notice(scope.delete(dashboard, &status, row).await?);
+        return Ok("snapshots".to_owned());
+    }
+    match act {
+        "hold" | "release" => {
+            let request =
+                HoldRequestBody { names: vec![row.name.clone()], held: act == "hold", ..HoldRequestBody::default() };
+            if let Some(failure) =
+                ask::<HeldBody>(dashboard, &status, row, "/v1/snapshots/hold", &request).await?.failure
+            {
+                return Err(failure.into());
+            }
+        }
+        "verify" => {
+            let request = VerifyRequest { name: row.name.clone() };
+            ask::<VerifiedBody>(dashboard, &status, row, "/v1/snapshots/verify", &request).await?;
+        }
+        _ => {}
+    }
+    Ok(page)
 }

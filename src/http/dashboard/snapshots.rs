@@ -10,10 +10,12 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
 
+use super::backups::{self, UploadSummary};
 use super::context::Dashboard;
 use super::document::{Parameters, link};
 use super::frame::{self, Frame, Place, breakable, grouped, moment, span};
 use super::orders::{Order, Outcome, What};
+use super::undo;
 use super::visitors::Visitor;
 use crate::api::snapshots::{
     ListRequestBody, ListedBody, LocalSnapshot, SaveAllRequest, SaveRequestBody, Saved, SavedOn,
@@ -23,6 +25,8 @@ use crate::client::{ControlError, others};
 use crate::clock;
 use crate::config::s3;
 use crate::error::ErrorReport;
+use crate::plan::restore::DEFAULT_REVISION_BUMP;
+use crate::plan::snapshot_name;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::status::SnapshotStatus;
 use crate::text::format_bytes;
@@ -77,6 +81,13 @@ impl Row {
         self.copies.iter().filter(|copy| !self.is_damaged(copy))
     }
 
+    /// The revision of the snapshot, if it was taken since the last restore. A restore raises the revision and changes the cluster ID,
+    /// so the difference from an earlier snapshot is not a number of writes.
+    pub fn comparable_revision(&self, status: &ServerStatus) -> Option<i64> {
+        let is_same_cluster = self.manifest.as_ref()?.cluster_id == status.member.as_ref()?.cluster_id;
+        self.revision.filter(|_| is_same_cluster)
+    }
+
     fn is_damaged(&self, copy: &SnapshotCopy) -> bool {
         badness(&self.status) < DAMAGED && badness(&copy.status) >= DAMAGED
     }
@@ -88,6 +99,25 @@ pub struct Found {
     pub rows: Vec<Row>,
     /// What is missing in it, and why.
     pub notes: Vec<String>,
+    /// The names of files next to the snapshots that cannot be snapshots themselves.
+    pub other_files: Vec<String>,
+}
+
+/// The number of revisions that were written after `then`. Returns `None` if the server is not serving, or if the difference can only
+/// come from a revision bump, as after `--undo-reset`.
+pub fn revisions_since(then: Option<i64>, status: &ServerStatus) -> Option<u64> {
+    let written = u64::try_from(status.member.as_ref()?.revision.checked_sub(then?)?).ok()?;
+    (written < DEFAULT_REVISION_BUMP).then_some(written)
+}
+
+/// False for a file that is evidently something else, such as a README in the bucket's folder.
+fn may_be_snapshot(row: &Row) -> bool {
+    const EXTENSIONS: [&str; 4] = ["db", "zip", "zst", "gz"];
+    // A database has at least four pages, and a snapshot appends a SHA-256 to it.
+    let has_database_size = row.size >= 4 * 4096 && matches!(row.size % 4096, 0 | 32);
+    let has_extension = row.name.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension));
+    let is_known = row.manifest.is_some() || row.revision.is_some();
+    is_known || has_database_size || has_extension || snapshot_name::taken_at(&row.name).is_some()
 }
 
 /// The [`badness`] from which on a copy cannot be restored.
@@ -171,11 +201,12 @@ pub async fn find(dashboard: &Dashboard, status: &ServerStatus) -> Result<Found,
                 all.extend(listed.items.into_iter().map(|snapshot| (node.clone(), snapshot)));
             }
             Err(failure) => {
-                notes.push(format!("{} did not say what it has: {}", answer.node, failure.to_report().message));
+                notes.push(format!("the snapshots on {} are not listed: {}", answer.node, failure.to_report().message));
             }
         }
     }
-    Ok(Found { rows: merged(all), notes })
+    let (rows, others): (Vec<Row>, Vec<Row>) = merged(all).into_iter().partition(may_be_snapshot);
+    Ok(Found { rows, notes, other_files: others.into_iter().map(|row| row.name).collect() })
 }
 
 /// The same with the status of the server.
@@ -275,27 +306,46 @@ pub async fn page(
 }
 
 async fn show(dashboard: &Dashboard, visitor: &Visitor, asked: &Parameters, refused: Option<ErrorReport>) -> Response {
+    // Read before the list, so that the list contains the snapshot of a finished order unless it was deleted.
+    let order = dashboard.orders.last().filter(|order| order.what == What::Save);
     let (status, found) = match read(dashboard).await {
         Ok(found) => found,
         Err(error) => return frame::unanswered(visitor, Place::Snapshots, &error),
     };
     let now = clock::unix_seconds(clock::now());
-    let order = dashboard.orders.last().filter(|order| order.what == What::Save);
     let is_running = order.as_ref().is_some_and(Order::is_running);
-    let (class, title, more) = answer(&found.rows);
+    let servers = dashboard.answering_servers(&status).await;
+    let issues = backups::issues(&servers);
+    let (class, title, more) = match answer(&found.rows) {
+        (_, title, _) if !issues.is_empty() => ("attention", "Backups are failing.".into(), title),
+        _ if !found.notes.is_empty() => {
+            ("attention", "Some snapshots could not be listed.".into(), "The reasons are shown above the list.".into())
+        }
+        answer => answer,
+    };
     let contents = html! {
-        section.answer.(class) id="answer" { (frame::title(class, &title)) @if !more.is_empty() { p { (more) } } }
+        section.answer.(class) id="answer" {
+            (frame::title(class, &title))
+            @if !more.is_empty() { p { (more) } }
+            @if let Some(uploads) = UploadSummary::of(&servers) { (uploads.show(now)) }
+        }
+        @if let Some(notice) = visitor.take_notice() { section id="notice" { p role="status" { strong { (notice) } } } }
+        (frame::issues(&issues))
+        (undo::section(&servers, now).await)
         section id="now" {
             div.head { h2 { "Take one now" } }
-            @if let Some(order) = order.filter(|order| order.is_running() || now.saturating_sub(order.begun) < SHOWN) { (saving(&order)) }
+            @if let Some(order) = order.filter(|order| order.is_running() || now.saturating_sub(order.begun) < SHOWN) { (saving(&order, &found.rows)) }
             @if let Some(report) = &refused { (frame::refusal(report)) }
             @if !is_running { (save_form(visitor, &status)) }
         }
         section id="all" {
             div.head { h2 { "All snapshots" } span.note { (grouped(found.rows.len() as u64)) } }
-            @for note in &found.notes { p { span.is.attention { (frame::capital(note)) } } }
+            @for note in &found.notes { p.gap-note { span.is.attention { (frame::capital(note)) } } }
             (filter(&found.rows, asked))
             (table(&selected(&found.rows, asked), asked, now))
+            @if let Some(first) = found.other_files.first() {
+                p.note id="other-files" { "Not shown: " (frame::count(found.other_files.len(), "file")) " that cannot be restored, such as " span.mono { (first) } "." }
+            }
         }
     };
     let frame =
@@ -303,10 +353,13 @@ async fn show(dashboard: &Dashboard, visitor: &Visitor, asked: &Parameters, refu
     frame::page(&frame, Some(&status), &contents)
 }
 
-/// How the last order is getting on, or how it ended.
-fn saving(order: &Order) -> Markup {
+/// Shows the progress or the result of the last order. Snapshots that are no longer among `rows` are left out.
+fn saving(order: &Order, rows: &[Row]) -> Markup {
+    let listed = |name: &str| rows.iter().find(|row| row.name == name);
+    let is_uploaded = |name: &str| listed(name).is_some_and(|row| row.copies.iter().any(|copy| copy.place == BUCKET));
     match &order.end {
         None => order.progress("Snapshot"),
+        Some(Ok(Outcome::Saved(saved))) if listed(&saved.manifest.name).is_none() => Markup::default(),
         Some(Ok(Outcome::Saved(saved))) => {
             let name = &saved.manifest.name;
             let seconds = std::time::Duration::from_millis(saved.took_ms).as_secs_f64();
@@ -317,12 +370,15 @@ fn saving(order: &Order) -> Markup {
                 }
                 @match &saved.upload {
                     Some(Ok(url)) => p { span.is.good { "Uploaded" } " to " span.mono { (url) } },
+                    Some(Err(_)) if is_uploaded(name) => p { span.is.good { "Uploaded" } " after a retry" },
                     Some(Err(report)) => { p { span.is.broken { "Not uploaded: " (report.message) } } (frame::failure(report)) }
                     None => {}
                 }
             }
         }
-        Some(Ok(Outcome::SavedOnAll(all))) => html! { @for saved in &all.items { (saved_on(saved)) } },
+        Some(Ok(Outcome::SavedOnAll(all))) => html! {
+            @for saved in all.items.iter().filter(|saved| saved.name.as_deref().is_none_or(|name| listed(name).is_some())) { (saved_on(saved)) }
+        },
         Some(Ok(_)) => Markup::default(),
         Some(Err(report)) => html! {
             p { span.is.broken { "The snapshot failed: " (report.message) } }
@@ -352,16 +408,17 @@ fn save_form(visitor: &Visitor, status: &ServerStatus) -> Markup {
     html! {
         form.filter method="post" action="snapshots" {
             (frame::form_key(visitor))
-            label { "Name " input name="name" placeholder="before-upgrade" maxlength="64" pattern="[a-zA-Z0-9._\\-]+"; }
+            label { "Name " input name="name" placeholder="before-upgrade" maxlength="128" pattern="[a-zA-Z0-9_:+\\-][a-zA-Z0-9._:+\\-]*"
+                title="Use letters, digits and . _ : + - only, and do not begin with a dot." disabled[visitor.only_reads()]; }
             @if has_s3 || has_others {
-                label { "Save to " select name="target" {
+                label { "Save to " select name="target" disabled[visitor.only_reads()] {
                     @if has_s3 { option value="both" { (node) " and S3" } }
                     option value="local" { (node) }
                     @if has_others { option value="all" { "all servers" @if has_s3 { " and S3" } } }
                 } }
             }
-            button.first { "Snapshot now" }
-            p.note { "etcd serves meanwhile." }
+            button.first disabled[visitor.only_reads()] { "Snapshot now" }
+            p.note { "Clients are not interrupted." }
         }
     }
 }
@@ -394,7 +451,7 @@ fn heading(asked: &Parameters, (field, name, class): (&str, &str, &str)) -> Mark
     let (sorted, is_descending) = order(asked);
     let is_sorted = sorted == field;
     // The first click shows the largest and newest first.
-    let is_next_descending = if is_sorted { !is_descending } else { class == "n" || field == "taken" };
+    let is_next_descending = if is_sorted { !is_descending } else { class.starts_with("n ") || field == "taken" };
     let to = asked.link_with("sort", &format!("{}{field}", if is_next_descending { "-" } else { "" }));
     let direction = if is_descending { "descending" } else { "ascending" };
     html! { th scope="col" class=[(!class.is_empty()).then_some(class)] aria-sort=[is_sorted.then_some(direction)] { a href=(to) { (name) } } }
@@ -410,12 +467,12 @@ fn table(rows: &[&Row], asked: &Parameters, now: u64) -> Markup {
         div.scroll role="region" aria-label="Snapshots" tabindex="0" {
             table {
                 thead { tr {
-                    @for column in [("name", "Name", ""), ("taken", "Taken", "")] { (heading(asked, column)) }
+                    @for column in [("name", "Name", ""), ("taken", "Taken", "wide")] { (heading(asked, column)) }
                     th.n scope="col" { "Age" }
-                    @for column in [("size", "Size", "n"), ("revision", "Revision", "n"), ("keys", "Keys", "n"), ("server", "Taken by", "")] { (heading(asked, column)) }
-                    th scope="col" { "Where" }
+                    @for column in [("size", "Size", "n wide"), ("revision", "Revision", "n wide"), ("keys", "Keys", "n wide"), ("server", "Taken by", "wide")] { (heading(asked, column)) }
+                    th.wide scope="col" { "Where" }
                     (heading(asked, ("status", "Status", "")))
-                    th scope="col" { "Held" }
+                    th.wide scope="col" { "Held" }
                     th scope="col" { span.unseen { "Action" } }
                 } }
                 tbody { @for row in &rows[first - 1..last] { (line(row, now)) } }
@@ -437,15 +494,15 @@ fn line(row: &Row, now: u64) -> Markup {
     html! {
         tr {
             th.name.mono scope="row" { a href=(link("snapshot", "name", &row.name)) { (breakable(&row.name)) } }
-            td.nowrap { (moment(row.at, now)) }
+            td.nowrap.wide { (moment(row.at, now)) }
             td.n { (span(now.saturating_sub(row.at))) }
-            td.n { (format_bytes(row.size)) }
-            td.n { (row.revision.map_or_else(|| "–".into(), |revision| grouped(revision.unsigned_abs()))) }
-            td.n { (row.keys.map_or_else(|| "–".into(), grouped)) }
-            td { (row.node) }
-            td.nowrap { (places.join(", ")) }
+            td.n.wide { (format_bytes(row.size)) }
+            td.n.wide { (row.revision.map_or_else(|| "–".into(), |revision| grouped(revision.unsigned_abs()))) }
+            td.n.wide { (row.keys.map_or_else(|| "–".into(), grouped)) }
+            td.wide { (row.node) }
+            td.nowrap.wide { (places.join(", ")) }
             td { (status_of(&row.status)) @for copy in row.damaged() { br; (copy.place) " " (status_of(&copy.status)) } }
-            td { @if row.held { "held" } }
+            td.wide { @if row.held { "held" } }
             td.n { @if is_restorable { a href=(link("restore", "name", &row.name)) { "Restore" } } @else { a href=(link("snapshot", "name", &row.name)) { "See why" } } }
         }
     }
@@ -513,6 +570,21 @@ mod tests {
         assert_eq!(answer(&rows[..2]).1, "1 of 2 snapshots has a damaged copy, next to a good one.");
         assert_eq!(answer(&rows[..1]).0, "good");
         assert_eq!(answer(&[]).1, "There is no snapshot yet.");
+    }
+
+    #[test]
+    fn other_files_are_not_taken_for_snapshots() {
+        for (name, size, expected) in [
+            ("README.txt", 5, false),
+            ("notes", 20_000, false),
+            ("logo.png", 4096, false),
+            ("snapshot.db", 5, true),
+            ("2026-11-21T03:00:00Z_etcd.zip", 900, true),
+            ("etcd-snapshot-n1-1700000000", 5, true),
+            ("monday", 20_480 + 32, true),
+        ] {
+            assert_eq!(may_be_snapshot(&Row { name: name.into(), size, ..Row::default() }), expected, "{name}");
+        }
     }
 
     #[test]

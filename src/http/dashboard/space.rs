@@ -27,12 +27,18 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Prefixes in the table.
 const TOP: usize = 10;
+/// The page that asks before the history is discarded.
+const CONFIRMATION: &str = "space?confirm=free";
 
-pub async fn page(State(dashboard): State<Arc<Dashboard>>, Extension(visitor): Extension<Visitor>) -> Response {
-    show(&dashboard, &visitor, None).await
+pub async fn page(
+    State(dashboard): State<Arc<Dashboard>>,
+    Extension(visitor): Extension<Visitor>,
+    Extension(asked): Extension<Parameters>,
+) -> Response {
+    show(&dashboard, &visitor, asked.get("confirm") == Some("free"), None).await
 }
 
-async fn show(dashboard: &Dashboard, visitor: &Visitor, refused: Option<ErrorReport>) -> Response {
+async fn show(dashboard: &Dashboard, visitor: &Visitor, is_confirming: bool, refused: Option<ErrorReport>) -> Response {
     let status = match dashboard.status().await {
         Ok(status) => status,
         Err(error) => return frame::unanswered(visitor, Place::Space, &error),
@@ -59,6 +65,10 @@ async fn show(dashboard: &Dashboard, visitor: &Visitor, refused: Option<ErrorRep
         Ok(report) => (Some(report), String::new()),
         Err(why) => (None, why),
     };
+    if is_confirming && !is_running {
+        let frame = Frame { title: "Free space", place: Place::Space, visitor, refresh: None };
+        return frame::page(&frame, Some(&status), &confirmation(visitor, &status, report.as_ref()));
+    }
     let contents = html! {
         (answer(&status, report.as_ref()))
         @if let Some(report) = &report { section.stack id="bar" { (bar(report)) } }
@@ -77,9 +87,37 @@ async fn show(dashboard: &Dashboard, visitor: &Visitor, refused: Option<ErrorRep
     frame::page(&Frame { title: "Space", place: Place::Space, visitor, refresh }, Some(&status), &contents)
 }
 
+/// Says what a compaction will discard.
+fn confirmation(visitor: &Visitor, status: &ServerStatus, report: Option<&SpaceReport>) -> Markup {
+    let revision = report.map(|report| report.revision).or(status.member.as_ref().map(|member| member.revision));
+    html! {
+        section.answer.attention id="answer" {
+            (frame::title("attention", "Discard the history of all keys?"))
+            p id="loss" {
+                @match revision {
+                    Some(revision) => { "All revisions before " (grouped(revision.unsigned_abs())) " will be lost" }
+                    None => "All revisions before the current one will be lost",
+                }
+                @if let Some(report) = report {
+                    ": " (grouped(report.records.saturating_sub(report.keys + report.own_keys))) " old versions of keys, or "
+                    (format_bytes(report.bytes.saturating_sub(report.key_bytes + report.own_key_bytes)))
+                }
+                ". This cannot be undone. Current values and snapshots are kept."
+            }
+            p { "Clients that read or watch from an older revision get the error " code { "compacted" } " and have to list again." }
+        }
+        form.actions id="confirm" method="post" action="space" {
+            (frame::form_key(visitor))
+            input type="hidden" name="confirmed" value="yes";
+            button.danger.first name="act" value="free" disabled[visitor.only_reads()] { "Discard the history" }
+            a.button href="space" { "Cancel" }
+        }
+    }
+}
+
 fn answer(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup {
     let Some(member) = &status.member else {
-        return html! { section.answer.attention id="answer" { (frame::title("attention", "etcd does not answer.")) } };
+        return html! { section.answer.attention id="answer" { (frame::title("attention", "The size is unknown, because this server is not serving.")) } };
     };
     let (size, in_use) = (member.db_size.unsigned_abs(), member.db_in_use.unsigned_abs());
     let (size, in_use) = report.map_or((size, in_use), |report| (report.size, report.in_use));
@@ -96,7 +134,10 @@ fn answer(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup {
     html! {
         section.answer.(class) id="answer" {
             (frame::title(class, &title))
-            p { "Of its " (format_bytes(size)) ", about " (format_bytes(free)) " can be freed." }
+            p {
+                "Its size is " (format_bytes(size))
+                @if free > 0 { ", of which about " (format_bytes(free)) " can be freed." } @else { ", and there is nothing to free." }
+            }
         }
     }
 }
@@ -127,11 +168,12 @@ fn bar(report: &SpaceReport) -> Markup {
             rect.third x=(width(keys + history)) width=(width(free)) height="1" {}
             @if report.quota > 0 { path d={ "M" (QUOTA_PERCENT) " 0V1" } {} }
         }
+        @if report.quota > 0 { p.note { "The whole bar is the quota of " (format_bytes(report.quota)) ". The orange line marks " (QUOTA_PERCENT) " %, where quorate begins to warn." } }
         dl.facts.four {
             (fact("first-part", "Keys", keys, &format!("{} keys, as they are now", grouped(report.keys))))
             (fact("second", "History", history, "older values; compaction removes them"))
             (fact("third", "Free pages", free, "hold nothing; defragmentation returns them"))
-            @if report.quota > 0 { (fact("rest", "Left of the quota", report.quota.saturating_sub(report.size), "without any, etcd refuses writes")) }
+            @if report.quota > 0 { (fact("rest", "Remaining", report.quota.saturating_sub(report.size), "writes are rejected when this reaches zero")) }
         }
     }
 }
@@ -149,18 +191,21 @@ fn choices(visitor: &Visitor, status: &ServerStatus, report: Option<&SpaceReport
                 div {
                     dt { "Free space" }
                     dd { "Removes the history up to now, and then the free pages. Clients that read older revisions get " code { "compacted" } "." }
-                    dd { button.first name="act" value="free" { "Free space" } }
+                    dd { button.first name="act" value="free" disabled[visitor.only_reads()] { "Free space…" } }
                 }
                 div {
                     dt { "Defragment" }
-                    dd { "Removes only the free pages: about " (format_bytes(unused)) (each) ". Keys and history stay." }
-                    dd { button name="act" value="defrag" { "Defragment" } }
+                    dd {
+                        "Removes only the free pages, and keeps all keys and their history. "
+                        @if unused > 0 { "This frees about " (format_bytes(unused)) (each) "." } @else { "There are no free pages at the moment." }
+                    }
+                    dd { button name="act" value="defrag" disabled[visitor.only_reads()] { "Defragment" } }
                 }
             }
         }
         p.note {
-            @if servers > 1 { "One server after the other, the leader last. " }
-            "etcd does not serve meanwhile: some seconds for each GiB in use."
+            @if servers > 1 { "The servers take turns. " }
+            "A server pauses requests while it defragments, for a few seconds per GiB in use."
         }
     }
 }
@@ -220,8 +265,13 @@ pub async fn order(
     Extension(visitor): Extension<Visitor>,
     Extension(form): Extension<Parameters>,
 ) -> Response {
+    let is_free = match (form.get("act"), form.get("confirmed")) {
+        (Some("free"), Some(_)) => true,
+        (Some("free"), None) => return Redirect::to(CONFIRMATION).into_response(),
+        (Some("defrag"), _) => false,
+        _ => return Redirect::to("space").into_response(),
+    };
     let has_others = dashboard.status().await.is_ok_and(|status| status.servers.len() > 1);
-    let is_free = form.get("act") == Some("free");
     let (orders, target, alone) = (&dashboard.orders, &dashboard.target, MaintenanceRequest { wait: true });
     let ordered = if has_others {
         let act = if is_free { RollingAct::Free } else { RollingAct::Defrag };
@@ -234,6 +284,6 @@ pub async fn order(
     };
     match ordered {
         Ok(()) => Redirect::to("space").into_response(),
-        Err(refusal) => show(&dashboard, &visitor, Some(refusal.to_report())).await,
+        Err(refusal) => show(&dashboard, &visitor, false, Some(refusal.to_report())).await,
     }
 }

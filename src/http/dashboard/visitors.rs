@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 
 use super::document::{self, Parameters};
+use super::settings_form::WriteOnlyValues;
 use super::sign_in::{SECRET, Shown, SignIn};
 use crate::clock;
 use crate::http::remote::session::Session;
@@ -26,7 +27,7 @@ use crate::secret::Secret;
 pub const MAX_FORM_BYTES: usize = 64 << 10;
 /// How long a browser may take to send it.
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Browsers that have a cookie at a time; one more takes it from the first.
+/// The limit on sessions with the token, and separately on sessions with the password. Another sign-in ends the oldest of its kind.
 const MAX_VISITORS: usize = 64;
 /// After that, a browser signs in again.
 const SIGNED_IN: Duration = Duration::from_secs(86_400);
@@ -78,16 +79,62 @@ pub struct Visitor {
     since: Instant,
     /// By what it has signed in.
     shown: Option<Shown>,
+    memory: Arc<Mutex<SessionMemory>>,
+}
+
+/// What a session keeps between requests.
+#[derive(Debug, Default)]
+struct SessionMemory {
+    cluster: Option<String>,
+    notice: Option<String>,
+    draft: WriteOnlyValues,
+    /// Counts the drafts, so that a form in one tab never gets the keys that were typed in another.
+    draft_number: u64,
 }
 
 impl Visitor {
     fn new(shown: Option<Shown>) -> io::Result<Self> {
-        Ok(Self { cookie: secret()?, form_key: secret()?, since: clock::monotonic(), shown })
+        Ok(Self { cookie: secret()?, form_key: secret()?, since: clock::monotonic(), shown, memory: Arc::default() })
     }
 
     /// True if it can change nothing.
     pub const fn only_reads(&self) -> bool {
         matches!(self.shown, Some(Shown::Password(_)))
+    }
+
+    /// True if the browser has signed in over the network, and so must not name files of the server.
+    pub const fn is_remote(&self) -> bool {
+        self.shown.is_some()
+    }
+
+    /// Records the label of the cluster if there is one, and returns the latest label.
+    pub fn remember_cluster(&self, label: Option<String>) -> Option<String> {
+        let mut memory = self.memory.lock();
+        memory.cluster = label.or(memory.cluster.take());
+        memory.cluster.clone()
+    }
+
+    /// Leaves a message for the page that follows a redirect.
+    pub fn leave_notice(&self, notice: String) {
+        self.memory.lock().notice = Some(notice);
+    }
+
+    pub fn take_notice(&self) -> Option<String> {
+        self.memory.lock().notice.take()
+    }
+
+    /// Keeps values that were typed but not saved, in place of earlier ones. Returns the number for [`Self::draft`].
+    pub fn keep_draft(&self, values: WriteOnlyValues) -> u64 {
+        let mut memory = self.memory.lock();
+        memory.draft = values;
+        memory.draft_number += 1;
+        memory.draft_number
+    }
+
+    /// Returns the values with this number, unless later ones have replaced them.
+    pub fn draft(&self, number: &str) -> Option<WriteOnlyValues> {
+        let memory = self.memory.lock();
+        (number.parse() == Ok(memory.draft_number)).then(|| memory.draft.clone())
     }
 }
 
@@ -135,8 +182,11 @@ impl Visitors {
 
     fn add(&self, visitor: Visitor) {
         let mut known = self.known.visitors.lock();
-        if known.len() >= MAX_VISITORS {
-            known.pop_front();
+        let is_same_kind = |other: &Visitor| other.only_reads() == visitor.only_reads();
+        if known.iter().filter(|other| is_same_kind(other)).count() >= MAX_VISITORS
+            && let Some(oldest) = known.iter().position(is_same_kind)
+        {
+            known.remove(oldest);
         }
         known.push_back(visitor);
     }
@@ -175,6 +225,12 @@ impl Visitors {
         let (Some(given), Some(client)) = (given, head.extensions.get::<Arc<Session>>()) else { return again(None) };
         match sign_in.check(client, given).await.map(|shown| Visitor::new(Some(shown))) {
             Ok(Ok(visitor)) => {
+                tracing::info!(
+                    event = "dashboard-signed-in",
+                    address = %client.peer,
+                    read_only = visitor.only_reads(),
+                    "a browser signed in to the dashboard"
+                );
                 self.add(visitor.clone());
                 self.entered(&visitor, head)
             }

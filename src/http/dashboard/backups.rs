@@ -1,0 +1,128 @@
+//! Decides whether backups are working, for every page that shows a headline about them.
+//!
+//! A single failure on any server is enough to keep a page from being green, even if `quorate status` does not call it a problem yet.
+
+use maud::{Markup, html};
+
+use super::context::AnsweringServer;
+use super::frame::{self, Issue};
+use super::words::{count, moment, seconds};
+use crate::api::status::{ServerStatus, Snapshots};
+use crate::error::{Code, in_one_line, with_given_flags};
+use crate::plan::command::on;
+use crate::plan::condition::Problem;
+
+const BACKUP_PROBLEMS: [Code; 7] = [
+    Code::SnapshotsFailing,
+    Code::UploadsFailing,
+    Code::SnapshotOverdue,
+    Code::SnapshotsUnlisted,
+    Code::SnapshotDiskFull,
+    Code::SnapshotDiskInodesFull,
+    Code::SnapshotDiskReadOnly,
+];
+
+/// Lists what is wrong with the backups of all `servers`. The first of them is the server that the dashboard talks to.
+pub fn issues(servers: &[AnsweringServer]) -> Vec<Issue> {
+    let of_server = |(index, server): (usize, &AnsweringServer)| {
+        let ServerStatus { node, snapshots, problems, .. } = &server.status;
+        let elsewhere = |issue: Issue| Issue {
+            message: on(node, &issue.message),
+            next: issue.next.as_deref().map(|next| on(node, next)),
+            ..issue
+        };
+        let found = issues_of(snapshots, problems);
+        if index == 0 { found } else { found.into_iter().map(elsewhere).collect() }
+    };
+    servers.iter().enumerate().flat_map(of_server).collect()
+}
+
+fn issues_of(snapshots: &Snapshots, problems: &[Problem]) -> Vec<Issue> {
+    let reported = problems.iter().filter(|problem| problem.about.is_none() && BACKUP_PROBLEMS.contains(&problem.code));
+    let mut issues: Vec<Issue> = reported.map(Issue::from).collect();
+    let warning = |what: &str, why: Option<&str>, next: &str| Issue {
+        class: "attention",
+        message: format!("{what}: {}", in_one_line(why.unwrap_or("see the log"))),
+        next: Some(with_given_flags(next)),
+        code: None,
+    };
+    if snapshots.failures > 0 && problems.iter().all(|problem| problem.code != Code::SnapshotsFailing) {
+        let next = "fix the cause, then take a snapshot on the Snapshots page";
+        issues.push(warning("the last snapshot failed", snapshots.last_failure.as_deref(), next));
+    }
+    if let Some(drill) = snapshots.drill.as_ref().and_then(|drill| drill.last.as_ref()).filter(|drill| !drill.passed) {
+        let next = "take a new snapshot and test it: quorate etcd-snapshot verify --drill latest";
+        issues.push(warning("the last restore drill failed", drill.failure.as_deref(), next));
+    }
+    issues
+}
+
+/// True if any server has a good snapshot, or has uploaded one.
+pub fn has_snapshot(servers: &[AnsweringServer]) -> bool {
+    let mut all = servers.iter().map(|server| &server.status.snapshots);
+    all.any(|snapshots| snapshots.last_good.is_some() || snapshots.s3.as_ref().is_some_and(|s3| s3.last.is_some()))
+}
+
+/// The uploads of all servers together.
+#[derive(Clone, Copy, Debug)]
+pub struct UploadSummary {
+    /// When a snapshot last reached the bucket that is configured now, in seconds since 1970.
+    pub last: Option<u64>,
+    pub pending: usize,
+}
+
+impl UploadSummary {
+    /// Returns `None` if no server uploads snapshots.
+    pub fn of(servers: &[AnsweringServer]) -> Option<Self> {
+        let stores: Vec<_> = servers.iter().filter_map(|server| server.status.snapshots.s3.as_ref()).collect();
+        let current = stores.iter().filter(|s3| s3.last.as_ref().is_some_and(|last| last.name.starts_with(&s3.place)));
+        let last = current.filter_map(|s3| seconds(s3.last_at.as_deref()?)).max();
+        (!stores.is_empty()).then(|| Self { last, pending: stores.iter().map(|s3| s3.pending.len()).sum() })
+    }
+
+    pub fn waiting(self) -> String {
+        format!("{} waiting", count(self.pending, "upload"))
+    }
+
+    pub fn show(self, now: u64) -> Markup {
+        html! {
+            p id="uploads" {
+                @match self.last {
+                    Some(at) => { "Last upload to S3: " (moment(at, now)) ". " }
+                    None => "Nothing has been uploaded to this bucket yet. ",
+                }
+                @if self.pending > 0 { strong { (frame::capital(&self.waiting())) "." } }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::status::Drills;
+    use crate::plan::condition::Condition;
+    use crate::recovery::drill::record::DrillOutcome;
+
+    #[test]
+    fn every_kind_of_backup_failure_is_an_issue() {
+        let problem =
+            |code| Problem { code, condition: Condition::Degraded, message: String::new(), next: None, about: None };
+        let failed = |failures| Snapshots { failures, ..Snapshots::default() };
+        let drilled = |passed| {
+            let last = Some(DrillOutcome { passed, ..DrillOutcome::default() });
+            Snapshots { drill: Some(Drills { last, ..Drills::default() }), ..Snapshots::default() }
+        };
+        for (snapshots, problems, expected) in [
+            (failed(0), vec![], 0),
+            (failed(1), vec![], 1),
+            (failed(3), vec![problem(Code::SnapshotsFailing)], 1),
+            (failed(0), vec![problem(Code::UploadsFailing), problem(Code::SnapshotOverdue)], 2),
+            (failed(0), vec![problem(Code::QuotaNear)], 0),
+            (drilled(true), vec![], 0),
+            (drilled(false), vec![], 1),
+        ] {
+            assert_eq!(issues_of(&snapshots, &problems).len(), expected, "{snapshots:?} {problems:?}");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Deletes a snapshot, or its damaged copies, after a confirmation that names every copy.
+//!
+//! Only the copies that the confirmation listed are deleted. If the copies have changed since, the operator is asked again.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+
+use super::context::Dashboard;
+use super::document::{Parameters, link};
+use super::frame::{self, moment};
+use super::snapshots::{BUCKET, Row, SnapshotCopy};
+use super::visitors::Visitor;
+use crate::api::snapshots::{DeleteRequestBody, DeletedBody};
+use crate::api::status::ServerStatus;
+use crate::error::{AppError, Code, ErrorReport, diagnostic};
+use crate::plan::command::listed;
+
+/// The parameter of the snapshot page that shows the confirmation.
+pub const CONFIRM: &str = "confirm";
+/// The field that names the place of a copy which the operator has agreed to delete.
+const CONFIRMED: &str = "confirmed";
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeletionScope {
+    AllCopies,
+    DamagedCopies,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{location} was not deleted: {reason}")]
+struct CopyKept {
+    location: String,
+    reason: String,
+}
+
+diagnostic!(CopyKept => RequestRefused("try again after the object lock has expired"));
+
+impl DeletionScope {
+    /// The value of the button that asks for it.
+    pub const fn act(self) -> &'static str {
+        match self {
+            Self::AllCopies => "delete",
+            Self::DamagedCopies => "delete-damaged",
+        }
+    }
+
+    pub fn of_act(act: &str) -> Option<Self> {
+        [Self::AllCopies, Self::DamagedCopies].into_iter().find(|scope| scope.act() == act)
+    }
+
+    fn copies(self, row: &Row) -> Vec<&SnapshotCopy> {
+        match self {
+            Self::AllCopies => row.usable().chain(row.damaged()).collect(),
+            Self::DamagedCopies => row.damaged().collect(),
+        }
+    }
+
+    fn places(self, row: &Row) -> Vec<&str> {
+        self.copies(row).into_iter().map(|copy| copy.place.as_str()).collect()
+    }
+
+    /// True if `form` confirms exactly the copies that exist now.
+    pub fn is_confirmed(self, row: &Row, form: &Parameters) -> bool {
+        let places = self.places(row);
+        !places.is_empty() && form.all(CONFIRMED) == places
+    }
+
+    /// The confirmation. Returns `None` if there is nothing to delete.
+    pub fn confirmation(self, visitor: &Visitor, row: &Row, now: u64) -> Option<Markup> {
+        let copies = Some(self.copies(row)).filter(|copies| !copies.is_empty())?;
+        let places = listed(&self.places(row));
+        let usable: Vec<&str> = row.usable().map(|copy| copy.place.as_str()).collect();
+        let (what, loss) = match self {
+            Self::AllCopies => {
+                let taken = moment(row.at, now);
+                ("", format!("You will no longer be able to restore this snapshot of {taken}. This cannot be undone."))
+            }
+            Self::DamagedCopies => {
+                ("the damaged copy of ", format!("The snapshot can still be restored from {}.", listed(&usable)))
+            }
+        };
+        Some(html! {
+            section.answer.attention id="answer" {
+                (frame::title("attention", &format!("Delete {what}{} from {places}?", row.name)))
+                p { (loss) }
+            }
+            form.stack id="confirm" method="post" action="snapshot" {
+                (frame::form_key(visitor))
+                input type="hidden" name="name" value=(row.name);
+                h2 { "Files that will be deleted" }
+                ul { @for copy in &copies {
+                    li { (copy.place) ": " span.mono { (copy.location) } input type="hidden" name=(CONFIRMED) value=(copy.place); }
+                } }
+                div.actions {
+                    button.danger.first name="act" value=(self.act()) disabled[visitor.only_reads()] { "Delete from " (places) }
+                    a.button href=(link("snapshot", "name", &row.name)) { "Cancel" }
+                }
+            }
+        })
+    }
+
+    /// Deletes the copies, and returns a sentence that says so.
+    ///
+    /// # Errors
+    /// With the first copy that was not deleted. The remaining copies are left alone.
+    pub async fn delete(self, dashboard: &Dashboard, status: &ServerStatus, row: &Row) -> Result<String, AppError> {
+        let copies = self.copies(row);
+        let (in_bucket, on_servers): (Vec<&SnapshotCopy>, Vec<&SnapshotCopy>) =
+            copies.into_iter().partition(|copy| copy.place == BUCKET);
+        // The copy in the bucket goes with the first request, so that the server checks both copies before it deletes either.
+        let mut names: Vec<String> = in_bucket.iter().map(|copy| copy.location.clone()).collect();
+        let mut nodes: Vec<&str> = on_servers.iter().map(|copy| copy.place.as_str()).collect();
+        if nodes.is_empty() {
+            nodes.push(&status.node);
+        }
+        for (index, node) in nodes.into_iter().enumerate() {
+            names.extend(on_servers.get(index).map(|copy| copy.location.clone()));
+            let server = if node == status.node { dashboard.target.clone() } else { dashboard.server(node).await? };
+            let request = DeleteRequestBody { names: std::mem::take(&mut names), ..DeleteRequestBody::default() };
+            let answer = server.stream::<DeletedBody>("/v1/snapshots/delete", &request, TIMEOUT, |_, _, _| {}).await;
+            let deleted = answer.map_err(|error| without_flags(ErrorReport::of(&error)))?;
+            if let Some(failure) = deleted.failure {
+                return Err(failure.into());
+            }
+            if let Some(kept) = deleted.items.into_iter().find(|item| !item.is_deleted) {
+                return Err(CopyKept { location: kept.location, reason: kept.reason.unwrap_or_default() }.into());
+            }
+        }
+        let what = if self == Self::DamagedCopies { "the damaged copy of " } else { "" };
+        Ok(format!("Deleted {what}{} from {}.", row.name, listed(&self.places(row))))
+    }
+}
+
+/// Replaces advice to add a flag, which a browser cannot follow.
+fn without_flags(report: ErrorReport) -> ErrorReport {
+    match report.code {
+        Code::LastGoodSnapshot => ErrorReport { next: Some("take another snapshot first".into()), ..report },
+        _ => report,
+    }
+}

@@ -1,0 +1,226 @@
+//! The pages before a restore or an undo: the dry run, its failure, and the confirmation that says what will be lost and who is left out.
+
+use maud::{Markup, html};
+
+use super::document::link;
+use super::frame::{self, capital, count, grouped};
+use super::orders::{Order, PlanInputs, RestorePoint, RestoreSubject};
+use super::snapshots::revisions_since;
+use super::visitors::Visitor;
+use super::{advice, undo};
+use crate::api::restore_all::{RestorePlan, RestoreRole};
+use crate::api::status::ServerStatus;
+use crate::error::{ErrorReport, with_given_flags};
+use crate::plan::command::listed;
+use crate::plan::membership::quorum;
+use crate::shell::quote;
+use crate::text::format_bytes;
+
+/// The parameter that names a server to leave out.
+pub const EXCLUDE: &str = "exclude";
+/// The field that names a server which the operator has left out, as opposed to one that does not answer.
+pub const CHOSEN: &str = "chosen";
+/// The checkbox that confirms a restore by a minority of the servers.
+pub const WITHOUT_QUORUM: &str = "without-quorum";
+const STEPS: [&str; 4] = ["Plan", "Confirmation", "Progress", "Outcome"];
+
+pub fn steps(current: usize) -> Markup {
+    html! { ol.steps { @for (step, name) in STEPS.iter().enumerate() { li aria-current=[(step == current).then_some("step")] { (name) } } } }
+}
+
+/// The address of the plan for `subject` without the servers in `exclude`.
+pub fn address(subject: &RestoreSubject, exclude: &[String]) -> String {
+    let (name, value) = subject.parameter();
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.append_pair(name, value).extend_pairs(exclude.iter().map(|node| (EXCLUDE, node)));
+    format!("restore?{}", query.finish())
+}
+
+/// The servers that do not take part.
+pub fn left_out(plan: &RestorePlan) -> Vec<&str> {
+    let excluded = plan.servers.iter().filter(|server| server.role == RestoreRole::Excluded);
+    let stopped = plan.sharing.iter().flat_map(|sharing| &sharing.stopped);
+    let mut nodes: Vec<&str> = excluded.map(|server| server.node.as_str()).chain(stopped.map(String::as_str)).collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+/// Where the data is restored, as in "on all three servers" or "without node3".
+pub fn scope(plan: &RestorePlan) -> String {
+    let sharing = plan.sharing.as_ref().map_or(0, |sharing| sharing.running.len());
+    match (left_out(plan).as_slice(), plan.servers.len() + sharing) {
+        ([], 1) => "on this server".to_owned(),
+        ([], 2) => "on both servers".to_owned(),
+        ([], servers) => format!("on all {}", count(servers, "server")),
+        (nodes, _) => format!("without {}", listed(nodes)),
+    }
+}
+
+fn is_without_quorum(plan: &RestorePlan) -> bool {
+    plan.servers.iter().filter(|server| server.role == RestoreRole::Restores).count() < quorum(plan.servers.len())
+}
+
+pub fn testing(order: &Order, subject: &RestoreSubject) -> Markup {
+    html! {
+        section.answer id="answer" aria-live="polite" { (steps(0)) h1 { "Testing " (subject.name()) "…" } p { "Nothing has changed yet." } }
+        section id="progress" { (order.progress("Restore")) }
+    }
+}
+
+/// A failed dry run or restore, with the ways to continue.
+pub fn failed(status: &ServerStatus, inputs: &PlanInputs, report: &ErrorReport) -> Markup {
+    let (name, value) = inputs.subject.parameter();
+    let others: Vec<&str> =
+        status.servers.iter().filter(|server| !server.is_self).map(|server| server.node.as_str()).collect();
+    html! {
+        (frame::failed_answer(report))
+        section.stack id="retry" {
+            p { a.button id="again" href=(address(&inputs.subject, &inputs.exclude)) { "Try again" } }
+            @if !others.is_empty() && !status.datastore.is_shared() {
+                form.stack action="restore" {
+                    input type="hidden" name=(name) value=(value);
+                    fieldset.options {
+                        legend { "Leave servers out" }
+                        @for node in others {
+                            label { input type="checkbox" name=(EXCLUDE) value=(node) checked[inputs.exclude.iter().any(|it| it == node)]; (node) }
+                        }
+                    }
+                    div.actions { button { "Try without these servers" } }
+                }
+            }
+            p { "To use other options, add them to this command:" }
+            (advice::command(&with_given_flags(&format!("quorate etcd snapshot-restore --{name} {}", quote(value)))))
+        }
+    }
+}
+
+/// A plan that waits for the operator's confirmation.
+pub struct Confirmation<'a> {
+    pub inputs: &'a PlanInputs,
+    pub plan: &'a RestorePlan,
+    pub point: &'a RestorePoint,
+    pub is_mistyped: bool,
+}
+
+impl Confirmation<'_> {
+    pub fn show(&self, visitor: &Visitor, status: &ServerStatus, now: u64) -> Markup {
+        let (plan, loss) = (self.plan, self.loss(status, now));
+        let question = match &self.point.undone {
+            Some(undone) => format!("Undo the restore of {} {}?", undo::started(undone, now), scope(plan)),
+            None => format!("Restore {} {}?", self.inputs.subject.name(), scope(plan)),
+        };
+        html! {
+            @if self.is_mistyped {
+                section.answer.attention id="refused" role="alert" { h2.marked.attention { "The confirmation did not match, so nothing was changed." } }
+            }
+            section.answer id="answer" { (steps(0)) h1 { (question) } p { (loss) " Nothing has changed yet." } }
+            div.cols id="plan" {
+                section.stack { h2 { "What each server does" } (servers(plan)) }
+                section.stack {
+                    h2 { "What happens" }
+                    ul {
+                        li { "The data passed a test restore: " (count(usize::try_from(plan.keys).unwrap_or(usize::MAX), "key")) " at revision " (grouped(plan.revision.unsigned_abs())) "." }
+                        li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
+                        li { "Watches end with " code { "compacted" } ", so that clients list again." }
+                        li { "The current data is kept, so you can undo this." }
+                        @for note in &plan.notes { li { (capital(note)) } }
+                    }
+                }
+            }
+            section.answer.attention id="confirmation" {
+                (steps(1))
+                h2.marked.attention { (loss) }
+                (warning_about_servers(plan))
+                p id="typed-note" { "To confirm, type " strong.mono { (self.inputs.subject.confirmation()) } }
+            }
+            (self.form(visitor))
+        }
+    }
+
+    /// One sentence about the writes that will be lost.
+    fn loss(&self, status: &ServerStatus, now: u64) -> String {
+        let since = match &self.point.undone {
+            Some(undone) => format!("the restore of {}", undo::started(undone, now)),
+            None => "this snapshot".to_owned(),
+        };
+        match revisions_since(self.point.revision, status) {
+            Some(0) => format!("Nothing has been written since {since}."),
+            Some(1) => format!("All writes since {since} will be lost: 1 revision."),
+            Some(lost) => format!("All writes since {since} will be lost: {} revisions.", grouped(lost)),
+            None => format!("All writes since {since} will be lost."),
+        }
+    }
+
+    fn form(&self, visitor: &Visitor) -> Markup {
+        let (plan, subject) = (self.plan, &self.inputs.subject);
+        let (name, value) = subject.parameter();
+        let (act, verb, back) = match subject {
+            RestoreSubject::Snapshot(name) => ("restore", "Restore", link("snapshot", "name", name)),
+            RestoreSubject::Undo(_) => ("undo", "Undo the restore", "snapshots".to_owned()),
+        };
+        html! {
+            form.stack id="confirm" method="post" action="restore" data-restarts {
+                (frame::form_key(visitor))
+                input type="hidden" name=(name) value=(value);
+                @for server in plan.servers.iter().filter(|server| server.role == RestoreRole::Excluded) {
+                    input type="hidden" name=(EXCLUDE) value=(server.node);
+                }
+                @for node in &self.inputs.exclude { input type="hidden" name=(CHOSEN) value=(node); }
+                @if is_without_quorum(plan) {
+                    div.options { label {
+                        input type="checkbox" name=(WITHOUT_QUORUM) required;
+                        "I have checked that no clients are being served by " (listed(&left_out(plan))) "."
+                    } }
+                }
+                div.typed {
+                    label for="typed" { "Confirmation" }
+                    input.mono id="typed" name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false" aria-describedby="typed-note";
+                }
+                div.actions { button.danger.first name="act" value=(act) { (verb) " " (scope(plan)) } " " a.button href=(back) { "Cancel" } }
+            }
+        }
+    }
+}
+
+fn warning_about_servers(plan: &RestorePlan) -> Markup {
+    let nodes = left_out(plan);
+    html! {
+        @if !nodes.is_empty() {
+            p id="left-out" {
+                strong { "Left out: " (listed(&nodes)) ". " }
+                "A server that is left out replaces its data with the restored data when it comes back."
+            }
+        }
+        @if is_without_quorum(plan) {
+            p id="no-quorum" {
+                strong { "The cluster has no quorum. " }
+                "The remaining servers will form a new cluster. If the others are still running and only the network has failed, there will be two "
+                "clusters with different data."
+            }
+        }
+    }
+}
+
+fn servers(plan: &RestorePlan) -> Markup {
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "–".into(), format_bytes);
+    let row = |node: &str, action: &str, needed: Option<u64>, free: Option<u64>| {
+        html! { tr { th scope="row" { (node) } td { (action) } td.n { (size(needed)) } td.n { (size(free)) } } }
+    };
+    html! {
+        div.scroll role="region" aria-label="Plan by server" tabindex="0" { table {
+            thead { tr { th scope="col" { "Server" } th scope="col" { "Action" } th.n scope="col" { "Needs" } th.n scope="col" { "Free" } } }
+            tbody {
+                @for server in &plan.servers {
+                    @match server.role {
+                        RestoreRole::Restores => (row(&server.node, "restores the data", Some(server.needed), server.free)),
+                        RestoreRole::Excluded => (row(&server.node, "left out; copies the data when it is back", None, None)),
+                    }
+                }
+                @if let Some(sharing) = &plan.sharing {
+                    @for node in &sharing.running { (row(node, "loads the data from the database", None, None)) }
+                    @for node in &sharing.stopped { (row(node, "stopped; loads the data when it is started", None, None)) }
+                }
+            }
+        } }
+    }
+}

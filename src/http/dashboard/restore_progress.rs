@@ -1,0 +1,76 @@
+//! The pages during and after a restore or an undo.
+
+use maud::{Markup, html};
+
+use super::document::link;
+use super::frame::{self, capital, condition_of, grouped};
+use super::orders::{Order, RestoreSubject};
+use super::restore_plan::{left_out, scope, steps};
+use super::visitors::Visitor;
+use crate::api::restore_all::{RestoreOutcome, RestorePlan};
+use crate::api::status::ServerStatus;
+use crate::plan::command::listed;
+use crate::text::format_bytes;
+
+/// A restore that is not decided yet. It can be cancelled while `order` is still running.
+pub fn running(visitor: &Visitor, order: &Order, outcome: &RestoreOutcome) -> Markup {
+    let is_preparing = order.is_running();
+    html! {
+        section.answer id="answer" aria-live="polite" {
+            (steps(2))
+            @if is_preparing { h1 { "The servers are preparing the new data." } p { "Nothing has changed yet." } }
+            @else { h1 { "The servers are starting on the new data." } p { "Clients have to wait. If any server fails to start, all of them return to the previous data." } }
+        }
+        section id="progress" {
+            @if is_preparing { (order.progress("Restore")) }
+            @if !outcome.progress.is_empty() {
+                div.scroll role="region" aria-label="Progress by server" tabindex="0" { table {
+                    thead { tr { th scope="col" { "Server" } th scope="col" { "Step" } th scope="col" { "Progress" } th.n scope="col" { "Done" } } }
+                    tbody { @for (node, step) in &outcome.progress { tr {
+                        th scope="row" { (node) }
+                        td { (step.step) }
+                        td { @if step.total > 0 { progress value=(step.done) max=(step.total) aria-label=(node) {} } }
+                        td.n { @if step.total > 0 { (format_bytes(step.done)) " of " (format_bytes(step.total)) } }
+                    } } }
+                } }
+            }
+            @if is_preparing {
+                form.actions method="post" action="restore" data-restarts { (frame::form_key(visitor)) button name="act" value="cancel" { "Cancel the restore" } }
+            }
+        }
+    }
+}
+
+pub fn restored(status: &ServerStatus, subject: &RestoreSubject, plan: &RestorePlan) -> Markup {
+    let left_out = left_out(plan);
+    html! {
+        section.answer.good id="answer" {
+            (steps(3))
+            h1.marked.good { (capital(subject.name())) " is restored " (scope(plan)) "." }
+            p { "The data that it replaced is kept." }
+            @if !left_out.is_empty() { p { "Start " (listed(&left_out)) " when you can. Each server then copies the restored data automatically." } }
+        }
+        section id="outcome" {
+            @if !status.servers.is_empty() {
+                div.scroll role="region" aria-label="Outcome by server" tabindex="0" { table {
+                    thead { tr { th scope="col" { "Server" } th scope="col" { "Condition" } th.n scope="col" { "Revision" } } }
+                    tbody { @for server in &status.servers {
+                        @let (class, words) = condition_of(status, server);
+                        tr {
+                            th scope="row" { (server.node) }
+                            td { span.is.(class) { (if server.is_learner { "copying the data" } else { words }) } }
+                            td.n { (server.revision.map_or_else(|| "–".into(), |revision| grouped(revision.unsigned_abs()))) }
+                        }
+                    } }
+                } }
+            }
+        }
+        @if let (RestoreSubject::Snapshot(_), Some(operation)) = (subject, &plan.operation) {
+            section.stack id="undo" {
+                h2 { "Undo" }
+                p { "You can return to the previous data now, or later from the overview or the Snapshots page." }
+                p { a.button href=(link("restore", "undo", operation)) { "Undo the restore…" } }
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The fields of the settings form. Keys and the CA are never written into the page.
+
+use maud::{Markup, html};
+
+use super::document::Parameters;
+use super::frame::{self, count, moment, seconds};
+use super::settings_form::{self, REMOVE_CA, REMOVE_KEYS, WRITE_ONLY, WriteOnlyValues, hours};
+use super::visitors::Visitor;
+use crate::api::settings::{Setting, Settings};
+use crate::api::status::ServerStatus;
+use crate::clock;
+use crate::config::options::{self, Spec};
+use crate::config::s3;
+
+/// The ID of the form element.
+pub const FORM: &str = "settings-form";
+/// The hidden field that refers to the write-only values in the session.
+pub const DRAFT: &str = "draft";
+
+/// A form that was submitted and not saved.
+#[derive(Debug)]
+pub struct UnsavedForm {
+    pub fields: Parameters,
+    pub write_only: WriteOnlyValues,
+    /// The number under which the session keeps `write_only`.
+    pub draft: u64,
+}
+
+/// Fills the fields with the settings of the server, or with what was typed.
+pub struct SettingsFields<'a> {
+    pub settings: &'a Settings,
+    pub unsaved: Option<&'a UnsavedForm>,
+}
+
+impl SettingsFields<'_> {
+    pub fn show(&self, visitor: &Visitor, status: &ServerStatus) -> Markup {
+        html! {
+            form id=(FORM) method="post" action="recurring" {
+                (frame::form_key(visitor))
+                @if let Some(unsaved) = self.unsaved.filter(|unsaved| !unsaved.write_only.is_empty()) {
+                    input type="hidden" name=(DRAFT) value=(unsaved.draft);
+                }
+                fieldset disabled[visitor.only_reads()] { (self.schedule(status)) (self.retention()) (self.target()) (self.buttons(status)) }
+            }
+        }
+    }
+
+    fn setting(&self, spec: &Spec) -> Setting {
+        self.settings.options.get(spec.name).cloned().unwrap_or_default()
+    }
+
+    fn saved(&self, spec: &Spec) -> &str {
+        settings_form::saved(self.settings, spec).unwrap_or_default()
+    }
+
+    fn is_on(&self, spec: &Spec) -> bool {
+        settings_form::is_on(self.settings, spec)
+    }
+
+    /// What was typed into the field `name`, or `saved` if the form has not been submitted.
+    fn value<'a>(&'a self, name: &str, saved: &'a str) -> &'a str {
+        self.unsaved.map_or(saved, |unsaved| unsaved.fields.get(name).unwrap_or_default())
+    }
+
+    /// The field of an option. It is read-only if another source overrides the option.
+    fn field(&self, spec: &Spec, note: &str, class: &str, unit: &str) -> Markup {
+        let setting = self.setting(spec);
+        let (name, note_id) = (spec.name, format!("{}-note", spec.name));
+        let is_entered = self.unsaved.is_some_and(|unsaved| unsaved.write_only.contains_key(name));
+        let (value, placeholder) = match self.value(name, self.saved(spec)) {
+            _ if is_entered => ("", "entered, not saved yet"),
+            _ if WRITE_ONLY.contains(&spec) => ("", if setting.is_set { "saved; leave empty to keep it" } else { "" }),
+            // The URL contains credentials.
+            url if *spec == options::ETCD_S3_ENDPOINT && url.contains('@') => ("", ""),
+            value => (value, ""),
+        };
+        let kind = match class {
+            _ if *spec == options::ETCD_S3_SECRET_KEY => "password",
+            "short" => "number",
+            _ => "text",
+        };
+        html! {
+            div.field {
+                label for=(name) { (settings_form::label(name).unwrap_or(name)) }
+                div {
+                    input id=(name) name=(name) type=(kind) class=[(!class.is_empty()).then_some(class)] value=(value) placeholder=(placeholder)
+                        min=[(kind == "number").then_some("0")] readonly[setting.overridden_by.is_some()] aria-describedby=(note_id)
+                        autocomplete=(if kind == "password" { "new-password" } else { "off" });
+                    (unit)
+                    p.note id=(note_id) { (self.overridden(spec)) (note) }
+                }
+            }
+        }
+    }
+
+    fn overridden(&self, spec: &Spec) -> Markup {
+        html! {
+            @if let Some(by) = self.setting(spec).overridden_by {
+                span.is.attention { "overridden" } " by " span.mono { (by) } ", which has precedence. Change it there. "
+            }
+        }
+    }
+
+    fn checkbox(&self, name: &str, label: &str) -> Markup {
+        let is_checked = !self.value(name, "").is_empty();
+        html! { div.field { span {} div.options { label { input type="checkbox" name=(name) checked[is_checked]; (label) } } } }
+    }
+
+    fn schedule(&self, status: &ServerStatus) -> Markup {
+        let saved = self.saved(&options::ETCD_SNAPSHOT_SCHEDULE_CRON);
+        let saved_hours = hours(saved).map_or_else(String::new, |hours| hours.to_string());
+        let is_on =
+            !self.value("enabled", if self.is_on(&options::ETCD_DISABLE_SNAPSHOTS) { "" } else { "on" }).is_empty();
+        let is_cron = self.value("when", if saved_hours.is_empty() { "cron" } else { "hours" }) == "cron";
+        let next = status.snapshots.next.as_deref().and_then(seconds);
+        html! {
+            fieldset {
+                legend { "Schedule" }
+                div.field {
+                    span { "Snapshots" }
+                    div.options {
+                        label { input type="checkbox" name="enabled" checked[is_on]; "take them on a schedule" }
+                        p.note { (self.overridden(&options::ETCD_DISABLE_SNAPSHOTS)) }
+                    }
+                }
+                div.field role="radiogroup" aria-labelledby="when" {
+                    span id="when" { "When" }
+                    div.options {
+                        label { input type="radio" name="when" value="hours" checked[!is_cron]; "every "
+                            input.short type="number" name="hours" min="1" value=(self.value("hours", &saved_hours)) aria-label="hours"; " hours" }
+                        label { input type="radio" name="when" value="cron" checked[is_cron]; "cron "
+                            input.mono name="cron" value=(self.value("cron", saved)) aria-label="cron line"; }
+                        p.note {
+                            (self.overridden(&options::ETCD_SNAPSHOT_SCHEDULE_CRON))
+                            "Each server uses its own time zone."
+                            @if let Some(next) = next { " Next snapshot: " (moment(next, clock::unix_seconds(clock::now()))) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn retention(&self) -> Markup {
+        let keep = "0 keeps all. Older snapshots are deleted after the next scheduled snapshot, except held ones and the newest good one.";
+        let also = "For example, daily=7,weekly=4 keeps the newest snapshot of each day and week, and within=30d keeps all of the last 30 days.";
+        html! {
+            fieldset {
+                legend { "Retention" }
+                (self.field(&options::ETCD_SNAPSHOT_RETENTION, keep, "short", " snapshots of each server"))
+                (self.field(&options::ETCD_S3_RETENTION, "Leave empty to keep as many as on a server.", "short", " snapshots of each server"))
+                (self.field(&options::ETCD_SNAPSHOT_RETENTION_POLICY, also, "mono", ""))
+            }
+        }
+    }
+
+    fn target(&self) -> Markup {
+        let saved = match (self.is_on(&options::ETCD_S3), self.is_on(&options::ETCD_S3_ONLY)) {
+            (true, true) => "s3",
+            (true, false) => "both",
+            _ => "local",
+        };
+        let chosen = self.value("target", saved);
+        let ca = &options::ETCD_S3_ENDPOINT_CA;
+        let ca_file = Some(self.saved(ca)).filter(|text| s3::is_path(ca.name, text));
+        let ca_file = ca_file.map_or_else(String::new, |path| format!(" It is currently read from {path}."));
+        html! {
+            fieldset {
+                legend { "Target" }
+                div.field role="radiogroup" aria-labelledby="target" {
+                    span id="target" { "Save to" }
+                    div.options {
+                        @for (value, words) in [("local", "each server"), ("both", "each server and S3"), ("s3", "S3, and keep no local copy")] {
+                            label { input type="radio" name="target" value=(value) checked[chosen == value]; (words) }
+                        }
+                        p.note { (self.overridden(&options::ETCD_S3)) }
+                    }
+                }
+                div.s3 {
+                    (self.field(&options::ETCD_S3_ENDPOINT, "Host, host:port or URL.", "", ""))
+                    (self.field(&options::ETCD_S3_BUCKET, "", "", ""))
+                    (self.field(&options::ETCD_S3_FOLDER, "", "", ""))
+                    (self.field(&options::ETCD_S3_REGION, "Leave empty to use the region of the endpoint.", "", ""))
+                    (self.field(&options::ETCD_S3_ACCESS_KEY, "Without keys, each server uses the role of its machine.", "", ""))
+                    (self.field(&options::ETCD_S3_SECRET_KEY, "Keys can be replaced, but are never shown.", "", ""))
+                    @if self.setting(&options::ETCD_S3_ACCESS_KEY).is_set { (self.checkbox(REMOVE_KEYS, "remove both keys")) }
+                    (self.field(ca, &format!("An additional CA to trust for the endpoint, as PEM in base64.{ca_file}"), "mono", ""))
+                    @if self.setting(ca).is_set { (self.checkbox(REMOVE_CA, "remove the CA")) }
+                }
+            }
+        }
+    }
+
+    fn buttons(&self, status: &ServerStatus) -> Markup {
+        let servers = status.size.voters;
+        html! {
+            fieldset {
+                legend { "Save" }
+                @if servers > 1 {
+                    div.field {
+                        label for="servers" { "Servers" }
+                        div { select id="servers" name="servers" {
+                            option value="all" { "all " (count(servers, "server")) }
+                            option value="own" selected[self.value("servers", "all") == "own"] { (self.settings.node) }
+                        } }
+                    }
+                }
+                div.field {
+                    span {}
+                    div {
+                        div.actions {
+                            button.first name="act" value="save" { "Save" }
+                            button.s3 name="act" value="check" { "Check the bucket" }
+                            @if self.unsaved.is_some() { a.button href="recurring" { "Discard changes" } }
+                        }
+                        p.note {
+                            "The settings are written to " span.mono { (self.settings.file.display()) } " and take effect without a restart."
+                            @if servers > 1 { " If one server rejects them, they are not saved anywhere." }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
