@@ -19,6 +19,8 @@ pub const ENTER: &str = "\u{e007}";
 
 pub struct Browser {
     driver: Child,
+    /// The URL of the driver.
+    address: String,
     client: Client,
     runtime: Runtime,
     _profile: TempDir,
@@ -54,12 +56,13 @@ impl Browser {
         // That of a server, whose CA no browser knows.
         let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": { "args": arguments }, "goog:loggingPrefs": { "browser": "ALL" } });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let address = format!("http://127.0.0.1:{}", port.unwrap());
         let client = runtime.block_on(async {
             let mut builder = ClientBuilder::new(HttpConnector::new());
             builder.capabilities(wanted.as_object().unwrap().clone());
-            builder.connect(&format!("http://127.0.0.1:{}", port.unwrap())).await.unwrap()
+            builder.connect(&address).await.unwrap()
         });
-        Some(Self { driver, client, runtime, _profile: profile })
+        Some(Self { driver, address, client, runtime, _profile: profile })
     }
 
     pub fn open(&self, url: &str) {
@@ -104,6 +107,13 @@ impl Browser {
         });
     }
 
+    /// Replaces the contents of a field.
+    #[track_caller]
+    pub fn fill(&self, css: &str, text: &str) {
+        self.script(&format!("document.querySelector({css:?}).value = ''"));
+        self.write(css, text);
+    }
+
     /// Presses keys, wherever the focus is.
     pub fn press(&self, keys: &str) {
         self.runtime.block_on(async { self.client.active_element().await?.send_keys(keys).await }).unwrap();
@@ -141,6 +151,43 @@ impl Browser {
         self.runtime.block_on(self.client.set_window_size(width, height)).unwrap();
         let image = self.runtime.block_on(self.client.screenshot()).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
+    }
+
+    /// Sends a command of Chromium's own protocol, which can make the page narrower than the smallest window.
+    fn devtools(&self, command: &str, parameters: &Value) {
+        let session = self.runtime.block_on(self.client.session_id()).unwrap().unwrap();
+        let url = format!("{}/session/{session}/goog/cdp/execute", self.address);
+        let body = json!({ "cmd": command, "params": parameters }).to_string();
+        let sent = Command::new("curl").args(["-sS", "--fail-with-body", "--noproxy", "*", "-d", &body, &url]).output();
+        assert!(sent.as_ref().is_ok_and(|sent| sent.status.success()), "{command}: {sent:?}");
+    }
+
+    fn set_viewport(&self, width: u32, height: u64) {
+        let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", &size);
+    }
+
+    /// Lists horizontal overflow and overlapping text at this width.
+    pub fn layout_faults(&self, width: u32) -> Vec<String> {
+        self.set_viewport(width, 800);
+        assert_eq!(self.script("return innerWidth"), width);
+        serde_json::from_value(self.script(include_str!("layout.js"))).unwrap()
+    }
+
+    /// Asserts that the page has no layout faults on a phone or on a laptop. If `QUORATE_TEST_SCREENSHOTS` names a directory, both
+    /// views are saved there.
+    #[track_caller]
+    pub fn assert_readable(&self, name: &str) {
+        for width in [360, 1280] {
+            let faults = self.layout_faults(width);
+            if let Some(dir) = std::env::var_os("QUORATE_TEST_SCREENSHOTS") {
+                self.set_viewport(width, self.script("return document.documentElement.scrollHeight").as_u64().unwrap());
+                let image = self.runtime.block_on(self.client.screenshot()).unwrap();
+                std::fs::write(Path::new(&dir).join(format!("{name}-{width}.png")), image).unwrap();
+            }
+            assert!(faults.is_empty(), "{name} at {width} px: {faults:#?}");
+        }
+        self.devtools("Emulation.clearDeviceMetricsOverride", &json!({}));
     }
 
     /// What axe-core finds serious or critical on the page. Nothing if it is not there (`make pypi` installs it).

@@ -1,5 +1,8 @@
 //! The dashboard, in a real browser and with bare requests.
 
+mod broken;
+mod guards;
+
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,7 +13,7 @@ use nix::unistd::Pid;
 use quorate::error::Code;
 
 use crate::kit::browser::{Browser, ENTER};
-use crate::kit::s3::Store;
+use crate::kit::s3::{Fault, Store};
 use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
 
 /// `quorate dashboard`, until the end of the test.
@@ -31,6 +34,14 @@ impl Pages {
         let first = first.trim().to_owned();
         let address = first.split('?').next().unwrap().to_owned();
         Self { process, address, first }
+    }
+
+    /// Starts the dashboard, and opens its overview in `browser`.
+    fn open(node: &Node, browser: &Browser) -> Self {
+        let pages = Self::of(node);
+        browser.open(&pages.first);
+        browser.wait("#cluster", &node.name);
+        pages
     }
 
     /// Sends these lines of a head and a body, and returns the whole answer.
@@ -61,6 +72,15 @@ fn has_no_barrier(browser: &Browser) {
     assert!(barriers.is_empty(), "{}: {barriers:#?}", browser.url());
 }
 
+/// Confirms the restore or undo whose plan is open, and waits for it to finish.
+#[track_caller]
+fn confirm_restore(browser: &Browser) {
+    let confirmation = browser.wait("#typed-note strong", "");
+    browser.write("#typed", &confirmation);
+    browser.click("#confirm .first");
+    browser.wait("h1", "is restored");
+}
+
 #[test]
 fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     let _timed = Timed::start();
@@ -68,9 +88,8 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", "restore::gate=1*return(eio)->off");
     node.start_ready();
     node.access().put_value("kept", "1").unwrap();
-    let pages = Pages::of(&node);
-    browser.open(&pages.first);
-    browser.wait("h1", "All is well");
+    let pages = Pages::open(&node, &browser);
+    browser.wait("#answer.attention", "no backup yet");
     assert_eq!(browser.url(), pages.address, "the key is in the address still");
     has_no_barrier(&browser);
 
@@ -95,6 +114,7 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     has_no_barrier(&browser);
     browser.click("#again");
     let name = browser.wait("#typed-note strong", "by-mouse-node-");
+    browser.wait("#confirmation h2", "revision");
     has_no_barrier(&browser);
     browser.write("#typed", "another");
     browser.click("#confirm .first");
@@ -106,9 +126,25 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     let has = |key: &str| node.quorate(&["etcdctl", "--", "get", key, "--print-value-only"]).out == "1\n";
     assert!(has("kept") && !has("lost"));
     has_no_barrier(&browser);
-    browser.click("[value=undo]");
-    eventually("the writes from before", || has("lost").then_some(()));
-    browser.wait("h1", "is restored");
+    browser.open(&format!("{}snapshot?name={name}", pages.address));
+    let about = browser.wait("#answer", &name);
+    assert!(!about.contains("revisions"), "the revision bump is counted as writes: {about}");
+    // The undo is still there after a restart of the server and of the dashboard.
+    node.stop();
+    node.env.retain(|(name, _)| name != "FAILPOINTS");
+    node.start_ready();
+    drop(pages);
+    let pages = Pages::open(&node, &browser);
+    browser.wait("#restores", &name);
+    browser.click("#restores a");
+    let loss = browser.wait("#confirmation h2", "since the restore");
+    assert!(!loss.contains(','), "the revision bump is counted as writes: {loss}");
+    assert!(!node.quorate(&["etcdctl", "--", "get", "lost"]).out.contains("lost"));
+    has_no_barrier(&browser);
+    confirm_restore(&browser);
+    eventually("the writes from before", || {
+        node.quorate(&["etcdctl", "--", "get", "lost"]).out.contains("lost").then_some(())
+    });
 
     // Texts of users stay texts.
     browser.open(&format!("{}snapshot?name=%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E", pages.address));
@@ -138,9 +174,7 @@ fn the_keyboard_is_enough() {
     node.quorate(&["etcd", "snapshot-restore", "--dry-run", "--name", &empty]).fails(Code::SnapshotEmpty, &[]);
     node.quorate(&["etcd-snapshot", "delete", "--force", &empty]).succeeds();
     node.access().put_value("kept", "1").unwrap();
-    let pages = Pages::of(&node);
-    browser.open(&pages.first);
-    browser.wait("h1", "All is well");
+    let _pages = Pages::open(&node, &browser);
     let follow = |css: &str| {
         browser.tab_to(css);
         browser.press(ENTER);
@@ -187,9 +221,7 @@ fn a_snapshot_is_looked_into_compared_and_downloaded() {
     node.access().put_value("/registry/pods/new", "1").unwrap();
     node.etcdctl(&["del", "/registry/pods/<b>gone</b>"]);
     let second = save("second");
-    let pages = Pages::of(&node);
-    browser.open(&pages.first);
-    browser.wait("h1", "All is well");
+    let pages = Pages::open(&node, &browser);
     browser.open(&format!("{}snapshot?name={first}", pages.address));
     browser.click("#contents form button");
     browser.wait("#contents", "/registry/pods/");
@@ -223,9 +255,7 @@ fn space_is_measured_and_freed() {
     for round in 0..30 {
         node.access().put_value("/load/one", &format!("{round}{}", "x".repeat(100_000))).unwrap();
     }
-    let pages = Pages::of(&node);
-    browser.open(&pages.first);
-    browser.wait("h1", "All is well");
+    let pages = Pages::open(&node, &browser);
     browser.open(&format!("{}space", pages.address));
     browser.wait("h1", "There is space");
     browser.wait("#space", "/load/");
@@ -233,6 +263,10 @@ fn space_is_measured_and_freed() {
     let size = || node.status_json()["member"]["db_size"].as_i64().unwrap();
     let before = size();
     browser.click("[value=free]");
+    browser.wait("#loss", "old versions");
+    browser.assert_readable("free-space");
+    assert!(size() >= before);
+    browser.click("#confirm .first");
     eventually("free space", || (size() < before / 2).then_some(()));
     has_no_barrier(&browser);
     node.stop();
@@ -285,7 +319,9 @@ fn three_servers_are_seen_from_one() {
     let drawn = browser.wait("#database", "node3");
     assert!(drawn.contains("node1") && drawn.contains("MiB") | drawn.contains("KiB"), "{drawn}");
     assert!(browser.text("#schedule").is_some_and(|text| text.contains("node2")));
+    assert!(browser.wait("#database .scale", "iB").ends_with('0'));
     has_no_barrier(&browser);
+    browser.assert_readable("healthy-overview");
     browser.picture("overview", (1280, 1000));
     browser.open(&format!("{}snapshots?sort=server", pages.address));
     let table = browser.wait("#all tbody", "node3");
@@ -388,8 +424,16 @@ fn a_browser_signs_in_to_a_server_with_the_token_or_a_password_that_only_reads()
 
     sign_in("only-read");
     browser.wait("h1", "There is no snapshot yet");
-    assert_eq!(browser.text("#now button").as_deref().unwrap_or_default(), "", "a button that would be refused");
     has_no_barrier(&browser);
+    for page in ["snapshots", "space", "recurring"] {
+        browser.open(&format!("{pages}{page}"));
+        browser.wait("#read-only", "read-only");
+        let buttons = "[...document.querySelectorAll('main form[method=post] button')]";
+        let are_disabled = browser.script(&format!("return {buttons}.map((button) => button.matches(':disabled'))"));
+        assert!(are_disabled[0] == true && !are_disabled.to_string().contains("false"), "{page}: {are_disabled}");
+    }
+    browser.wait("#settings", "Retention");
+    browser.assert_readable("read-only-recurring");
     browser.open(&format!("{pages}restore?name=x"));
     browser.wait("h1", "you can only read");
     // A new password counts at once.
@@ -399,7 +443,7 @@ fn a_browser_signs_in_to_a_server_with_the_token_or_a_password_that_only_reads()
 
     let token = node.quorate(&["token", "show"]).out;
     sign_in(token.trim());
-    browser.wait("h1", "All is well");
+    browser.wait("#cluster", "etcd");
     node.access().put_value("a", "1").unwrap();
     browser.open(&format!("{pages}snapshots"));
     browser.write("#now [name=name]", "from-afar");
@@ -448,7 +492,7 @@ fn wrong_passwords_are_limited_and_a_cookie_opens_the_pages_alone() {
     let cookie = welcome.lines().find_map(|line| line.strip_prefix("set-cookie: ")).unwrap();
     assert!(["; HttpOnly", "; SameSite=Strict", "; Secure", "; Path=/ui/"].iter().all(|part| cookie.contains(part)));
     let cookie = cookie.split(';').next().unwrap();
-    assert!(ask("/ui/", &["-b", cookie]).contains("All is well"));
+    assert!(ask("/ui/", &["-b", cookie]).starts_with("HTTP/1.1 200"));
     assert!(ask("/v1/status", &["-b", cookie]).starts_with("HTTP/1.1 401"), "the control API takes a cookie");
     assert!(ask("/ui/snapshots", &["-b", cookie, "-d", "name=x"]).starts_with("HTTP/1.1 403"));
 
@@ -456,7 +500,7 @@ fn wrong_passwords_are_limited_and_a_cookie_opens_the_pages_alone() {
     assert!((0..10).all(|_| guess().contains("neither")));
     assert!(guess().contains("Too many wrong attempts"));
     assert!(ask("/ui/", &["-d", &token]).contains("Too many wrong attempts"), "the right one ends the wait");
-    assert!(ask("/ui/", &["-b", cookie]).contains("All is well"), "who is signed in already is shut out");
+    assert!(ask("/ui/", &["-b", cookie]).starts_with("HTTP/1.1 200"), "who is signed in already is shut out");
     node.stop();
 }
 
@@ -502,9 +546,7 @@ fn what_the_command_line_sets_cannot_be_changed_in_a_page() {
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-snapshot-retention=9");
     node.start_ready();
-    let pages = Pages::of(&node);
-    browser.open(&pages.first);
-    browser.wait("h1", "All is well");
+    let pages = Pages::open(&node, &browser);
     browser.open(&format!("{}recurring", pages.address));
     browser.wait("#etcd-snapshot-retention-note", "overridden by command line --etcd-snapshot-retention");
     assert_eq!(browser.script("return document.querySelector('#etcd-snapshot-retention').readOnly"), true);
@@ -523,16 +565,12 @@ fn recurring_snapshots_are_set_on_all_servers_or_on_none() {
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2).with(|node| node.config("etcd-snapshot-retention: 7\n"));
     cluster.start_ready();
-    let pages = Pages::of(&cluster[0]);
-    browser.open(&pages.first);
-    browser.wait("h1", "serve");
+    let pages = Pages::open(&cluster[0], &browser);
+    browser.wait("#cluster", "node2");
     browser.open(&format!("{}recurring", pages.address));
     browser.wait("h1", "every 12 hours, on each server");
     has_no_barrier(&browser);
-    let fill = |name: &str, text: &str| {
-        browser.script(&format!("document.querySelector('[name={name}]').value = ''"));
-        browser.write(&format!("[name={name}]"), text);
-    };
+    let fill = |name: &str, text: &str| browser.fill(&format!("[name={name}]"), text);
     fill("hours", "6");
     browser.click("[name=target][value=both]");
     for line in store.config().lines().filter(|line| line.contains("etcd-s3-") && !line.contains("timeout")) {
@@ -542,21 +580,20 @@ fn recurring_snapshots_are_set_on_all_servers_or_on_none() {
     browser.click("[value=check]");
     browser.wait("#checked", "Snapshots can be stored");
     has_no_barrier(&browser);
-    // Neither secret is sent back to the browser.
-    fill("etcd-s3-access-key", crate::kit::s3::ACCESS_KEY);
-    fill("etcd-s3-secret-key", crate::kit::s3::SECRET_KEY);
+    // Neither key is sent back to the browser, and they are saved below without being typed again.
+    let page = browser.script("return document.documentElement.outerHTML").to_string();
+    assert!(!page.contains(crate::kit::s3::ACCESS_KEY) && !page.contains(crate::kit::s3::SECRET_KEY), "{page}");
 
     let saved = |node: &Node| std::fs::read_to_string(node.dir.path().join("config.yaml.d/95-dashboard.yaml")).ok();
     cluster[1].stop();
     browser.click("[value=save]");
-    browser.wait("#refused", "node2 does not take these settings");
+    let refusal = browser.wait("#refused", Code::ServerUnreachable.name());
+    assert!(refusal.contains("node2") && refusal.contains("systemctl start quorate-server"), "{refusal}");
     assert!(cluster.nodes().iter().all(|node| saved(node).is_none()), "one server was changed without the other");
     cluster[1].start_ready();
-    fill("etcd-s3-access-key", crate::kit::s3::ACCESS_KEY);
-    fill("etcd-s3-secret-key", crate::kit::s3::SECRET_KEY);
+    eventually("a quorum", || cluster[0].is_serving().then_some(()));
     browser.click("[value=save]");
-    browser.wait("h1", "every 6 hours, on each server and in S3");
-    browser.wait("[role=status]", "Saved, and in use");
+    browser.wait("#saved", "Saved, and in use");
     for node in cluster.nodes() {
         let text = saved(node).unwrap();
         assert!(text.contains("0 */6 * * *") && !text.contains("retention"), "more than what differs: {text}");
@@ -564,6 +601,16 @@ fn recurring_snapshots_are_set_on_all_servers_or_on_none() {
             node.quorate(&["etcd-snapshot", "save", "--wait"]).out.contains("s3://").then_some(())
         });
     }
+    browser.open(&format!("{}recurring", pages.address));
+    browser.wait("#answer.good", "every 6 hours, on each server and in S3");
+    // A failed upload on the other server shows here too.
+    store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, |seen| {
+        seen.method == "PUT"
+    });
+    cluster[1].quorate(&["etcd-snapshot", "save", "--wait"]).fails(Code::UploadPending, &[]);
+    browser.open(&format!("{}recurring", pages.address));
+    browser.wait("#answer.attention", "One upload waiting");
+    browser.wait("#problems", "node2");
     // A mistake is refused with its reason, and what was typed stays.
     browser.click("[name=when][value=cron]");
     fill("cron", "every day");
