@@ -9,6 +9,7 @@
 //! anything. `plan::restore` makes the decisions.
 
 pub mod build;
+mod bump;
 pub mod drill;
 pub(crate) mod dry_run;
 pub mod error;

@@ -1,0 +1,52 @@
+//! Decides whether an operation bumps the revision. `plan::revision` decides how far.
+
+use crate::clock;
+use crate::datadir::Datastore;
+use crate::datastore;
+use crate::error::AppError;
+use crate::plan::restore::DEFAULT_REVISION_BUMP;
+use crate::plan::revision::RevisionBump;
+use crate::recovery::journal::OperationKind;
+use crate::recovery::operation::Operation;
+use crate::recovery::revision::revision_in_use;
+use crate::sql::store::StoreError;
+
+impl Operation<'_> {
+    /// Returns the bump for new data with this revision. A reset needs one only if clients may have seen later revisions.
+    ///
+    /// # Errors
+    /// If a migration would carry lost SQLite commits into another datastore unnoticed.
+    pub(crate) fn revision_bump(
+        &self,
+        kind: OperationKind,
+        revision: i64,
+        notes: &mut Vec<String>,
+    ) -> Result<RevisionBump, AppError> {
+        let known = revision.max(self.above.unwrap_or_else(|| revision_in_use(self.data)));
+        let (configured, now) = (self.config.revision_bump(), clock::now());
+        if matches!(kind, OperationKind::Restore | OperationKind::Undo) {
+            return Ok(RevisionBump::choose(configured, known, now));
+        }
+        if kind == OperationKind::Reset && self.may_drop_shared_writes()? {
+            return Ok(RevisionBump::choose(configured, known, now));
+        }
+        let Some(member) = self.data.open_member()? else { return Ok(RevisionBump::NONE) };
+        let Some(mismatch) = datastore::log_mismatch(&member)? else { return Ok(RevisionBump::NONE) };
+        if kind == OperationKind::Migration {
+            return Err(StoreError::Log { member: self.data.etcd_member(), mismatch }.into());
+        }
+        notes.push(format!(
+            "{mismatch}. The older state is accepted, and the revision is bumped so that it does not go back"
+        ));
+        Ok(RevisionBump::choose(configured.map(|by| by.max(DEFAULT_REVISION_BUMP)), known, now))
+    }
+
+    /// Whether the shared database or another of its servers may have writes that this server's copy lacks.
+    fn may_drop_shared_writes(&self) -> Result<bool, AppError> {
+        if !self.data.datastore().is_some_and(Datastore::is_shared) {
+            return Ok(false);
+        }
+        let record = crate::cluster::file::load(self.data)?;
+        Ok(self.options.force || record.is_none_or(|record| record.member_count() != 1))
+    }
+}
