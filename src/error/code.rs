@@ -477,6 +477,9 @@ codes! {
     NamespaceTerminating "namespace-terminating" Refused
         "The namespace that is to be copied back is being deleted, either now or in the snapshot. Kubernetes would delete its objects again.",
         "Wait until the namespace is gone, or choose a snapshot from before its deletion.";
+    OwnerMissing "owner-missing" Refused
+        "Objects of the namespace that is to be copied back have an owner outside it, which no longer exists. Kubernetes would delete them again.",
+        "Copy the owner too with `--prefix`, or name it with `--exclude` to go on without it.";
     RevisionUnavailable "revision-unavailable" Failed
         "The revision is newer than the snapshot, or was compacted.",
         "Omit `--rev`, or use one within the limits in the message.";

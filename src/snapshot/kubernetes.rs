@@ -84,6 +84,15 @@ impl ObjectMeta {
     }
 
     #[must_use]
+    pub fn uid(&self) -> &str {
+        &self.uid
+    }
+
+    pub fn owner_uids(&self) -> impl Iterator<Item = &str> {
+        self.owner_references.iter().map(|owner| &*owner.uid)
+    }
+
+    #[must_use]
     pub fn is_being_deleted(&self) -> bool {
         self.deletion_timestamp.is_some()
     }

@@ -5,6 +5,7 @@
 
 mod namespaces;
 mod selection;
+mod survival;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,6 @@ use crate::recovery::retired::{self, RetiredData};
 use crate::shell::{self, quote};
 use crate::snapshot::browse::{self, BrowseError};
 use crate::snapshot::file::{self, SnapshotFile};
-use crate::snapshot::kubernetes::{self, ObjectMeta};
 use crate::snapshot::verify::{self, VerifyOptions};
 use crate::text::{escape_control, format_bytes};
 
@@ -73,10 +73,6 @@ enum CopyBackError {
     OwnKeys,
     #[error("{snapshot} has no such keys: {selection}")]
     NoKeys { snapshot: String, selection: String, list: String },
-    #[error("Kubernetes is still deleting the namespace {0}, and would delete its objects again; nothing was written")]
-    StillTerminating(String),
-    #[error("the namespace {0} was already being deleted when the snapshot was taken; nothing was written")]
-    TerminatingInSnapshot(String),
     #[error("interrupted: {done}")]
     Interrupted { done: String, again: String },
     #[error("not all keys are copied back: {done}")]
@@ -89,10 +85,6 @@ diagnostic! { CopyBackError {
     Self::NoPrefix => Usage("add --prefix with the beginning of the keys, --namespace, or --all"),
     Self::OwnKeys => Usage("choose another prefix"),
     Self::NoKeys { list, .. } => KeyNotFound("see its keys: {list}"),
-    Self::StillTerminating(name) => NamespaceTerminating(
-        "wait until it is gone, and run this command again: kubectl wait --for=delete namespace/{name}"
-    ),
-    Self::TerminatingInSnapshot(_) => NamespaceTerminating("choose an earlier snapshot, or an earlier revision with --rev"),
     Self::Interrupted { again, .. } => Cancelled("copy the others back: {again}"),
     Self::Failed { source, again, .. } => (source)("{}; then copy the others back: {again}", source.next_step().unwrap_or_default()),
     Self::TooLarge { .. } => EtcdRequestFailed("start etcd with a larger `max-request-bytes` (etcd-arg), and copy them back then"),
@@ -170,23 +162,6 @@ fn check(args: &Args) -> Result<(), CopyBackError> {
     }
     if args.keys.prefixes().iter().any(|prefix| prefix.starts_with(OWN_PREFIX)) {
         return Err(CopyBackError::OwnKeys);
-    }
-    Ok(())
-}
-
-/// Refuses namespaces whose objects the namespace controller would delete again.
-fn check_namespaces(snapshot: &SnapshotFile, writer: &mut Writer<'_>, args: &Args) -> Result<(), AppError> {
-    let is_terminating =
-        |value: Option<&[u8]>| value.and_then(ObjectMeta::of).is_some_and(|meta| meta.is_being_deleted());
-    for name in &args.keys.namespaces {
-        let key = kubernetes::namespace_key(name);
-        let saved = browse::get(snapshot, key.as_bytes(), args.rev).map_err(failed(&snapshot.path))?;
-        if is_terminating(saved.as_ref().and_then(|saved| saved.content.value())) {
-            return Err(CopyBackError::TerminatingInSnapshot(name.clone()).into());
-        }
-        if is_terminating(writer.value(key.as_bytes())?.as_deref()) {
-            return Err(CopyBackError::StillTerminating(name.clone()).into());
-        }
     }
     Ok(())
 }
@@ -321,7 +296,7 @@ pub(super) fn run(config: &Config, place: &SnapshotContext, args: &Args) -> Resu
     };
     let job = JobControl::default();
     let mut writer = Writer::connect(config, args.overwrite, &job)?;
-    check_namespaces(&snapshot, &mut writer, args)?;
+    survival::check(&snapshot, &keys, &mut writer, &args.keys, args.rev)?;
     let wanted = Wanted::compare(keys, &args.keys, &mut writer, &mut summary)?;
     if args.dry_run {
         wanted.keys.keys().for_each(|key| wanted.count(key, &mut summary));

@@ -150,6 +150,9 @@ fn several_prefixes_exclusions_and_namespaces_select_the_keys() {
     for key in ["/a/1", "/a/tmp/1", "/b/1", "/c/1", "/registry/namespaces/shop", "/registry/pods/shop/web"] {
         node.access().put(key).unwrap();
     }
+    let owned = r#"{"metadata":{"uid":"1","ownerReferences":[{"uid":"2"}]}}"#;
+    node.access().put_value("/registry/namespaces/owned", owned).unwrap();
+    node.access().put_value("/registry/example.com/tenants/one", r#"{"metadata":{"uid":"2"}}"#).unwrap();
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
     for prefix in ["/a", "/b", "/c", "/registry"] {
         node.etcdctl(&["del", "--prefix", prefix]);
@@ -159,6 +162,8 @@ fn several_prefixes_exclusions_and_namespaces_select_the_keys() {
     copy("--prefix /a/ --prefix /typo/").fails(Code::KeyNotFound, &["/typo/"]);
     node.access().put_value("/registry/namespaces/shop", terminating).unwrap();
     copy("--namespace shop").fails(Code::NamespaceTerminating, &["shop"]);
+    copy("--namespace owned").fails(Code::OwnerMissing, &["--prefix=/registry/example.com/tenants/one"]);
+    copy("--namespace owned --prefix=/registry/example.com/tenants/one --dry-run").succeeds();
     let summary = copy("--prefix /a/ --prefix /c/ --exclude /a/tmp/ -o json");
     let summary: serde_json::Value = serde_json::from_str(summary.succeeds()).unwrap();
     assert_eq!((&summary["prefix"], &summary["prefixes"]), (&"/a/".into(), &vec!["/a/", "/c/"].into()));

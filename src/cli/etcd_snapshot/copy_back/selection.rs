@@ -51,7 +51,11 @@ impl KeySelection {
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         let is_included = self.all || matching(self.prefixes(), key).is_some() || self.is_in_namespace(key);
-        is_included && matching(&self.excluded, key).is_none() && !key.starts_with(OWN_PREFIX.as_bytes())
+        is_included && !self.excludes(key) && !key.starts_with(OWN_PREFIX.as_bytes())
+    }
+
+    pub(super) fn excludes(&self, key: &[u8]) -> bool {
+        matching(&self.excluded, key).is_some()
     }
 
     fn is_in_namespace(&self, key: &[u8]) -> bool {

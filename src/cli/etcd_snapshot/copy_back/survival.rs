@@ -1,0 +1,118 @@
+//! Checks, before anything is written, that Kubernetes will not delete the objects of a namespace again.
+
+use std::collections::HashSet;
+
+use super::namespaces::Keys;
+use super::selection::KeySelection;
+use super::writer::Writer;
+use crate::boltdb::walk::CONTINUE;
+use crate::cli::etcd_snapshot::browse::failed;
+use crate::cli::output;
+use crate::error::{AppError, diagnostic};
+use crate::shell::quote;
+use crate::snapshot::browse::{self, Wanted};
+use crate::snapshot::file::SnapshotFile;
+use crate::snapshot::kubernetes::{self, ObjectMeta};
+use crate::text::escape_control;
+
+#[derive(Debug, thiserror::Error)]
+enum WouldBeDeleted {
+    #[error("Kubernetes is still deleting the namespace {0}, and would delete its objects again; nothing was written")]
+    StillTerminating(String),
+    #[error("the namespace {0} was already being deleted when the snapshot was taken; nothing was written")]
+    TerminatingInSnapshot(String),
+    #[error(
+        "some objects belong to owners that no longer exist, so Kubernetes would delete them again; nothing was written"
+    )]
+    OwnersMissing { options: String },
+}
+
+diagnostic! { WouldBeDeleted {
+    Self::StillTerminating(name) => NamespaceTerminating(
+        "wait until it is gone, and run this command again: kubectl wait --for=delete namespace/{name}"
+    ),
+    Self::TerminatingInSnapshot(_) => NamespaceTerminating("choose an earlier snapshot, or an earlier revision with --rev"),
+    Self::OwnersMissing { options } => OwnerMissing(
+        "to copy the owners too, add {options}. To go on without an owner, name its key with --exclude instead"
+    ),
+}}
+
+/// `keys` are all selected keys. Does nothing unless namespaces are selected.
+pub(super) fn check(
+    snapshot: &SnapshotFile,
+    keys: &Keys,
+    writer: &mut Writer<'_>,
+    selection: &KeySelection,
+    revision: Option<i64>,
+) -> Result<(), AppError> {
+    if selection.namespaces.is_empty() {
+        return Ok(());
+    }
+    for name in &selection.namespaces {
+        let key = kubernetes::namespace_key(name);
+        let saved = browse::get(snapshot, key.as_bytes(), revision).map_err(failed(&snapshot.path))?;
+        let saved = saved.and_then(|saved| ObjectMeta::of(saved.content.value()?));
+        let live = writer.value(key.as_bytes())?.and_then(|value| ObjectMeta::of(&value));
+        match (saved, live) {
+            (Some(saved), _) if saved.is_being_deleted() => {
+                return Err(WouldBeDeleted::TerminatingInSnapshot(name.clone()).into());
+            }
+            (_, Some(live)) if live.is_being_deleted() => {
+                return Err(WouldBeDeleted::StillTerminating(name.clone()).into());
+            }
+            (Some(saved), Some(live)) if saved.uid() != live.uid() => output::note(&format!(
+                "quorate: the namespace {name} has been created again, so running controllers may replace copied objects \
+                with new ones. To keep all UIDs, stop the controllers or delete the namespace first\n"
+            )),
+            _ => {}
+        }
+    }
+    let missing = missing_owners(snapshot, keys, writer, selection, revision)?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let option = |key: &Vec<u8>| quote(&format!("--prefix={}", escape_control(&String::from_utf8_lossy(key))));
+    Err(WouldBeDeleted::OwnersMissing { options: missing.iter().map(option).collect::<Vec<_>>().join(" ") }.into())
+}
+
+/// Returns the keys of the owners that are in the snapshot, but are neither selected, excluded, nor in the cluster.
+fn missing_owners(
+    snapshot: &SnapshotFile,
+    keys: &Keys,
+    writer: &mut Writer<'_>,
+    selection: &KeySelection,
+    revision: Option<i64>,
+) -> Result<Vec<Vec<u8>>, AppError> {
+    let (mut selected, mut owners) = (HashSet::new(), HashSet::new());
+    each_object(snapshot, keys, |_, object| {
+        owners.extend(object.owner_uids().map(str::to_owned));
+        selected.insert(object.uid().to_owned());
+    })?;
+    owners.retain(|uid| !selected.contains(uid));
+    if owners.is_empty() {
+        return Ok(Vec::new());
+    }
+    let is_candidate = |key: &[u8]| key.starts_with(kubernetes::PREFIX.as_bytes()) && !selection.excludes(key);
+    let candidates = browse::list_matching(snapshot, is_candidate, revision, Wanted::Length);
+    let mut found = Vec::new();
+    each_object(snapshot, &candidates.map_err(failed(&snapshot.path))?, |key, object| {
+        found.extend(owners.contains(object.uid()).then(|| (key.to_vec(), object)));
+    })?;
+    let mut missing = Vec::new();
+    for (key, saved) in found {
+        let live = writer.value(&key)?.and_then(|value| ObjectMeta::of(&value));
+        missing.extend(live.is_none_or(|live| live.uid() != saved.uid()).then_some(key));
+    }
+    Ok(missing)
+}
+
+fn each_object(snapshot: &SnapshotFile, keys: &Keys, mut see: impl FnMut(&[u8], ObjectMeta)) -> Result<(), AppError> {
+    let walked = browse::each_value(snapshot, keys, |key, value| {
+        if let Some(object) = ObjectMeta::of(value) {
+            see(key, object);
+        }
+        CONTINUE
+    });
+    walked.map_err(failed(&snapshot.path))?;
+    Ok(())
+}
