@@ -70,9 +70,12 @@ impl RecoveryDirs {
         if self.is_inside { "member-old-" } else { "etcd-old-" }
     }
 
-    /// The first free name from the second `now` on.
+    /// The first free name from the second `now` on. It sorts after all existing names even if the clock has gone back,
+    /// because an undo and the retention take the last name for the newest data.
     pub(super) fn free(&self, now: u64) -> Result<OsString, DirError> {
-        for second in now..=u64::MAX {
+        let second_of = |name: &OsString| name.to_str()?.strip_prefix(self.aside())?.parse::<u64>().ok();
+        let newest = self.dir.names()?.iter().filter_map(second_of).max().unwrap_or(0);
+        for second in now.max(newest)..=u64::MAX {
             let name = OsString::from(format!("{}{second}", self.aside()));
             if self.dir.stat(&name)?.is_none() {
                 return Ok(name);
