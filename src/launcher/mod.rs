@@ -65,7 +65,14 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Aft
     let mut signals = Signals::listen().map_err(system_error("listen for signals"))?;
     let _announced = starting::Announcement::begin(&config.data_dir);
     loop {
-        match Box::pin(run_once(config, reloader, &mut signals)).await? {
+        let data = config.data();
+        let ended = Box::pin(run_once(config, reloader, &mut signals)).await;
+        if let Some(refusal) = ended.as_ref().err().filter(|failure| failure.code() == crate::error::Code::MemberCloned)
+        {
+            // Only `status` and `doctor` read this, and the reason is logged in any case.
+            let _ = crate::cluster::last_refusal::write(&data, &refusal.to_report());
+        }
+        match ended? {
             Ended::Stopped => return Ok(Afterwards::Exit),
             Ended::Restart => return Ok(Afterwards::Restart),
             Ended::StartAgain(again) => {

@@ -197,7 +197,10 @@ pub(in crate::launcher) async fn watch(context: Arc<Context>, life: watch::Sende
             original = find_through_others(config, data, &record, &own).await;
             // The other server may find this one in the same way, and only one of the two should stop.
             if let Some(other) = original.take_if(|other| clone::stops_last(&Addresses::client_url(config), other)) {
-                report(&context, &record, Some(other), &mut last);
+                let next =
+                    format!("this server keeps serving if the one at {} stops within seconds, as it should", other.url);
+                let found = describe(&context, &record, other);
+                report(&context, Some(ErrorReport { next: Some(next), ..found }), &mut last);
                 tokio::time::sleep(OTHER_STOP_TIMEOUT).await;
                 original = find_through_others(config, data, &record, &own).await;
             }
@@ -206,17 +209,19 @@ pub(in crate::launcher) async fn watch(context: Arc<Context>, life: watch::Sende
             give_back(&context, &own, original).await;
         }
         let is_found = original.is_some();
-        report(&context, &record, original, &mut last);
+        report(&context, original.map(|original| describe(&context, &record, original)), &mut last);
         if is_found {
             life.send_replace(LifeState::Outdated);
         }
     }
 }
 
+fn describe(context: &Context, record: &ClusterRecord, original: Original) -> ErrorReport {
+    ErrorReport::of(&MemberCloned { original, copy: Box::new(copied_server(&context.config, &context.data, record)) })
+}
+
 /// Shows the other server in the log and in the status, or clears the problem.
-fn report(context: &Context, record: &ClusterRecord, original: Option<Original>, last: &mut LastReport) {
-    let copy = Box::new(copied_server(&context.config, &context.data, record));
-    let report = original.map(|original| ErrorReport::of(&MemberCloned { original, copy }));
+fn report(context: &Context, report: Option<ErrorReport>, last: &mut LastReport) {
     match &report {
         None => last.clear(),
         Some(report) if last.is_new(report) => {

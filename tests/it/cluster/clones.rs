@@ -93,6 +93,7 @@ pub fn assert_one_stops(nodes: &mut [Node]) {
     assert_eq!(code, 4);
     assert!(nodes[stopped].log().ends_with(&format!("  code: {}\n", Code::MemberCloned)), "{}", nodes[stopped].log());
     assert!(nodes[stopped].etcd_dir().join("member").is_dir() && nodes[stopped].retire().is_empty());
+    nodes[stopped].quorate(&["status"]).fails(Code::NotRunning, &["member-cloned"]);
     let survivor = &mut nodes[1 - stopped];
     survivor.wait_resolved(Code::MemberCloned);
     assert!(survivor.access().put("after").is_some());
