@@ -14,6 +14,7 @@ use crate::error::{ErrorReport, with_given_flags};
 use crate::plan::command::listed;
 use crate::plan::membership::quorum;
 use crate::shell::quote;
+use crate::snapshot::kubernetes::STOP_CONTROLLERS;
 use crate::text::format_bytes;
 
 /// The parameter that names a server to leave out.
@@ -123,7 +124,7 @@ impl Confirmation<'_> {
                         li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
                         li { "Watches end with " code { "compacted" } ", so that clients list again." }
                         li { "The current data is kept, so you can undo this." }
-                        @for note in &plan.notes { li { (capital(note)) } }
+                        @for note in plan.notes.iter().filter(|note| !plan.kubernetes || *note != STOP_CONTROLLERS) { li { (capital(note)) } }
                     }
                 }
             }
@@ -131,6 +132,7 @@ impl Confirmation<'_> {
                 (steps(1))
                 h2.marked.attention { (loss) }
                 (warning_about_servers(plan))
+                @if plan.kubernetes { p id="kubernetes" { strong { (capital(STOP_CONTROLLERS)) "." } } }
                 p id="typed-note" { "To confirm, type " strong.mono { (self.inputs.subject.confirmation()) } }
             }
             (self.form(visitor))

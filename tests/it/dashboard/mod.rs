@@ -88,6 +88,7 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", "restore::gate=1*return(eio)->off");
     node.start_ready();
     node.access().put_value("kept", "1").unwrap();
+    node.access().put_value("/registry/namespaces/default", "1").unwrap();
     let pages = Pages::open(&node, &browser);
     browser.wait("#answer.attention", "no backup yet");
     assert_eq!(browser.url(), pages.address, "the key is in the address still");
@@ -115,6 +116,7 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     browser.click("#again");
     let name = browser.wait("#typed-note strong", "by-mouse-node-");
     browser.wait("#confirmation h2", "revision");
+    browser.wait("#confirmation #kubernetes", "kube-controller-manager");
     has_no_barrier(&browser);
     browser.write("#typed", "another");
     browser.click("#confirm .first");
