@@ -127,6 +127,8 @@ fn print_rejoin(report: &RecoveryReport, is_dry_run: bool) -> String {
     let nodes = report.serving.join(" and ");
     let mut lines = vec![if is_dry_run {
         format!("Dry run: nothing was changed. The data here would be retired, and the next start would join {nodes}.")
+    } else if report.old.is_none() {
+        format!("This server joins {nodes} when it is started: systemctl start quorate-server")
     } else {
         format!(
             "The data here is retired. This server joins {nodes} when it is started: systemctl start quorate-server"

@@ -17,7 +17,7 @@ const MAX_CLOCK_REVISION: i64 = 1 << 52;
 /// The least that a revision from the clock is above the known ones. The clock covers it in a tenth of a second.
 const MIN_BUMP: u32 = 10_000;
 
-/// For the operator, if the revision of a member of a larger cluster cannot be bumped.
+/// For the operator, if data goes back without a bump.
 pub const RESTART_WATCHERS: &str = "the revision may now be lower than one that clients have seen. Restart kube-apiserver and any other \
     program that watches keys or caches them, because it would miss changes";
 

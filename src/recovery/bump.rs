@@ -5,7 +5,7 @@ use crate::datadir::Datastore;
 use crate::datastore;
 use crate::error::AppError;
 use crate::plan::restore::DEFAULT_REVISION_BUMP;
-use crate::plan::revision::RevisionBump;
+use crate::plan::revision::{RESTART_WATCHERS, RevisionBump};
 use crate::recovery::journal::OperationKind;
 use crate::recovery::operation::Operation;
 use crate::recovery::revision::revision_in_use;
@@ -24,11 +24,15 @@ impl Operation<'_> {
     ) -> Result<RevisionBump, AppError> {
         let known = revision.max(self.above.unwrap_or_else(|| revision_in_use(self.data)));
         let (configured, now) = (self.config.revision_bump(), clock::now());
-        if matches!(kind, OperationKind::Restore | OperationKind::Undo) {
-            return Ok(RevisionBump::choose(configured, known, now));
-        }
-        if kind == OperationKind::Reset && self.may_drop_shared_writes()? {
-            return Ok(RevisionBump::choose(configured, known, now));
+        let goes_back = match kind {
+            OperationKind::Restore | OperationKind::Undo => true,
+            OperationKind::Reset => self.may_drop_shared_writes()?,
+            OperationKind::Migration => false,
+        };
+        if goes_back {
+            let bump = RevisionBump::choose(configured, known, now);
+            notes.extend(bump.is_none().then(|| RESTART_WATCHERS.to_owned()));
+            return Ok(bump);
         }
         let Some(member) = self.data.open_member()? else { return Ok(RevisionBump::NONE) };
         let Some(mismatch) = datastore::log_mismatch(&member)? else { return Ok(RevisionBump::NONE) };

@@ -71,9 +71,11 @@ impl Operation<'_> {
         let verified = verified.await??;
         let inspection = verified.inspection;
         plan::check_not_empty(inspection.keys, self.options.allow_empty)?;
-        let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut Vec::new())?;
+        let mut notes = Vec::new();
+        let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut notes)?;
         let after = bump.apply(inspection.revision)?;
-        let mut report = self.common(OperationKind::Restore, verified.database_size, &inspection, after)?;
+        let common = self.common(OperationKind::Restore, verified.database_size, &inspection, after)?;
+        let mut report = RecoveryReport { notes, ..common };
         if let Some(written) = inspection.etcd_version().and_then(|text| text.parse::<Version>().ok()) {
             report.notes.extend(plan::check_target(written, self.program.version)?);
         }

@@ -55,12 +55,12 @@ impl Operation<'_> {
         let database = datastore::database(self.data, &member)?.ok_or_else(missing)?;
         let (size, inspection) = self.check(database, member.path().join("snap/db")).await?;
         let mut notes = Vec::new();
-        let bump = self.revision_bump(OperationKind::Undo, inspection.revision, &mut notes)?;
+        let mut bump = self.revision_bump(OperationKind::Undo, inspection.revision, &mut notes)?;
         // A member of a larger etcd cluster must keep the same revisions as the other members.
         let is_etcd = self.program.datastore().is_etcd();
         let is_alone = !is_etcd || labelled.as_ref().is_some_and(|cluster| cluster.servers.len() == 1);
-        let bump = if is_alone { bump } else { RevisionBump::NONE };
-        if bump.is_none() {
+        if !is_alone && !bump.is_none() {
+            bump = RevisionBump::NONE;
             notes.push(RESTART_WATCHERS.into());
         }
         let report = RecoveryReport {

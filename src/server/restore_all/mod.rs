@@ -38,7 +38,7 @@ use crate::error::{AppError, Code, ErrorReport, system_error};
 use crate::job::{JobControl, blocking, blocking_future};
 use crate::log_failure;
 use crate::plan::restore::check_not_empty;
-use crate::plan::revision::RevisionBump;
+use crate::plan::revision::{RESTART_WATCHERS, RevisionBump};
 use crate::random;
 use crate::recovery::build::DroppedLeases;
 use crate::recovery::drill::{Drill, Passed};
@@ -171,6 +171,7 @@ async fn restore_from(
         sharing,
     };
     let is_undo = request.undo.is_some();
+    plan.notes.extend((state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS.to_owned()));
     let keeps_leases = request.keep_leases || is_undo;
     if request.is_preview() {
         let is_kubernetes = if is_undo {

@@ -76,7 +76,13 @@ fn undo_raises_the_revision_on_etcd_and_on_sqlite() {
         assert_watcher_relists(&node, seen);
         node.quorate(&["etcd-snapshot", "verify", &save(&node), "--against-live"]).succeeds();
         node.stop();
+        // Data that was retired while the clock was ahead must not pass for the newest.
+        let retired = node.retire().remove(0);
+        std::fs::rename(&retired, retired.with_file_name("etcd-old-4000000000")).unwrap();
+        let unbumped = restore(&node, &name, &["--cluster-reset-bump-revision=0"]);
+        assert!(said(&unbumped).contains("kube-apiserver"), "{unbumped:?}");
         let unbumped = node.run_server_with(&["--undo-reset", "--cluster-reset-bump-revision=0"]);
         assert!(said(&unbumped).contains("kube-apiserver"), "{unbumped:?}");
+        assert_eq!(node.retire().iter().filter(|old| old.ends_with("etcd-old-4000000000")).count(), 1);
     }
 }

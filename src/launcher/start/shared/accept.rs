@@ -34,6 +34,9 @@ pub(in crate::launcher) async fn accept_database(
     let mut report =
         RecoveryReport { is_rejoin: true, serving, datastore: database.datastore(), ..RecoveryReport::default() };
     if is_dry_run {
+        report
+            .notes
+            .push("if the database lacks writes that clients have seen, the revision is bumped for all servers".into());
         return Ok(report);
     }
     let has_copy = member.join(SQLITE_FILE).exists();
