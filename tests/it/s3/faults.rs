@@ -86,7 +86,9 @@ fn a_refused_upload_is_said_queued_and_done_later_also_across_a_restart() {
     eventually("another attempt", || (pending(&node)[0]["failures"].as_u64() >= Some(2)).then_some(()));
     let table = node.quorate(&["status"]).out;
     assert!(table.contains("AccessDenied"), "{table}");
-    assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
+    // The command in the next step is never wrapped.
+    let (commands, text): (Vec<&str>, Vec<&str>) = table.lines().partition(|line| line.contains("s3-check"));
+    assert!(commands.len() == 1 && text.iter().all(|line| line.chars().count() <= 80), "{table}");
     assert!(!table.contains('?'), "{table}");
     let (_, metrics) = crate::kit::http_get(node.ports.metrics(), "/metrics");
     for line in [
