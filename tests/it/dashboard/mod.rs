@@ -96,7 +96,14 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
 
     browser.open(&format!("{}snapshots", pages.address));
     browser.wait("h1", "There is no snapshot yet");
-    browser.write("#now [name=name]", "by-mouse");
+    for (name, is_valid) in [("a:b+c.d", true), ("a b", false), (".a", false), ("by-mouse", true)] {
+        browser.fill("#now [name=name]", name);
+        assert_eq!(
+            browser.script("return document.querySelector('#now [name=name]').checkValidity()"),
+            is_valid,
+            "{name}"
+        );
+    }
     browser.click("#now button.first");
     let saved = browser.wait("#now", "Saved and verified");
     assert!(saved.contains("by-mouse-node-"), "{saved}");

@@ -240,6 +240,10 @@ fn another_snapshot_of_the_same_name_is_not_written_over() {
     ran.fails(Code::UploadRefused, &["on-demand-node-"]);
     node.wait_code(Code::UploadRefused, &["cause=s3-name-conflict"]);
     assert_eq!(node.status_json()["snapshots"]["s3"]["pending"].as_array().unwrap().len(), 0);
+    // An upload that was given up stays in the status until another upload succeeds.
+    node.hint(Code::UploadsFailing, "save");
+    node.quorate(&["etcd-snapshot", "save", "--name=other"]).succeeds();
+    node.wait_resolved(Code::UploadsFailing);
     node.stop();
 }
 
