@@ -214,7 +214,8 @@ impl Rows {
             self.row("drill", drilled(drill));
         }
         let Some(s3) = &snapshots.s3 else { return };
-        let last = s3.last.as_ref().map_or_else(
+        // The last upload may have gone to a bucket or folder that is no longer configured.
+        let last = s3.last.as_ref().filter(|last| last.name.starts_with(&s3.place)).map_or_else(
             || "nothing uploaded yet".to_owned(),
             |last| format!("last {}, revision {}, {}", past(&last.created), last.revision, format_bytes(last.size)),
         );

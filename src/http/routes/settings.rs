@@ -62,7 +62,7 @@ pub async fn check_bucket(
         if is_in_use {
             // Keys for an append-only bucket may not delete, and uploads still work with them.
             let failed = steps.iter().find(|step| step.verdict == check::StepResult::Bad && step.name != "delete");
-            state.snapshots.uploads.record_check(&stores.s3, failed.map(|step| step.what.clone()));
+            state.snapshots.uploads.record_check(&state.context.data, &stores.s3, failed.map(|step| step.what.clone()));
         }
         Ok::<_, AppError>(S3Checked::of(place, steps, policy))
     })

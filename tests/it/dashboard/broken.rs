@@ -163,6 +163,10 @@ fn failing_bucket_is_never_green_and_keys_are_never_sent_back() {
     browser.wait("#saved", "Saved");
     assert!(["0 3 * * *", "prod", WRONG_SECRET].into_iter().all(is_saved), "something that was typed is lost");
     browser.wait("#problems", Code::UploadsFailing.name());
+    // No upload has failed yet, so only the recorded check can keep the problem across a restart.
+    node.stop();
+    node.start_ready();
+    node.wait_code(Code::UploadsFailing, &["check"]);
     node.quorate(&["etcd-snapshot", "save", "--wait", "--name=first"]).fails(Code::UploadPending, &[]);
     assert_no_page_is_green(&browser, &pages, "s3-failing");
     browser.wait("#uploads", "One upload waiting");

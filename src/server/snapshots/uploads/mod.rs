@@ -50,6 +50,7 @@ pub async fn run(service: Arc<SnapshotService>) {
         if config != previous {
             // The operator may have corrected the settings, and should not have to wait out a long pause to find out.
             uploads.retry_now();
+            uploads.forget_outdated_check(&service.context.data, &config);
             previous = config.clone();
         }
         let wanted = |pending: &PendingUploadEntry| pending.is_wanted(&config);
@@ -204,7 +205,7 @@ async fn complete(service: &SnapshotService, config: &S3Config, pending: &Pendin
         }
     });
     if pending.options.is_empty() {
-        service.uploads.record_check(config, None);
+        service.uploads.record_check(&service.context.data, config, None);
     }
     delete_local_copies(service).await;
 }

@@ -119,6 +119,9 @@ pub(crate) struct QueueFile {
     /// Why an upload was given up. The next successful upload clears it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) abandoned: Option<String>,
+    /// Why the bucket failed its last check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_check: Option<String>,
 }
 
 impl QueueFile {
@@ -154,8 +157,8 @@ pub struct Uploads {
     /// Bytes done and total of the present upload.
     pub(crate) progress: (Arc<AtomicU64>, AtomicU64),
     under_way: Mutex<Option<(PathBuf, String)>>,
-    /// The settings with which the bucket failed its last check, and the reason.
-    failed_check: Mutex<Option<(S3Config, String)>>,
+    /// The settings of the last check of the bucket. They contain secrets, so they are not known after a restart.
+    checked_with: Mutex<Option<S3Config>>,
     /// The duration of uploads, by result.
     pub seconds: Family<SaveLabels, Histogram>,
 }
@@ -170,7 +173,7 @@ impl Default for Uploads {
             wake: Notify::new(),
             progress: (Arc::default(), AtomicU64::new(0)),
             under_way: Mutex::default(),
-            failed_check: Mutex::default(),
+            checked_with: Mutex::default(),
             seconds: Family::new_with_constructor(histogram),
         }
     }
@@ -222,6 +225,7 @@ impl Uploads {
         found.left.extend(since.left);
         found.unwanted.extend(since.unwanted);
         found.abandoned = since.abandoned.or(found.abandoned.filter(|_| since.last.is_none()));
+        found.failed_check = since.failed_check.or(found.failed_check.filter(|_| since.last.is_none()));
         if let Some(last) = since.last {
             found.uploaded(last);
         }
@@ -251,15 +255,25 @@ impl Uploads {
     }
 
     /// Records the result of a check of the bucket with the settings that are in use.
-    pub fn record_check(&self, config: &S3Config, failure: Option<String>) {
-        *self.failed_check.lock() = failure.map(|why| (config.clone(), why));
+    pub fn record_check(&self, data: &DataDir, config: &S3Config, failure: Option<String>) {
+        *self.checked_with.lock() = Some(config.clone());
+        if self.file.lock().failed_check != failure {
+            self.record(data, |file| file.failed_check = failure);
+        }
     }
 
-    /// Returns why the bucket failed its last check, if uploads still use the same settings.
+    /// Forgets a failed check unless it was made with these settings, which have just taken effect.
+    pub(crate) fn forget_outdated_check(&self, data: &DataDir, config: &S3Config) {
+        if self.checked_with.lock().as_ref() != Some(config) {
+            self.record_check(data, config, None);
+        }
+    }
+
+    /// Returns why the bucket failed its last check, unless uploads are known to use other settings now.
     #[must_use]
     pub fn failed_check(&self, config: &S3Config) -> Option<String> {
-        let (checked, why) = self.failed_check.lock().clone()?;
-        (config.is_on && checked == *config).then_some(why)
+        let is_current = self.checked_with.lock().as_ref().is_none_or(|checked| checked == config);
+        self.file.lock().failed_check.clone().filter(|_| config.is_on && is_current)
     }
 
     /// Makes every pending upload due now.
