@@ -39,7 +39,8 @@ impl Diagnostic for WriteError {
                 "run quorate as the user that owns the data directory (usually root), or choose another --data-dir"
             }
             io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => {
-                "another file has this name: check it (ls -ld), and move it away"
+                let path = crate::shell::word(&self.path);
+                return Some(format!("another file is in the way: find it (namei -l {path}), and move it away"));
             }
             // `ErrorKind::FilesystemLoop` is not stable yet.
             _ if self.source.raw_os_error() == Some(nix::errno::Errno::ELOOP as i32) => {

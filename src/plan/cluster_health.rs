@@ -170,7 +170,7 @@ fn quorum(servers: &[ServerSeen], invocation: &Invocation) -> Option<Problem> {
         QuorumSeen::Present => {}
     }
     let names: Vec<&str> = down.iter().map(|server| server.node()).collect();
-    let third = "let another server join: set `server` and `token` in its configuration, and start it";
+    let third = "if a restore or reset has left a server out, start it. Otherwise let another server join: set `server` and `token` in its configuration, and start it";
     let (message, next) = match (voters, down.first()) {
         (1, _) => ("the only voter may not fail: the other members are learners".to_owned(), third.to_owned()),
         (2, _) => ("no server may fail: of two voters, both must run".to_owned(), third.to_owned()),

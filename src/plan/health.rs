@@ -625,7 +625,7 @@ fn kept(seen: &ServerFacts) -> impl Iterator<Item = Problem> + '_ {
         let path_word = shell::word(path);
         let next = format!(
             "see which keys differ (+: only in the old data): {} && {}. To put back those that do not exist now: {}. When nothing of it \
-             is needed: rm -r {path_word}",
+             is needed, delete it, which also rules out an undo to it: rm -r {path_word}",
             seen.invocation.command("etcd-snapshot save"),
             seen.invocation.command(&format!("etcd-snapshot diff latest {path_word}")),
             seen.invocation.command(&format!("etcd-snapshot copy-back {path_word} --all")),

@@ -101,7 +101,7 @@ fn evidence(status: &ServerStatus, now: u64) -> String {
         (_, Some(_)) if status.snapshots.failures > 0 => "The last snapshot failed.".to_owned(),
         (Some(last), _) => {
             let at = seconds(&last.created).map_or_else(|| last.created.clone(), |at| moment(at, now));
-            format!("The last good snapshot was taken at {at}.")
+            format!("The last good snapshot on {} was taken at {at}.", status.node)
         }
         (None, _) => format!("There is no good snapshot on {}.", status.node),
     };

@@ -197,7 +197,7 @@ fn choices(visitor: &Visitor, status: &ServerStatus, report: Option<&SpaceReport
                     dt { "Defragment" }
                     dd {
                         "Removes only the free pages, and keeps all keys and their history. "
-                        @if unused > 0 { "This frees about " (format_bytes(unused)) (each) "." } @else { "There are no free pages at the moment." }
+                        @if unused > 0 { "This frees about " (format_bytes(unused)) (each) "." } @else if report.is_some() || status.member.is_some() { "There are no free pages at the moment." }
                     }
                     dd { button name="act" value="defrag" disabled[visitor.only_reads()] { "Defragment" } }
                 }
