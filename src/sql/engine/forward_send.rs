@@ -12,7 +12,7 @@ use prost::Message as _;
 use super::forward_messages::{ForwardReply, ForwardRequest, WireCommand, WireEntry, WireResult};
 use super::handle::{REQUEST_TIMEOUT, Request};
 use super::refusal::Refusal;
-use super::writer::{MAX_BYTES, MAX_REQUESTS, Remote, Requests, Writer, answer_all};
+use super::writer::{MAX_BYTES, MAX_REQUESTS, Remote, Requests, ReturningClients, Writer, answer_all};
 use crate::clock;
 use crate::sql::log::{Level, log};
 use crate::sql::remote::lineage::CopyHistory;
@@ -21,6 +21,8 @@ use crate::sql::remote::lineage::CopyHistory;
 pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server keeps forwarding after it has seen a write of another server.
 const OTHER_WRITERS_TTL: Duration = Duration::from_secs(1);
+/// The longest that a batch waits for the clients of the previous batch.
+const MAX_GATHER_TIME: Duration = Duration::from_millis(3);
 
 impl Writer {
     /// Gets `first` and the other waiting requests committed, either by the leader or directly.
@@ -32,7 +34,8 @@ impl Writer {
         let Some(leader) = leader.filter(|_| first.forwardable().is_some() && following.trouble().is_none()) else {
             return self.commit_shared(remote, vec![first], None).map(drop);
         };
-        let (requests, commands) = self.collect(first);
+        let (requests, commands) = self.collect(remote, first);
+        let begun = clock::monotonic();
         remote.last_forwarded.number += 1;
         let (id, member_id) = (remote.last_forwarded, shared.identity.member_id);
         let known = Some(WireEntry::at(remote.journal.position()));
@@ -54,6 +57,8 @@ impl Writer {
                         remote.others_wrote_at = Some(clock::monotonic());
                     }
                     following.forwarding.note_reply();
+                    let deadline = clock::monotonic() + (begun.elapsed() / 3).min(MAX_GATHER_TIME);
+                    remote.returning = Some(ReturningClients { count, deadline });
                     deliver(requests, results, member_id);
                     Ok(())
                 }
@@ -83,7 +88,10 @@ impl Writer {
     }
 
     /// Takes the waiting requests that can be forwarded together with `first`.
-    fn collect(&mut self, first: Box<dyn Request>) -> (Requests, Vec<WireCommand>) {
+    ///
+    /// Only one batch is in flight at a time. If it left with the first client that returns, all other clients would
+    /// wait for two round trips instead of one, so it waits briefly for them.
+    fn collect(&mut self, remote: &Remote, first: Box<dyn Request>) -> (Requests, Vec<WireCommand>) {
         let (mut requests, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut next = Some(first);
         while let Some(request) = next.take() {
@@ -92,7 +100,14 @@ impl Writer {
             commands.push(command);
             requests.push(request);
             if requests.len() < MAX_REQUESTS && bytes < MAX_BYTES {
-                next = self.queue.next_request(|request| request.forwardable().is_some());
+                let awaited = remote.returning.filter(|clients| requests.len() < clients.count);
+                loop {
+                    next = self.queue.next_request(|request| request.forwardable().is_some());
+                    let may_wait = awaited.filter(|_| next.is_none());
+                    if !may_wait.is_some_and(|clients| self.queue.wait_for_job(&remote.runtime, clients.deadline)) {
+                        break;
+                    }
+                }
             }
         }
         (requests, commands)

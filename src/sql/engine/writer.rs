@@ -65,6 +65,7 @@ pub(super) fn start(shared: Arc<Shared>, journal: Option<Journal>) -> Result<Eng
         runtime: Handle::current(),
         contended_at: None,
         others_wrote_at: None,
+        returning: None,
         last_forwarded: BatchId { sender, number: 0 },
     });
     let queue = JobQueue { jobs: queue, next: None, announced: 0 };
@@ -102,6 +103,15 @@ pub(super) struct Remote {
     /// When this server last applied writes that came from another server's clients.
     pub(super) others_wrote_at: Option<Instant>,
     pub(super) last_forwarded: BatchId,
+    pub(super) returning: Option<ReturningClients>,
+}
+
+/// The clients that the leader's last reply has answered. Under load, each is about to send its next request.
+#[derive(Clone, Copy)]
+pub(super) struct ReturningClients {
+    pub(super) count: usize,
+    /// How long the next batch waits for them.
+    pub(super) deadline: Instant,
 }
 
 pub(super) type Requests = Vec<Box<dyn Request>>;
@@ -128,6 +138,16 @@ impl JobQueue {
                 }
             }
         }
+    }
+
+    /// Waits for a job to arrive. Returns false after the deadline, or if a job that did not fit is already waiting.
+    pub(super) fn wait_for_job(&mut self, runtime: &Handle, deadline: Instant) -> bool {
+        if self.next.is_some() || clock::monotonic() >= deadline {
+            return false;
+        }
+        let arrived = runtime.block_on(async { tokio::time::timeout_at(deadline.into(), self.jobs.recv()).await });
+        self.next = arrived.ok().flatten();
+        self.next.is_some()
     }
 
     /// Adds the waiting requests to a batch until it is full.
