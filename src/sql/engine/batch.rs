@@ -304,17 +304,23 @@ impl<'w> Batch<'w> {
         let kind = if version.is_deletion { Kind::Deletion } else { Kind::Put };
         let Version { revision, created, changes, lease, row: id, .. } = version;
         let row = Row { id, revision, sub, kind, created, version: changes, lease, key, value };
-        self.store(|connection| store::insert(connection, &row))?;
+        let previous = self.shared.index().find(key, self.revision);
+        let key = self.insert_row(&row, version)?;
+        self.shared.values.keep(version.row, value.clone());
+        self.events.push(Event { key, version, value: value.clone(), previous });
+        Ok(())
+    }
+
+    /// Adds a row to the database, the journal entry and the index. Returns the index's copy of its key.
+    fn insert_row(&mut self, row: &Row<'_>, version: Version) -> Done<Bytes> {
+        self.store(|connection| store::insert(connection, row))?;
         if let Some(draft) = &mut self.draft {
             draft.change(&row.change());
         }
         self.next_row += 1;
-        let previous = self.shared.index().find(key, self.revision);
-        let key = self.shared.index_mut().push(key, version);
+        let key = self.shared.index_mut().push(row.key, version);
         self.undo.push(Undo::Version(key.clone()));
-        self.shared.values.keep(version.row, value.clone());
-        self.events.push(Event { key, version, value: value.clone(), previous });
-        Ok(())
+        Ok(key)
     }
 
     /// Continues at a later revision, with the empty record that `etcdutl snapshot restore --bump-revision` writes.
@@ -324,13 +330,7 @@ impl<'w> Batch<'w> {
         }
         let (id, kind) = (self.next_row, Kind::Bump);
         let row = Row { id, revision, sub: 0, kind, created: 0, version: 0, lease: 0, key: b"", value: b"" };
-        self.store(|connection| store::insert(connection, &row))?;
-        if let Some(draft) = &mut self.draft {
-            draft.change(&row.change());
-        }
-        self.next_row += 1;
-        let key = self.shared.index_mut().push(b"", Version::of(&row, 0));
-        self.undo.push(Undo::Version(key));
+        self.insert_row(&row, Version::of(&row, 0))?;
         self.revision = revision;
         self.changes.push(Arc::new(Change { revision, events: Vec::new() }));
         Ok(())
