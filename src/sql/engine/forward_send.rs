@@ -4,7 +4,7 @@
 //! A server forwards only while other servers write too. A single writer has nobody to race with, so it saves the
 //! round trip to the leader.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -101,16 +101,20 @@ impl Writer {
             requests.push(request);
             if requests.len() < MAX_REQUESTS && bytes < MAX_BYTES {
                 let awaited = remote.returning.filter(|clients| requests.len() < clients.count);
-                loop {
-                    next = self.queue.next_request(|request| request.forwardable().is_some());
-                    let may_wait = awaited.filter(|_| next.is_none());
-                    if !may_wait.is_some_and(|clients| self.queue.wait_for_job(&remote.runtime, clients.deadline)) {
-                        break;
-                    }
-                }
+                next = self.next_forwardable(remote, awaited.map(|clients| clients.deadline));
             }
         }
         (requests, commands)
+    }
+
+    /// Takes the next request if it can be forwarded. With a deadline, it waits for one to arrive.
+    fn next_forwardable(&mut self, remote: &Remote, deadline: Option<Instant>) -> Option<Box<dyn Request>> {
+        loop {
+            let next = self.queue.next_request(|request| request.forwardable().is_some());
+            if next.is_some() || !self.queue.wait_for_job(&remote.runtime, deadline?) {
+                return next;
+            }
+        }
     }
 
     /// Brings the copy up to the leader's commit, so that a client can read its own write. Returns false if that
