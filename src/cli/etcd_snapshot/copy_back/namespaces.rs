@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::boltdb::walk::{CONTINUE, Flow};
+use crate::boltdb::walk::CONTINUE;
 use crate::snapshot::browse::{self, BrowseError, Value};
 use crate::snapshot::file::SnapshotFile;
 use crate::snapshot::kubernetes::{self, ObjectMeta};
@@ -23,12 +23,9 @@ pub(super) fn stages(snapshot: &SnapshotFile, mut keys: Keys, names: &[String]) 
     let namespace = |name: &String| keys.remove_entry(kubernetes::namespace_key(name).as_bytes());
     let namespaces: Keys = names.iter().filter_map(namespace).collect();
     let (mut readable, mut objects) = (Vec::new(), Vec::new());
-    browse::each_value(snapshot, &keys, |key, value| -> Flow {
-        if let Some(object) = ObjectMeta::of(value) {
-            readable.push(key.to_vec());
-            objects.push(object);
-        }
-        CONTINUE
+    each_object(snapshot, &keys, |key, object| {
+        readable.push(key.to_vec());
+        objects.push(object);
     })?;
     let mut by_depth: BTreeMap<usize, Keys> = BTreeMap::new();
     for (key, depth) in readable.iter().zip(kubernetes::ownership_depths(&objects)) {
@@ -36,4 +33,18 @@ pub(super) fn stages(snapshot: &SnapshotFile, mut keys: Keys, names: &[String]) 
     }
     // The rest is encrypted. Those are usually Secrets, which have owners but do not own anything.
     Ok(by_depth.into_values().chain([keys, namespaces]).filter(|stage| !stage.is_empty()).collect())
+}
+
+/// Passes the metadata of each key to `see`, and skips values that are not readable Kubernetes objects.
+pub(super) fn each_object(
+    snapshot: &SnapshotFile,
+    keys: &Keys,
+    mut see: impl FnMut(&[u8], ObjectMeta),
+) -> Result<(), BrowseError> {
+    browse::each_value(snapshot, keys, |key, value| {
+        if let Some(object) = ObjectMeta::of(value) {
+            see(key, object);
+        }
+        CONTINUE
+    })
 }

@@ -2,10 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::namespaces::Keys;
+use super::namespaces::{Keys, each_object};
 use super::selection::KeySelection;
 use super::writer::Writer;
-use crate::boltdb::walk::CONTINUE;
 use crate::cli::etcd_snapshot::browse::failed;
 use crate::cli::output;
 use crate::error::{AppError, diagnostic};
@@ -87,7 +86,8 @@ fn missing_owners(
     each_object(snapshot, keys, |_, object| {
         owners.extend(object.owner_uids().map(str::to_owned));
         selected.insert(object.uid().to_owned());
-    })?;
+    })
+    .map_err(failed(&snapshot.path))?;
     owners.retain(|uid| !selected.contains(uid));
     if owners.is_empty() {
         return Ok(Vec::new());
@@ -97,22 +97,12 @@ fn missing_owners(
     let mut found = Vec::new();
     each_object(snapshot, &candidates.map_err(failed(&snapshot.path))?, |key, object| {
         found.extend(owners.contains(object.uid()).then(|| (key.to_vec(), object)));
-    })?;
+    })
+    .map_err(failed(&snapshot.path))?;
     let mut missing = Vec::new();
     for (key, saved) in found {
         let live = writer.value(&key)?.and_then(|value| ObjectMeta::of(&value));
         missing.extend(live.is_none_or(|live| live.uid() != saved.uid()).then_some(key));
     }
     Ok(missing)
-}
-
-fn each_object(snapshot: &SnapshotFile, keys: &Keys, mut see: impl FnMut(&[u8], ObjectMeta)) -> Result<(), AppError> {
-    let walked = browse::each_value(snapshot, keys, |key, value| {
-        if let Some(object) = ObjectMeta::of(value) {
-            see(key, object);
-        }
-        CONTINUE
-    });
-    walked.map_err(failed(&snapshot.path))?;
-    Ok(())
 }
