@@ -14,7 +14,7 @@ use crate::config::problem::{self, ConfigProblem, OptionOrigin, ProblemKind, log
 use crate::config::raw::{self, RawOptions, command};
 use crate::config::{build, checks, datastore, files, kubernetes, print, shared_database, value_types};
 use crate::environment;
-use crate::error::{Code, Diagnostic, Verbatim};
+use crate::error::{Code, Diagnostic, VerbatimCommand};
 use crate::host::HostFacts;
 use crate::shell::quote;
 use crate::text::escape_control;
@@ -298,7 +298,7 @@ impl Diagnostic for ConfigErrors {
 
     fn next_step(&self) -> Option<String> {
         let these = if self.problems.len() == 1 { "it" } else { "them" };
-        Some(format!("fix {these}, then check with: {}", Verbatim(&self.check)))
+        Some(format!("fix {these}, then check with: {}", VerbatimCommand(&self.check)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Completes the commands in next steps, so that they work exactly as printed.
 //!
 //! A command in a next step is for this server, and gets the flags that select this server, such as `--data-dir`. The author of a message
-//! wraps any other command in [`Verbatim`]. The words around a command never affect the result.
+//! wraps any other command in [`VerbatimCommand`]. The words around a command never affect the result.
 
 use std::fmt;
 use std::ops::Range;
@@ -23,7 +23,7 @@ pub const VERBS: [&str; 10] = [
     "env",
 ];
 
-/// These two characters enclose [`Verbatim`] text. Unicode reserves them for use inside a program, and [`with_given_flags`] removes them.
+/// These two characters enclose [`VerbatimCommand`] text. Unicode reserves them for use inside a program, and [`with_given_flags`] removes them.
 const VERBATIM_START: char = '\u{fdd0}';
 const VERBATIM_END: char = '\u{fdd1}';
 
@@ -31,18 +31,18 @@ const VERBATIM_END: char = '\u{fdd1}';
 ///
 /// Use it only in text that passes through [`with_given_flags`], such as the next step of a `Diagnostic` or the `next` field of a log line.
 #[derive(Clone, Copy, Debug)]
-pub struct Verbatim<T>(pub T);
+pub struct VerbatimCommand<T>(pub T);
 
-impl<T: fmt::Display> fmt::Display for Verbatim<T> {
+impl<T: fmt::Display> fmt::Display for VerbatimCommand<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{VERBATIM_START}{}{VERBATIM_END}", self.0)
     }
 }
 
-/// Marks a whole next step as [`Verbatim`].
+/// Marks a whole next step as [`VerbatimCommand`].
 #[must_use]
 pub fn verbatim(step: &str) -> String {
-    Verbatim(step).to_string()
+    VerbatimCommand(step).to_string()
 }
 
 /// The flags that this process was given, each with a leading space: those of every command, and the others of `quorate server`.
@@ -61,7 +61,7 @@ pub fn repeat_snapshot_flag(dir: &str) {
     let _ = DIR.set(dir.to_owned());
 }
 
-/// Returns a next step as it is printed: with the flags of this process in each command that is not [`Verbatim`].
+/// Returns a next step as it is printed: with the flags of this process in each command that is not [`VerbatimCommand`].
 #[must_use]
 pub fn with_given_flags(step: &str) -> String {
     let (common, server) = GIVEN.get().map_or(("", ""), |(common, server)| (common.as_str(), server.as_str()));
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn verbatim_text_can_be_nested_and_mixed_with_local_commands() {
-        let relayed = Verbatim(format!("quorate space, {}, quorate env", Verbatim("quorate doctor")));
+        let relayed = VerbatimCommand(format!("quorate space, {}, quorate env", VerbatimCommand("quorate doctor")));
         let step = format!("quorate status, {relayed}, quorate defrag");
         assert_eq!(
             FLAGS.complete(&step),

@@ -9,7 +9,7 @@ mod commands;
 
 pub use code::Code;
 pub use code::Exit;
-pub use commands::{GROUPS, VERBS, Verbatim, repeat_flags, repeat_snapshot_flag, verbatim, with_given_flags};
+pub use commands::{GROUPS, VERBS, VerbatimCommand, repeat_flags, repeat_snapshot_flag, verbatim, with_given_flags};
 
 use std::error::Error;
 use std::fmt::{self, Write as _};

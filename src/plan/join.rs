@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::error::{Code, Verbatim, diagnostic};
+use crate::error::{Code, VerbatimCommand, diagnostic};
 use crate::plan::etcd_version::{changes_passwords, join_obstacle};
 use crate::plan::membership::ListedMember;
 use crate::version::Version;
@@ -50,7 +50,7 @@ diagnostic! { JoinRefusal {
     Self::Timing { setting, cluster, .. } => SettingsDiffer("set {setting}: {cluster} on this server"),
     Self::NameTaken { name, .. } => NodeNameTaken(
         "set another node-name on this server; or, if that server is gone for good, on a server of the cluster: {}",
-        Verbatim(format!("quorate member remove {name}"))
+        VerbatimCommand(format!("quorate member remove {name}"))
     ),
 }}
 

@@ -17,7 +17,7 @@ pub const STOP_CONTROLLERS: &str = "this is Kubernetes data. Stop kube-controlle
     because running controllers can delete restored Pods and PersistentVolumeClaims. After the restore, restart the API servers, and then \
     start the controllers again";
 
-/// The same warning after the data of a stopped server has been replaced.
+/// The warning to stop the controllers, for a stopped server whose data has just been replaced.
 pub const STOP_CONTROLLERS_BEFORE_START: &str = "this is Kubernetes data. Stop kube-controller-manager, kube-scheduler and all \
     operators before you start quorate, because running controllers can delete restored Pods and PersistentVolumeClaims. Then restart \
     the API servers, and start the controllers again";

@@ -5,7 +5,7 @@
 use maud::{Markup, html};
 
 use super::context::AnsweringServer;
-use super::frame::{self, Issue};
+use super::frame::{self, DisplayedProblem};
 use super::words::{count, moment, seconds};
 use crate::api::status::{ServerStatus, Snapshots};
 use crate::error::{Code, in_one_line, with_given_flags};
@@ -23,10 +23,10 @@ const BACKUP_PROBLEMS: [Code; 7] = [
 ];
 
 /// Lists what is wrong with the backups of all `servers`. The first of them is the server that the dashboard talks to.
-pub fn issues(servers: &[AnsweringServer]) -> Vec<Issue> {
+pub fn issues(servers: &[AnsweringServer]) -> Vec<DisplayedProblem> {
     let of_server = |(index, server): (usize, &AnsweringServer)| {
         let ServerStatus { node, snapshots, problems, .. } = &server.status;
-        let elsewhere = |issue: Issue| Issue {
+        let elsewhere = |issue: DisplayedProblem| DisplayedProblem {
             message: on(node, &issue.message),
             next: issue.next.as_deref().map(|next| on(node, next)),
             ..issue
@@ -37,10 +37,10 @@ pub fn issues(servers: &[AnsweringServer]) -> Vec<Issue> {
     servers.iter().enumerate().flat_map(of_server).collect()
 }
 
-fn issues_of(snapshots: &Snapshots, problems: &[Problem]) -> Vec<Issue> {
+fn issues_of(snapshots: &Snapshots, problems: &[Problem]) -> Vec<DisplayedProblem> {
     let reported = problems.iter().filter(|problem| problem.about.is_none() && BACKUP_PROBLEMS.contains(&problem.code));
-    let mut issues: Vec<Issue> = reported.map(Issue::from).collect();
-    let warning = |what: &str, why: Option<&str>, next: &str| Issue {
+    let mut issues: Vec<DisplayedProblem> = reported.map(DisplayedProblem::from).collect();
+    let warning = |what: &str, why: Option<&str>, next: &str| DisplayedProblem {
         class: "attention",
         message: format!("{what}: {}", in_one_line(why.unwrap_or("see the log"))),
         next: Some(with_given_flags(next)),

@@ -149,14 +149,14 @@ pub fn headline(message: &str) -> String {
 
 /// Something that needs the operator's attention: a problem of the status, or a failure that is not a problem yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issue {
+pub struct DisplayedProblem {
     pub class: &'static str,
     pub message: String,
     pub next: Option<String>,
     pub code: Option<Code>,
 }
 
-impl From<&Problem> for Issue {
+impl From<&Problem> for DisplayedProblem {
     fn from(problem: &Problem) -> Self {
         let Problem { code, condition, message, next, .. } = problem.clone();
         Self { class: class(condition), message, next, code: Some(code) }
@@ -164,7 +164,7 @@ impl From<&Problem> for Issue {
 }
 
 /// Lists the issues with their next steps. It is empty if there are none.
-pub fn issues(issues: &[Issue]) -> Markup {
+pub fn issues(issues: &[DisplayedProblem]) -> Markup {
     html! {
         @if !issues.is_empty() {
             section id="problems" {

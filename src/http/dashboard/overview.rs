@@ -10,7 +10,9 @@ use maud::{Markup, html};
 
 use super::backups::{self, UploadSummary};
 use super::context::Dashboard;
-use super::frame::{self, Frame, Issue, Place, class, condition_of, count, grouped, moment, seconds, span, worded};
+use super::frame::{
+    self, DisplayedProblem, Frame, Place, class, condition_of, count, grouped, moment, seconds, span, worded,
+};
 use super::visitors::Visitor;
 use super::{pictures, undo};
 use crate::api::members::MemberRole;
@@ -31,7 +33,7 @@ pub async fn page(State(dashboard): State<Arc<Dashboard>>, Extension(visitor): E
     };
     let now = clock::unix_seconds(clock::now());
     let answering = dashboard.answering_servers(&status).await;
-    let mut issues: Vec<Issue> = status.problems.iter().map(Issue::from).collect();
+    let mut issues: Vec<DisplayedProblem> = status.problems.iter().map(DisplayedProblem::from).collect();
     for issue in backups::issues(&answering) {
         if !issues.contains(&issue) {
             issues.push(issue);
@@ -69,7 +71,7 @@ pub async fn missing(State(dashboard): State<Arc<Dashboard>>, Extension(visitor)
 }
 
 /// The class of the page, and one sentence that says whether all is well.
-fn answer(status: &ServerStatus, issues: &[Issue], has_snapshot: bool) -> (&'static str, String) {
+fn answer(status: &ServerStatus, issues: &[DisplayedProblem], has_snapshot: bool) -> (&'static str, String) {
     let size = status.size;
     match (status.condition(), issues.first()) {
         (_, Some(worst)) => (worst.class, frame::headline(&worst.message)),

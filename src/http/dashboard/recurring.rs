@@ -16,7 +16,7 @@ use super::advice;
 use super::backups::{self, UploadSummary};
 use super::context::Dashboard;
 use super::document::Parameters;
-use super::frame::{self, Frame, Issue, Place, moment, seconds, worded};
+use super::frame::{self, DisplayedProblem, Frame, Place, moment, seconds, worded};
 use super::settings_fields::{DRAFT, FORM, SettingsFields, UnsavedForm};
 use super::settings_form::{
     FormError, SubmittedSettings, WRITE_ONLY, WriteOnlyValues, hours, is_on, saved, with_labels,
@@ -78,7 +78,7 @@ async fn show(dashboard: &Dashboard, visitor: &Visitor, unsaved: Option<&Unsaved
 fn answer(
     status: &ServerStatus,
     settings: &Settings,
-    issues: &[Issue],
+    issues: &[DisplayedProblem],
     uploads: Option<UploadSummary>,
     has_unsaved: bool,
 ) -> Markup {

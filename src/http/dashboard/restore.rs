@@ -114,7 +114,7 @@ async fn plan(
             // A dry run with other inputs is waited for too, because only one can run at a time.
             None => return Ok(RestoreView::moving(restore_plan::testing(&order, &planned.subject))),
             Some(Ok(Outcome::Planned(plan, point))) if is_current => {
-                let confirmation = restore_plan::Confirmation { inputs, plan, point, is_mistyped };
+                let confirmation = restore_plan::RestoreConfirmation { inputs, plan, point, is_mistyped };
                 return Ok(RestoreView::still(confirmation.show(visitor, status, now)));
             }
             Some(Err(report)) if is_current => {

@@ -96,14 +96,14 @@ pub fn failed(status: &ServerStatus, inputs: &PlanInputs, report: &ErrorReport) 
 }
 
 /// A plan that waits for the operator's confirmation.
-pub struct Confirmation<'a> {
+pub struct RestoreConfirmation<'a> {
     pub inputs: &'a PlanInputs,
     pub plan: &'a RestorePlan,
     pub point: &'a RestorePoint,
     pub is_mistyped: bool,
 }
 
-impl Confirmation<'_> {
+impl RestoreConfirmation<'_> {
     pub fn show(&self, visitor: &Visitor, status: &ServerStatus, now: u64) -> Markup {
         let (plan, loss) = (self.plan, self.loss(status, now));
         let question = match &self.point.undone {

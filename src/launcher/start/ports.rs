@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::Config;
-use crate::error::{ErrorReport, Verbatim, diagnostic};
+use crate::error::{ErrorReport, VerbatimCommand, diagnostic};
 use crate::etcd::settings::Addresses;
 use crate::host;
 use crate::log_failure;
@@ -39,7 +39,7 @@ diagnostic! { PortError {
     Self::OfQuorate { option, data_dir, .. } => PortInUseByQuorate(
         "check that server: {}; it may have the only copy of its data. \
         For another server on this machine set another --{option}",
-        Verbatim(format!("quorate status --data-dir {}", quote(data_dir)))
+        VerbatimCommand(format!("quorate status --data-dir {}", quote(data_dir)))
     ),
     Self::Refused { option, .. } => ListenFailed("set another --{option} or --node-ip"),
 }}

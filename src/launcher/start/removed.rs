@@ -12,7 +12,7 @@ use crate::cluster::record::{ClusterRecord, Removal, RemovedBy};
 use crate::cluster::removal::{self, Learned};
 use crate::config::Config;
 use crate::datadir::DataDir;
-use crate::error::{AppError, Code, Diagnostic, ErrorReport, Exit, Verbatim, system_error};
+use crate::error::{AppError, Code, Diagnostic, ErrorReport, Exit, VerbatimCommand, system_error};
 use crate::faults;
 use crate::job::blocking;
 use crate::log_failure;
@@ -89,7 +89,7 @@ impl Diagnostic for RemovedFromCluster {
             let name = if self.removal.is_some() { &self.node } else { &self.member };
             format!(
                 "its data is kept. To let it return: {}, on another server, and start this one again; or {own}",
-                Verbatim(format!("quorate member remove {} --may-return", crate::shell::quote(name)))
+                VerbatimCommand(format!("quorate member remove {} --may-return", crate::shell::quote(name)))
             )
         })
     }

@@ -1,6 +1,6 @@
 //! Why a restore of all servers is refused, or is rolled back.
 
-use crate::error::{Code, ErrorReport, Verbatim, diagnostic, verbatim};
+use crate::error::{Code, ErrorReport, VerbatimCommand, diagnostic, verbatim};
 use crate::text::format_bytes;
 
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ diagnostic! { RestoreRefusal {
         verbatim("restore on one server, with the others stopped: quorate server --cluster-reset --cluster-reset-restore-path=NAME")
     ),
     Self::UnknownNode(_) => MemberNotFound("see their names: quorate member list"),
-    Self::Busy { coordinator, .. } => Busy("wait for it; see {} on {coordinator}", Verbatim("quorate status")),
+    Self::Busy { coordinator, .. } => Busy("wait for it; see {} on {coordinator}", VerbatimCommand("quorate status")),
     Self::NotPrepared { node, report } => (report)(
         { let next = verbatim(report.next.as_deref().unwrap_or("see quorate status"));
         // Without it, two restores would run at once.
@@ -66,7 +66,7 @@ diagnostic! { RestoreRefusal {
     Self::NoRoom { is_alone: true, .. } => NoSpace("see what uses the space (quorate status: old data and snapshots), and make room"),
     Self::NoRoom { node, .. } => NoSpace(
         "see on {node} what uses the space ({}: old data and snapshots), and make room; or restore without it: --exclude {node}",
-        Verbatim("quorate status")
+        VerbatimCommand("quorate status")
     ),
     Self::DataDiffers { .. } => RestoreCheckFailed("run the same version of quorate on all servers, and try again"),
     Self::OutdatedKeepLeases { .. } => RestoreCheckFailed(
@@ -75,7 +75,7 @@ diagnostic! { RestoreRefusal {
     Self::OutdatedNeedHash { .. } => SnapshotUnhashed("restore a snapshot that has a hash, or upgrade all servers first"),
     Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status"),
     Self::OrderedElsewhere { node, operation } => OperationUnknown(
-        "on {node}: {}", Verbatim(format!("quorate etcd snapshot-restore --undo {operation}"))
+        "on {node}: {}", VerbatimCommand(format!("quorate etcd snapshot-restore --undo {operation}"))
     ),
     Self::NotOrderedHere => OperationUnknown(
         verbatim("run this command on the server that ran the restore; quorate status lists the previous data there")

@@ -119,7 +119,7 @@ pub(crate) fn voters(service: &SnapshotService) -> Option<Voters> {
 struct ListingInputs {
     dir: PathBuf,
     base: NamePrefix,
-    /// Of the directory, its manifests, and the cache of the bucket.
+    /// The modification times of the snapshot directory, its manifests, and the cache of the bucket.
     modified: [Option<i128>; 3],
 }
 

@@ -23,13 +23,13 @@ fn kubernetes_survives_restores_on_etcd() {
 }
 
 #[test]
-#[ignore = "make soak runs it"]
+#[ignore = "a second control plane takes a minute; make soak runs it"]
 fn kubernetes_survives_restores_on_sqlite() {
     restores(Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://"), GarbageCollector::KeptRunning);
 }
 
 #[test]
-#[ignore = "make soak runs it"]
+#[ignore = "a second control plane takes a minute; make soak runs it"]
 fn kubernetes_survives_restores_on_postgresql() {
     let Some(database) = Database::start(Kind::Postgres) else { return };
     restores(

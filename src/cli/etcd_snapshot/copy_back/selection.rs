@@ -84,7 +84,7 @@ impl KeySelection {
         prefixes.chain(namespaces).chain(self.all.then(|| self.clone())).collect()
     }
 
-    /// The same options for a shell.
+    /// Returns this selection as command-line options, quoted for a shell.
     pub(super) fn words(&self) -> String {
         let mut words = Vec::from_iter(self.all.then(|| "--all".to_owned()));
         for (flag, values) in
