@@ -56,6 +56,12 @@ struct ShowArgs {
     output: OutputFormat,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot parse the server's response")]
+struct UnreadableResponse(#[source] std::io::Error);
+
+diagnostic!(UnreadableResponse => RequestRefused);
+
 fn show(given: &RawOptions, args: &ShowArgs) -> Result<AppExitCode, AppError> {
     let config = load_config(given, CommandAccess::Read)?;
     let data = DataDir::new(&config.data_dir);
@@ -68,6 +74,11 @@ fn show(given: &RawOptions, args: &ShowArgs) -> Result<AppExitCode, AppError> {
             // The token must be available even if the disk is full or read-only.
             let _ = CopiedTokens::load(&config, &data).record_blocking(&password);
             TokenResponse { token }
+        }
+        Err(ControlError::NoAnswer { source, .. })
+            if source.get_ref().and_then(|why| why.downcast_ref::<serde_json::Error>()).is_some() =>
+        {
+            return Err(UnreadableResponse(source).into());
         }
         Err(error) => return Err(error.into()),
     };
