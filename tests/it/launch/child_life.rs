@@ -417,3 +417,16 @@ fn data_that_etcd_finds_different_from_that_of_the_others_is_to_be_replaced() {
     node.wait_event("data-damaged", &["differs from the other members' data"]);
     node.stop();
 }
+
+/// A storage check that outlived the previous run held the lock, so the server exited in the middle of the restore.
+#[test]
+fn server_restarts_itself_while_a_storage_check_is_running() {
+    let _timed = Timed::start();
+    let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_STORAGE_MS", "1");
+    let mut node = node.env("FAILPOINTS", "server::storage_look=sleep(1500)");
+    node.start_ready();
+    node.access().put("key").unwrap();
+    node.quorate(&["etcd-snapshot", "save", "--wait"]).succeeds();
+    node.quorate(&["etcd", "snapshot-restore", "--name", "latest", "--yes"]).succeeds();
+    node.stop();
+}

@@ -30,10 +30,11 @@ mod startup_log;
 mod tasks;
 
 use std::net::TcpListener;
+use std::time::Duration;
 
 use assemble::{AssembledServer, StartupResult};
 use main_loop::{InProcessRestart, LoopExit};
-use quorate_base::datadir::{DataDir, startup_status};
+use quorate_base::datadir::{DataDir, lock, startup_status};
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
@@ -95,6 +96,7 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
             LoopExit::StartAgain(again) => {
                 let InProcessRestart { config: present, reloader: present_reloader, command } = *again;
                 startup_status::note("restarting the server to switch to different data", None);
+                wait_for_own_lock(&present.data()).await;
                 if let Some(LauncherCommand::TryRestored(operation)) = command {
                     let data = present.data();
                     blocking(move || vote::record_stopped(&data, &operation)).await??;
@@ -102,6 +104,17 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 (config, reloader) = (present, present_reloader);
             }
         }
+    }
+}
+
+/// Waits until the previous run has released the data directory. A storage check that is still running on a blocking
+/// thread holds the lock, and the next run would mistake it for another server.
+async fn wait_for_own_lock(data: &DataDir) {
+    const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    let begun = clock::monotonic();
+    while lock::is_taken(data) && begun.elapsed() < RELEASE_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
