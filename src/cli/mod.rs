@@ -148,6 +148,8 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
     // The SQL datastore child takes etcd's flags, so it bypasses the normal parser.
     if argv.get(1).is_some_and(|verb| verb == SQL_SERVER_ARGS[0]) {
         let arguments: Vec<String> = argv.iter().skip(2).map(|one| one.to_string_lossy().into_owned()).collect();
+        // Without any subscriber, each of the HTTP/2 library's many spans would be offered to the `log` crate.
+        let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::default());
         return child::run(&arguments);
     }
     environment::remember_command(&argv);
