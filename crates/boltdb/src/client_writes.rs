@@ -38,7 +38,7 @@ const AUTH_FIELDS: std::ops::Range<u64> = 1000..1300;
 const KEY_FIELD: u64 = 1;
 /// The prefix of the keys with which a reset, restore or undo tests that etcd accepts writes, before clients are let
 /// in.
-const WRITE_PROBE_PREFIX: &[u8] = b"quorate/gate/";
+pub const WRITE_PROBE_PREFIX: &[u8] = b"quorate/gate/";
 
 /// Checks whether an entry's data is a v2 API request that etcd 3.6 rejects. The only v2 requests that it accepts
 /// publish a member's attributes or the cluster version.

@@ -16,16 +16,20 @@ use hyper::body::Bytes;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::header::{CONTENT_TYPE, TE};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quorate_base::datadir::DataDir;
+use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::durable::{self, PRIVATE_DIR_MODE, WriteError};
 use quorate_base::host::SystemUser;
 use quorate_base::text::escape_control;
+use quorate_plan::client_access::ClientAccess;
 use tokio::net::UnixStream;
 use tonic::{Code, Status};
 
 /// The socket's entry in etcd's `listen-client-urls`.
 pub const LISTEN_URL: &str = "unix://clients:0";
 const FILE_NAME: &str = "clients:0";
+/// The second socket of a SQL datastore, on which it refuses every client that has not logged in. It is in the same
+/// directory.
+pub const LOGIN_FILE_NAME: &str = "login";
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A gRPC message with the `RangeRequest` `{key: "health", serializable: true, count_only: true}`. A serializable read
@@ -55,17 +59,25 @@ pub struct ClientSocket {
     /// and looking it up could block on an unresponsive disk.
     dir: File,
     child_uid: u32,
+    /// Whether the child also listens on [`LOGIN_FILE_NAME`].
+    has_login_socket: bool,
 }
 
 impl ClientSocket {
     /// Creates and opens the socket's directory. Call this before the child is started.
-    pub fn open(data: &DataDir, user: Option<&SystemUser>) -> io::Result<Self> {
+    pub fn open(data: &DataDir, user: Option<&SystemUser>, datastore: Datastore) -> io::Result<Self> {
         prepare_dir(data, user).map_err(io::Error::other)?;
-        Ok(Self { dir: File::open(data.client_socket_dir())?, child_uid: child_uid(user) })
+        Ok(Self {
+            dir: File::open(data.client_socket_dir())?,
+            child_uid: child_uid(user),
+            has_login_socket: !datastore.is_etcd(),
+        })
     }
 
-    pub async fn connect(&self) -> io::Result<UnixStream> {
-        let stream = UnixStream::connect(format!("/proc/self/fd/{}/{FILE_NAME}", self.dir.as_raw_fd())).await?;
+    /// Opens a connection for a client of a URL with this kind of access.
+    pub async fn connect(&self, access: ClientAccess) -> io::Result<UnixStream> {
+        let name = if self.has_login_socket && access == ClientAccess::Password { LOGIN_FILE_NAME } else { FILE_NAME };
+        let stream = UnixStream::connect(format!("/proc/self/fd/{}/{name}", self.dir.as_raw_fd())).await?;
         // etcd's user could replace the socket with a link to a socket that only root may use, such as the control
         // socket.
         if stream.peer_cred()?.uid() != self.child_uid {
@@ -102,7 +114,7 @@ impl AuthProbe {
             self.connection = Some(connection);
             return Ok(status);
         }
-        let stream = TokioIo::new(socket.connect().await?);
+        let stream = TokioIo::new(socket.connect(ClientAccess::Open).await?);
         let (mut connection, driver) = handshake(TokioExecutor::new(), stream).await.map_err(io::Error::other)?;
         // The task ends when `connection` is dropped.
         tokio::spawn(driver);

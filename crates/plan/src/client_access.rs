@@ -42,7 +42,7 @@ impl ClientAccess {
 pub enum ClientRefusal {
     #[error("a restore has not been committed or rolled back yet")]
     RestoreUndecided,
-    #[error("etcd is not ready")]
+    #[error("etcd is not ready, or is still being checked")]
     EtcdNotReady,
     #[error("etcd {found} lets anonymous clients compact the history and revoke leases")]
     OldEtcd { found: EtcdVersion, fixed_in: EtcdVersion },

@@ -63,5 +63,6 @@ pub(crate) mod stage;
 pub mod survey;
 pub mod swap;
 pub(crate) mod undo;
+mod undone;
 pub mod vote;
 pub mod workspace;

@@ -66,7 +66,7 @@ pub fn write_note(dir: &DirHandle, note: &RetiredNote) -> Result<(), DirError> {
     Ok(dir.write_file(NOTE_FILE, &text, durable::PRIVATE_FILE_MODE)?)
 }
 
-fn read_note(dir: &DirHandle) -> Option<RetiredNote> {
+pub(super) fn read_note(dir: &DirHandle) -> Option<RetiredNote> {
     serde_json::from_slice(&dir.read(NOTE_FILE, MAX_RECORD_BYTES).ok()??).ok()
 }
 
@@ -131,7 +131,7 @@ pub fn mark_undone(held: &DirHandle, cluster_id: &str, present: &ClusterRecord) 
 }
 
 /// Opens the `member` directory of retired data. The retired directory may itself be a `member` directory.
-fn open_member_dir(held: &DirHandle) -> Result<DirHandle, DirError> {
+pub(super) fn open_member_dir(held: &DirHandle) -> Result<DirHandle, DirError> {
     held.open_dir(DataDir::MEMBER_NAME)?.map_or_else(|| held.reopen(), Ok)
 }
 

@@ -19,7 +19,7 @@ use quorate_plan::restore::{
 use crate::journal::{JournalUnreadable, OperationKind, RecoveryJournal, fault_point};
 use crate::retired::RetiredNote;
 use crate::workspace::{RecoveryDirs, StagedLocation, SwappedDirs};
-use crate::{retired, workspace};
+use crate::{retired, undone, workspace};
 
 /// The action that error messages name for a step of the swap.
 const SWAP_ACTION: &str = "swap the data at";
@@ -209,7 +209,7 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         // The previous WAL is final by now, because even a restore of all servers has stopped etcd. An undo skips this,
         // because its data contains nothing from the WAL that it replaces.
         let old = if journal.kind == OperationKind::Undo { None } else { workspace::old(data, journal)? };
-        let last = old.and_then(|old| retired::last_entry(&old).unwrap_or_default());
+        let last = old.and_then(|old| undone::end_position(data, &old).unwrap_or_default());
         journal.end_life(last);
         journal.phase = JournalPhase::Committed;
         journal.write(data)?;
@@ -228,9 +228,7 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         };
         let operation = journal.operation.clone();
         retired::write_note(&retired, &RetiredNote { reason: Some(reason), operation, compared_with: None })?;
-        if let (OperationKind::Undo, Some(before)) = (journal.kind, &journal.before)
-            && let Err(error) = retired::mark_undone(&retired, &before.cluster_id, &journal.after)
-        {
+        if let Err(error) = undone::mark(data, &retired, &journal.after) {
             // A damaged WAL in the replaced data must not prevent the commit.
             log_failure!(warn, ErrorReport::of(&error), "cannot count the writes that exist only in the replaced data");
         }

@@ -4,6 +4,7 @@
 //! The process accepts etcd's flags, logs in etcd's format, and exits with its parent. The output of `--version` and
 //! `--help` imitates etcd's, because the launcher parses it.
 
+use std::mem::ManuallyDrop;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -25,6 +26,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+use super::api::connections::ConnectionOrigin;
 use super::api::listener::{serve, serve_socket};
 use super::api::{ApiLimits, ApiServer, LocalMember, peers};
 use super::auth::token::TokenSigner;
@@ -154,7 +156,8 @@ pub fn run(arguments: &[String]) -> ExitCode {
         .enable_all()
         .build()
         .map_err(ChildError::from)
-        .and_then(|runtime| runtime.block_on(Box::pin(serve_until_stopped(flags))));
+        // The runtime must never shut down, because the writer thread would panic if it were still using a timer.
+        .and_then(|runtime| ManuallyDrop::new(runtime).block_on(Box::pin(serve_until_stopped(flags))));
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -238,12 +241,14 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
             tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), port.clone()));
         }
     }
-    for path in &flags.client_sockets {
+    let open_sockets = flags.client_sockets.iter().map(|path| (path, ConnectionOrigin::Relayed));
+    for (path, origin) in open_sockets.chain(flags.login_socket.iter().map(|path| (path, ConnectionOrigin::MustLogIn)))
+    {
         // An earlier run leaves its socket behind.
         durable::remove_file(path)?;
         let listener =
             UnixListener::bind(path).map_err(|source| ChildError::Listen(path.display().to_string(), source))?;
-        tokio::spawn(serve_socket(listener, client_port.clone()));
+        tokio::spawn(serve_socket(listener, origin, client_port.clone()));
     }
     // The launcher waits for this line, which etcd logs when it is ready.
     log(LogLevel::Info, "serving client traffic", &[]);
@@ -312,6 +317,10 @@ async fn open_local_copy(
             let open = move || Engine::open_replica(&member, settings, database, facts);
             let engine = blocking(open).await.map_err(std::io::Error::other)??;
             engine.register().await;
+            if let Err(error) = engine.bump_past_replaced_copy(flags.revision_bump).await {
+                engine.stop().await;
+                return Err(error.into());
+            }
             Ok(engine)
         };
         let why = match opened.await {
@@ -323,6 +332,7 @@ async fn open_local_copy(
                 error.to_string()
             }
             Err(ChildError::Refused(EngineError::Database(error))) if error.is_transient() => error.to_string(),
+            Err(ChildError::Refused(error @ EngineError::TimedOut)) => error.to_string(),
             done => return done,
         };
         log(LogLevel::Warn, "waiting for the database", &[("error", &why)]);

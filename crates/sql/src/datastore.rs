@@ -18,9 +18,10 @@ use rusqlite::{Connection, OpenFlags};
 use crate::auth::table::AuthTable;
 use crate::engine::export;
 use crate::import::{ImportError, import};
+use crate::lost_writes::{self, DataVersion, LaterWrites};
 use crate::store::{StoreError, StoreIdentity};
-use crate::wal_integrity::check;
 use crate::wal_integrity::check::{SqliteFiles, WalMismatch};
+use crate::wal_integrity::{check, session};
 
 /// The name of the temporary directory to which a SQLite file and its write-ahead log are copied.
 const COPY_DIR: &str = "at-rest";
@@ -123,13 +124,44 @@ pub fn is_auth_enabled_in_sqlite(data: &DataDir) -> Option<bool> {
     AuthTable::load(&file.connection).ok().map(|table| table.is_enabled)
 }
 
-/// Returns the newest revision in the SQLite file in `member`, or `None` if it cannot be read. The write-ahead log is
-/// ignored, although it may contain newer revisions.
+/// Returns the version of the data in the directory `member`, or `None` if it has no SQLite file. No server may be
+/// running on the directory.
+pub fn data_version(data: &DataDir, member: &DirHandle) -> Result<Option<DataVersion>, DatastoreError> {
+    let Some(file) = OfflineSqlite::open(data, member)? else { return Ok(None) };
+    Ok(Some(DataVersion::read(&file.connection).map_err(|source| read_error(member, source))?))
+}
+
+/// Returns the writes in the SQLite file in `member` after the version `earlier`, or since the file was created. No
+/// server may be running on the directory.
+#[must_use]
+pub fn writes_after(data: &DataDir, member: &DirHandle, earlier: Option<DataVersion>) -> LaterWrites {
+    let Ok(Some(file)) = OfflineSqlite::open(data, member) else { return LaterWrites::Uncounted };
+    let counted = match earlier {
+        Some(earlier) => lost_writes::since(&file.connection, earlier),
+        None => lost_writes::since_origin(&file.connection),
+    };
+    counted.unwrap_or(LaterWrites::Uncounted)
+}
+
+/// Returns the newest revision in the SQLite file in `member` and its write-ahead log, or `None` if it cannot be read.
 #[must_use]
 pub fn sqlite_revision(member: &DirHandle) -> Option<i64> {
     let file = member.file(SQLITE_FILE).ok()??;
-    let newest = "SELECT rev FROM log ORDER BY id DESC LIMIT 1";
-    open_immutable(&file).ok()?.query_row(newest, [], |row| row.get(0)).ok()
+    let newest = |connection: rusqlite::Result<Connection>| {
+        connection.ok()?.query_row("SELECT rev FROM log ORDER BY id DESC LIMIT 1", [], |row| row.get(0)).ok()
+    };
+    let has_log = member.stat(SQLITE_WAL_FILE).ok().flatten().is_some_and(|log| log.is_file() && log.len() > 0);
+    newest(open_immutable(&file)).max(has_log.then(|| newest(open_with_log(&file))).flatten())
+}
+
+/// Opens a database and its write-ahead log read-only. In exclusive mode, SQLite keeps the index of the log in memory
+/// (sqlite.org/wal.html, "Use of WAL Without Shared-Memory"), and `unix-none` takes no locks.
+fn open_with_log(file: &File) -> rusqlite::Result<Connection> {
+    let uri = format!("file:/proc/self/fd/{}?vfs=unix-none", file.as_raw_fd());
+    let connection = Connection::open_with_flags(uri, OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI)?;
+    session::keep_wal(&connection, true)?;
+    connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE")?;
+    Ok(connection)
 }
 
 /// Opens a database read-only, without locking it or creating files next to it (sqlite.org/uri.html, `immutable`). No
@@ -152,7 +184,12 @@ pub fn convert_to_sqlite(member: &Path, membership: &InitialMembership, name: &s
     let snap = member.join("snap");
     let database = durable::open_read_write(&snap.join("db"))?;
     let member_id = membership.named(name).map_or(0, |own| own.id);
-    import(&database, member, StoreIdentity { cluster_id: membership.cluster_id, member_id }, |_| Ok(()))?;
+    import(
+        &database,
+        member,
+        StoreIdentity { cluster_id: membership.cluster_id, member_id },
+        lost_writes::record_origin,
+    )?;
     durable::remove_dir_all(&snap)?;
     durable::remove_dir_all(&member.join("wal"))?;
     Ok(durable::sync_dirs(&[member])?)

@@ -52,6 +52,8 @@ const FLAGS: &[(&str, FlagSupport)] = &[
     (SHARED_DATASTORE_FILE, Used),
     (BUMP_REVISION_TO, Used),
     (LOGIN_KEY_FILE, Used),
+    (LOGIN_SOCKET, Used),
+    (REVISION_BUMP, Used),
     ("log-level", Used),
     ("heartbeat-interval", Used),
     ("election-timeout", Used),
@@ -99,6 +101,11 @@ pub const SHARED_DATASTORE_FILE: &str = "shared-datastore-file";
 pub const BUMP_REVISION_TO: &str = "bump-revision-to";
 /// The flag that names the file with the key that signs login tokens. etcd does not have this flag.
 pub const LOGIN_KEY_FILE: &str = "login-key-file";
+/// The flag that names a Unix socket on which every client must log in, even while authentication is disabled. etcd
+/// does not have this flag.
+pub const LOGIN_SOCKET: &str = "login-socket";
+/// The flag that passes on `cluster-reset-bump-revision`. etcd does not have this flag.
+pub const REVISION_BUMP: &str = "revision-bump";
 
 /// The scheme of a listen URL for a Unix socket. As in etcd, the rest of the URL is the socket's path.
 const UNIX_SCHEME: &str = "unix://";
@@ -167,6 +174,10 @@ pub(crate) struct ServerFlags {
     pub bump_revision_to: i64,
     /// The value of [`LOGIN_KEY_FILE`].
     pub login_key: Option<PathBuf>,
+    /// The value of [`LOGIN_SOCKET`].
+    pub login_socket: Option<PathBuf>,
+    /// The value of [`REVISION_BUMP`].
+    pub revision_bump: Option<u64>,
     pub log_level: LogLevel,
     /// The value of `heartbeat-interval`. It only affects the minimum lease TTL.
     pub heartbeat: Duration,
@@ -291,6 +302,8 @@ impl ServerFlags {
             snapshot_count: given.parsed("snapshot-count", 10_000)?,
             bump_revision_to: given.parsed(BUMP_REVISION_TO, 0)?,
             login_key: file(LOGIN_KEY_FILE),
+            login_socket: file(LOGIN_SOCKET),
+            revision_bump: given.non_empty(REVISION_BUMP).map(|_| given.parsed(REVISION_BUMP, 0)).transpose()?,
             log_level: LogLevel::parse(given.non_empty("log-level").unwrap_or("info"))
                 .ok_or_else(|| given.invalid_value("log-level", "unknown level"))?,
             heartbeat,

@@ -35,6 +35,7 @@ pub mod flags;
 mod import;
 pub mod kine;
 mod log;
+pub mod lost_writes;
 pub mod remote;
 #[cfg(test)]
 mod simulation;

@@ -212,7 +212,7 @@ fn all_methods() -> Vec<String> {
 fn call_anonymously(server: &Peer, method: &str) -> String {
     // Where a request is invalid without a key, it has the key `k`.
     let message: &[u8] = match method.rsplit('/').next().unwrap() {
-        "Range" | "Put" | "DeleteRange" | "Unlock" => b"\x0a\x01k",
+        "Range" | "RangeStream" | "Put" | "DeleteRange" | "Unlock" => b"\x0a\x01k",
         "Txn" => b"\x0a\x03\x1a\x01k",
         "Proclaim" | "Resign" => b"\x0a\x03\x12\x01k",
         _ => b"",
@@ -333,9 +333,8 @@ fn a_released_version_never_serves_data_with_users() {
     start_all(std::slice::from_mut(&mut new));
     start_released(&mut old, &released);
     eventually("both servers", || (new.access().members()?.len() == 2).then_some(()));
-    // By default, etcdctl may pick either server, and the released one does not implement roles.
-    let access = new.access();
-    let only_new = format!("--endpoints=https://{}:{}", access.host, access.port);
+    // The released server does not implement roles.
+    let only_new = new.own_endpoint();
     assert_refused(&etcdctl(&new, &[&only_new, "role", "add", "app"]), "earlier version of quorate is running on n2");
     old.stop();
     eventually("one server", || (new.access().members()?.len() == 1).then_some(()));

@@ -39,7 +39,7 @@ fn wait_until_healthy(node: &Node) {
 }
 
 /// Ends a sleeping session of the test when it is dropped, also after a failed assertion.
-struct Sleeper<'a>(&'a Database);
+pub struct Sleeper<'a>(pub &'a Database);
 
 impl Drop for Sleeper<'_> {
     fn drop(&mut self) {
@@ -103,11 +103,7 @@ fn missing_synchronous_standby_is_named_and_connections_do_not_pile_up() {
     node.start_ready();
     let writer = Writer::start(vec![node.access()], 21);
     writer.wait_for_more(10);
-    let require_standby = |name: &str| {
-        database.execute("postgres", &format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'"));
-        database.execute("postgres", "SELECT pg_reload_conf()");
-    };
-    require_standby("absent");
+    database.require_standby(true);
     node.hint(ErrorCode::EtcdNotServing, "start the standby");
     let acknowledged = writer.acknowledged();
     for _ in 0..20 {
@@ -115,7 +111,7 @@ fn missing_synchronous_standby_is_named_and_connections_do_not_pile_up() {
         assert!(count_sessions(&database) <= 4);
     }
     assert_eq!(writer.acknowledged(), acknowledged, "a write was acknowledged without the standby");
-    require_standby("");
+    database.require_standby(false);
     writer.wait_for_more(10);
     wait_until_healthy(&node);
     writer.stop().verify(&node.access());

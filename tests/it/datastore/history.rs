@@ -21,13 +21,14 @@ on_newest! {
 }
 
 #[track_caller]
-fn stops_because_the_database_went_back(node: &mut Node) {
+pub fn stops_because_the_database_went_back(node: &mut Node) {
     assert_eq!(node.wait_end().code(), Some(4), "{}", node.log());
     assert!(node.log_since_start().contains("code: database-went-back"), "{}", node.log());
+    assert!(!node.log().contains("panicked"), "{}", node.log());
 }
 
-fn value(node: &Node, key: &str) -> String {
-    node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
+pub fn value(node: &Node, key: &str) -> String {
+    node.etcdctl(&["get", key, "--print-value-only", &node.own_endpoint()]).trim().to_owned()
 }
 
 /// After an asynchronous failover, another server reuses the sequence numbers of the entries that were lost.
@@ -281,29 +282,6 @@ fn missing_or_damaged_copy_is_fetched_again() {
     assert!(!node.log().contains("event=access-closed"), "{}", node.log());
     eventually("no problem", || node.status_json()["healthy"].as_bool().filter(|healthy| *healthy));
     node.stop();
-}
-
-#[test]
-fn copies_that_differ_are_reported_and_replaced() {
-    let _timed = Timed::start();
-    let Some(database) = Database::start(Kind::Postgres) else { return };
-    let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
-    nodes[0].start_ready();
-    nodes[0].access().put_value("owner", "right").unwrap();
-    nodes[1].start_ready();
-    nodes[1].stop();
-    let copy = rusqlite::Connection::open(nodes[1].etcd_dir().join("member/state.db")).unwrap();
-    assert_eq!(copy.execute("UPDATE log SET value = ?1 WHERE key = ?2", [b"wrong", b"owner"]), Ok(1));
-    drop(copy);
-    nodes[1].start_ready();
-
-    nodes[0].hint(ErrorCode::CopiesDiffer, "--rejoin");
-    assert!(nodes[0].http_get("/metrics").unwrap().1.contains("\nquorate_copies_differ 1"));
-    nodes[1].follow(ErrorCode::CopiesDiffer, "--rejoin");
-    assert_eq!(eventually("a read", || nodes[1].is_serving().then(|| value(&nodes[1], "owner"))), "right");
-    nodes[0].wait_resolved(ErrorCode::CopiesDiffer);
-    assert_eq!(nodes[1].retire().len(), 1);
-    nodes.iter_mut().for_each(Node::stop);
 }
 
 #[test]

@@ -217,6 +217,32 @@ impl Database {
         standby
     }
 
+    /// Makes each commit wait for a standby, or stops that.
+    pub fn require_standby(&self, is_required: bool) {
+        if self.kind.is_postgres() {
+            let names = if is_required { "*" } else { "" };
+            self.execute("postgres", &format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
+            self.execute("postgres", "SELECT pg_reload_conf()");
+            return;
+        }
+        // The plugin is built into MariaDB. It may also have been loaded by an earlier call.
+        self.try_execute("mysql", "INSTALL PLUGIN rpl_semi_sync_source SONAME 'semisync_source.so'");
+        let role = if self.kind == Kind::Mysql { "source" } else { "master" };
+        self.execute("mysql", &format!("SET GLOBAL rpl_semi_sync_{role}_timeout = 3600000"));
+        self.execute("mysql", &format!("SET GLOBAL rpl_semi_sync_{role}_enabled = {is_required}"));
+    }
+
+    /// Starts a standby like [`Self::standby`], and returns once every commit waits for it.
+    pub fn synchronous_standby(&self, port: u16) -> Self {
+        let standby = self.standby(port);
+        // The standby has copied the primary's settings, and could not commit with them after its promotion.
+        standby.require_standby(false);
+        self.require_standby(true);
+        let state = || self.execute("postgres", "SELECT sync_state FROM pg_stat_replication");
+        eventually("a synchronous standby", || (state() == "sync").then_some(()));
+        standby
+    }
+
     /// Promotes this standby to primary.
     pub fn promote(&self) {
         self.execute("postgres", "SELECT pg_promote()");

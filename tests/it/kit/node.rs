@@ -508,6 +508,12 @@ impl Node {
         run().succeeds().to_owned()
     }
 
+    /// Returns the flag that keeps etcdctl on this server. By default, it may pick any server of the cluster.
+    pub fn own_endpoint(&self) -> String {
+        let access = self.access();
+        format!("--endpoints=https://{}:{}", access.host, access.port)
+    }
+
     /// Removes a member with etcdctl, without telling quorate. It retries because etcd rejects a removal for five
     /// seconds after a join, and it checks the member list in case a response was lost.
     pub fn remove_with_etcdctl(&self, id: &str) {

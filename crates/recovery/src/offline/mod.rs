@@ -189,11 +189,12 @@ async fn check_shared_database(
     options: &RecoveryOptions,
 ) -> Result<(), AppError> {
     match (binary::datastore(config, data).is_shared(), kind) {
-        (true, OperationKind::Reset) => shared_database::check_reset(config, data, options).await,
-        (true, OperationKind::Undo) => shared_database::check_undo(config, data, options).map(drop),
-        (true, OperationKind::Migration) => shared_database::prepare_to_leave(config, data, options).await,
-        _ => Ok(()),
+        (true, OperationKind::Reset) => shared_database::check_reset(config, data, options).await?,
+        (true, OperationKind::Undo) => drop(shared_database::check_undo(config, data, options)?),
+        (true, OperationKind::Migration) => shared_database::prepare_to_leave(config, data, options).await?,
+        _ => return Ok(()),
     }
+    shared_database::check_intact(data, options).await
 }
 
 /// Makes the checks that a dry run and a real run share, and returns the other servers' responses.

@@ -49,22 +49,20 @@ pub(crate) async fn accept_database(
     let seen = revision_in_use(data).max(retired);
     let replaced = async {
         let old = local_copy::read_history(&member).ok();
-        let seen = old.as_ref().map_or(seen, |old| old.revision.max(seen));
+        let seen = old.as_ref().map_or(seen, |old| old.version.revision.max(seen));
         // Until the two copies have been compared, assume that the old copy has writes that the database lacks.
         let kept = has_copy
             .then(|| set_aside::move_aside(&member, database.datastore(), CopyVerdict::Ahead(0)))
             .transpose()?;
         catch_up(config, data, &database).await?;
         let new = local_copy::read_history(&member)?;
-        let verdict = old.map_or(CopyVerdict::Damaged, |old| new.judge(&old));
-        if let Some(kept) = kept.filter(|_| verdict != CopyVerdict::Unrelated) {
-            set_aside::record_verdict(&kept, verdict)?;
-        }
+        let verdict = kept.map(|kept| local_copy::judge_replaced(&member, &kept, old.as_ref())).transpose()?;
+        let verdict = verdict.unwrap_or(CopyVerdict::Damaged);
         match verdict {
             CopyVerdict::Unrelated => report.notes.push(RESTART_WATCHERS_WARNING.into()),
-            CopyVerdict::Contained if seen <= new.revision => {}
+            CopyVerdict::Contained if seen <= new.version.revision => {}
             _ => {
-                let bump = RevisionBump::choose(config.revision_bump(), seen.max(new.revision), clock::now());
+                let bump = RevisionBump::choose(config.revision_bump(), seen.max(new.version.revision), clock::now());
                 report.notes.push(bump_revision(&member, &database, bump).await?);
             }
         }

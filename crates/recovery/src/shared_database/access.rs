@@ -191,10 +191,20 @@ pub(super) async fn open_own_copy(
     database: &DatabaseHandle,
 ) -> Result<Option<Engine>, SharedAccessError> {
     let (member, peer_urls) = (config.data().etcd_member(), [ListenAddresses::peer_url(config)]);
-    if !local_copy::ensure(database, CopySpec { member: &member, name, peer_urls: &peer_urls }).await? {
-        return Ok(None);
+    let open = async || {
+        if !local_copy::ensure(database, CopySpec { member: &member, name, peer_urls: &peer_urls }).await? {
+            return Ok(None);
+        }
+        open_copy(&member, database).await.map(Some)
+    };
+    match Box::pin(open()).await {
+        // A damaged copy must not prevent a restore.
+        Err(SharedAccessError::Read(EngineError::Store(error))) if error.is_damaged() => {
+            quorate_sql::remote::set_aside::mark_damaged(&member)?;
+            Box::pin(open()).await
+        }
+        opened => opened,
     }
-    open_copy(&member, database).await.map(Some)
 }
 
 /// Brings this server's copy up to date.

@@ -1,8 +1,11 @@
 //! Checks that stop a reset, restore, undo or migration from discarding what other servers have written to a shared
 //! database. If the local copy and the database disagree, the errors list the operator's options.
 
+use std::path::{Path, PathBuf};
+
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::job::blocking;
 use quorate_base::{log_failure, shell};
 use quorate_config::Config;
 use quorate_etcd::cluster::last_refusal;
@@ -49,6 +52,8 @@ pub(super) enum SharedRefusal {
          discard its later writes. Nothing was changed"
     )]
     AlreadyRecovered,
+    #[error("the data in {} is damaged, and all servers would get that damage. Nothing was changed", .0.display())]
+    Damaged(PathBuf, #[source] StoreError),
     #[error("the shared database is empty, so there is no data to accept. Nothing was changed")]
     Empty(CliInvocation),
     #[error("other servers are still using the shared database, and their data would diverge from this server's data: {}", .0)]
@@ -80,6 +85,9 @@ diagnostic! { SharedRefusal {
     Self::AlreadyRecovered => NewerDataElsewhere(
         "start this server, which then loads the database's data: {}. To replace that data anyway, add --force",
         service("start")
+    ),
+    Self::Damaged(..) => DatabaseDamaged(
+        "use the copy on another server, or restore a backup. To use this data anyway, add --force"
     ),
     Self::Empty(invocation) => DatastoreUnfit(
         "check datastore-endpoint. To fill the database with this server's data: {}", invocation.server("--cluster-reset")
@@ -156,9 +164,9 @@ pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &Recov
     local_copy::check_single_primary(&*database).await?;
     let Some(cluster) = cluster_id_in(&database).await?.filter(|_| !options.force) else { return Ok(()) };
     let standing = match local_copy::read_history(&member) {
-        Ok(copy) => {
-            local_copy::relation(&mut *database.tables(), cluster, &copy).await.map_err(SharedAccessError::from)?
-        }
+        Ok(copy) => local_copy::relation(&mut *database.tables(), cluster, &member, &copy)
+            .await
+            .map_err(SharedAccessError::from)?,
         // Only a dry run gets here while the server is running, and a running server's copy always agrees with the
         // database.
         Err(StoreError::Missing(_) | StoreError::InUse(_)) => CopyRelation::Contained,
@@ -170,6 +178,27 @@ pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &Recov
         CopyRelation::Contained => Err(SharedRefusal::NothingToReset(config.invocation.clone()).into()),
         CopyRelation::Diverged => Err(SharedRefusal::Diverged(config.invocation.clone()).into()),
     }
+}
+
+/// Fails if the copy that an operation is about to publish does not match its checksum, unless `--force` was given.
+/// That is the retired copy for an undo, and otherwise the copy in use.
+pub(crate) async fn check_intact(data: &DataDir, options: &RecoveryOptions) -> Result<(), AppError> {
+    let member = if options.action.is_undo() {
+        let Some((_, held)) = retired::find(data, options.action.undo_target())? else { return Ok(()) };
+        held.member()?.path().to_path_buf()
+    } else {
+        data.etcd_member()
+    };
+    let damage = |member: &Path| local_copy::verify(member).err().filter(StoreError::is_damaged);
+    let Some(refusal) = blocking(move || damage(&member).map(|error| SharedRefusal::Damaged(member, error))).await?
+    else {
+        return Ok(());
+    };
+    if !options.force {
+        return Err(refusal.into());
+    }
+    tracing::warn!("the data does not match its checksum, but --force was given");
+    Ok(())
 }
 
 /// Returns whether an undo would go back to a copy that is not part of the database's history. Such an undo fails

@@ -30,7 +30,7 @@ use super::access::{
     open_copy,
 };
 use crate::retired::MissingWrites;
-use crate::{export, retired};
+use crate::{export, retired, undone};
 
 /// How many attempts are made to fetch the other servers' latest writes before the operation continues without them.
 const MAX_CATCH_UP_TRIES: u32 = 3;
@@ -145,9 +145,11 @@ pub(crate) async fn begin_replacing(
 /// aside. That copy is the data that a reset is meant to keep, and an undo would mistake it for the newest retired
 /// data.
 async fn is_only_behind(data: &DataDir, database: &DatabaseHandle, cluster: u64) -> Result<bool, SharedAccessError> {
-    match local_copy::read_history(&data.etcd_member()) {
+    let member = data.etcd_member();
+    match local_copy::read_history(&member) {
         Ok(own) => {
-            Ok(local_copy::relation(&mut *database.clone().tables(), cluster, &own).await? == CopyRelation::Contained)
+            let relation = local_copy::relation(&mut *database.clone().tables(), cluster, &member, &own).await?;
+            Ok(relation == CopyRelation::Contained)
         }
         Err(error) => Ok(matches!(error, StoreError::Missing(_))),
     }
@@ -362,12 +364,17 @@ impl ImagePublisher<'_> {
         } else {
             locked?;
         }
-        let mut previous = previous.and_then(|member| local_copy::read_history(&member).ok());
+        let member = previous;
+        let mut previous = member.as_ref().and_then(|member| local_copy::read_history(member).ok());
         if self.intent.is_diverged {
-            if let Some(CopyVerdict::Ahead(writes)) = previous.take().map(|previous| self.present.judge(&previous)) {
+            let (lineage, cluster) = (&self.present.lineage, self.present.cluster);
+            let judge = |(member, previous): (PathBuf, _)| local_copy::judge(lineage, cluster, &member, &previous);
+            if let Some(CopyVerdict::Ahead(writes)) = member.zip(previous.take()).map(judge) {
                 retired::mark_newest(self.data, MissingWrites { writes })?;
             }
             previous = Some(self.present.clone());
+        } else if previous.is_some() {
+            undone::mark_newest_again(self.data)?;
         }
         let same_data_as = previous.as_ref().filter(|_| self.intent.keeps_data).map(|previous| previous.position);
         let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_default();
@@ -378,9 +385,9 @@ impl ImagePublisher<'_> {
         let superseded = tables.newest().await?;
         let kept_there = image::manifest(tables, superseded.seq).await?.and_then(|manifest| manifest.same_data_as);
         if kept_there.is_some_and(|kept| lineage.contains(kept) == Some(true)) {
-            lineage.add(superseded, self.present.revision);
+            lineage.add(superseded, self.present.version);
         }
-        lineage.add(uploaded.manifest.position, self.present.revision);
+        lineage.add(uploaded.manifest.position, self.present.version);
         (uploaded.manifest.lineage, uploaded.manifest.same_data_as) = (lineage, same_data_as);
         self.intent.sent = Some(uploaded.manifest.clone());
         ReplacementIntent { sent: self.intent.sent.clone(), ..ReplacementIntent::read(self.data).unwrap_or_default() }

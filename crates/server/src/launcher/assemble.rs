@@ -14,7 +14,7 @@ use quorate_etcd::child::process;
 use quorate_etcd::child::process::ProcessSpawner;
 use quorate_etcd::child::supervisor::Supervisor;
 use quorate_etcd::settings::{EtcdFlag, MemberStartOptions, StartMode, settings};
-use quorate_etcd::{data_state, log_line};
+use quorate_etcd::{binary, client_socket, data_state, log_line};
 use quorate_pki::CertificateExpiry;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
@@ -199,7 +199,7 @@ fn create_relay(config: &Config, data: &DataDir) -> Result<Option<ClientRelay>, 
     if config.client_urls.is_empty() {
         return Ok(None);
     }
-    ClientRelay::new(config, data, ports::bind_client_urls(config)?).map(Some)
+    ClientRelay::new(config, data, binary::datastore(config, data), ports::bind_client_urls(config)?).map(Some)
 }
 
 /// Returns two commands for etcd: the command for this start, and the command to restart etcd with once the cluster has
@@ -217,9 +217,13 @@ fn build_launch_specs(
         let _ = quorate_pki::login_key::write(data);
         format!("--{}={}", flags::LOGIN_KEY_FILE, data.login_key().display())
     });
+    let login_socket = (!binary.datastore.is_etcd() && !config.client_urls.is_empty())
+        .then(|| format!("--{}={}", flags::LOGIN_SOCKET, client_socket::LOGIN_FILE_NAME));
+    let bump = config.revision_bump().filter(|_| shared.is_some()).map(|by| format!("--{}={by}", flags::REVISION_BUMP));
+    let sql_flags: Vec<String> = [shared, login_key, login_socket, bump].into_iter().flatten().collect();
     let flags = |identity: &MemberStartOptions| {
         let all = settings(config, data, identity, binary.version);
-        all.iter().map(EtcdFlag::flag).chain(shared.clone()).chain(login_key.clone()).collect::<Vec<String>>()
+        all.iter().map(EtcdFlag::flag).chain(sql_flags.clone()).collect::<Vec<String>>()
     };
     let launch = LaunchSpec {
         program: binary.checked.clone(),

@@ -139,7 +139,8 @@ impl Launcher {
                 }
                 Ok(()) = self.incarnation.changed() => {
                     let is_outdated = *self.incarnation.borrow_and_update() == IncarnationState::Outdated;
-                    if is_outdated { self.start_again() } else { ShutdownAction::None }
+                    let reason = "the other servers have newer data, or this server's data is a copy or differs from theirs";
+                    if is_outdated { self.start_again(reason) } else { ShutdownAction::None }
                 }
                 Some(command) = self.commands.recv() => match command {
                     LauncherCommand::End(failure) => self.fail((*failure).into()),
@@ -152,8 +153,13 @@ impl Launcher {
                         ShutdownAction::None
                     }
                     command => {
+                        let is_requested = command == LauncherCommand::Restart;
                         self.command = Some(command);
-                        self.start_again()
+                        self.start_again(if is_requested {
+                            "a restart was requested"
+                        } else {
+                            "a restore of all servers is switching this server's data"
+                        })
                     }
                 },
                 Ok(()) = self.storage.changed() => {
@@ -204,7 +210,10 @@ impl Launcher {
 
     /// Begins a clean shutdown, after which the server starts again. This is used when the local data has to be
     /// replaced, and for a requested restart.
-    fn start_again(&mut self) -> ShutdownAction {
+    fn start_again(&mut self, reason: &str) -> ShutdownAction {
+        if !self.stop.has_begun() {
+            tracing::info!("stopping etcd to restart the server, because {reason}");
+        }
         // Keep the flag if a second reason to restart arrives, but do not set it if a signal has already begun the
         // shutdown.
         self.starts_again |= !self.stop.has_begun();
@@ -305,12 +314,14 @@ impl Launcher {
                     log_failure!(error, report, "cannot write the cluster record");
                 }
             }
-            EffectOutcome::DataExamined(None) => return self.start_again(),
+            EffectOutcome::DataExamined(None) => return self.start_again("this server's data is outdated or damaged"),
             EffectOutcome::DataExamined(Some(failure)) => {
                 self.failure.get_or_insert((*failure).into());
                 return self.stop.handle_event(ShutdownEvent::Failure);
             }
-            EffectOutcome::MemberRemoved(why) if why.may_join_again() => return self.start_again(),
+            EffectOutcome::MemberRemoved(why) if why.may_join_again() => {
+                return self.start_again("this member was removed, and has to join again");
+            }
             EffectOutcome::MemberRemoved(why) => return self.fail((*why).into()),
             EffectOutcome::ConfigRead(read) => self.on_config_read(*read),
             EffectOutcome::Lost(why) => return self.fail(system_error("run a background thread")(why).into()),

@@ -29,7 +29,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ),
     (
         "starting-again",
-        "The local data no longer belongs to the cluster. The server has stopped etcd and is restarting in order to rejoin.",
+        "The server has stopped etcd and is restarting, for example to rejoin the cluster. An earlier line gives the reason.",
     ),
     (
         "writes-kept",

@@ -49,6 +49,11 @@ impl UrlAdmission {
         Self { access, latest: watch::Sender::new(latest), refusals: watch::Sender::new(()), check_now: Notify::new() }
     }
 
+    #[must_use]
+    pub const fn access(&self) -> ClientAccess {
+        self.access
+    }
+
     /// Returns the reason why the URLs are not being served, or `None` if they are.
     #[must_use]
     pub fn refusal(&self) -> Option<ClientRefusal> {

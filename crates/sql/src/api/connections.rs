@@ -30,6 +30,8 @@ pub enum ConnectionOrigin {
     Client(Bytes),
     /// A client without a certificate, which the launcher has relayed to the Unix socket.
     Relayed,
+    /// A client that the launcher has relayed from a password URL.
+    MustLogIn,
     /// A client on a TCP listener without TLS. The launcher never configures such a listener for clients.
     Plaintext,
 }
@@ -65,7 +67,7 @@ impl ConnectionOrigin {
     pub fn common_name(&self) -> Option<&Bytes> {
         match self {
             Self::Cluster(name) | Self::Client(name) => Some(name).filter(|name| !name.is_empty()),
-            Self::Relayed | Self::Plaintext => None,
+            Self::Relayed | Self::MustLogIn | Self::Plaintext => None,
         }
     }
 }

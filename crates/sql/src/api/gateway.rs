@@ -338,8 +338,9 @@ fn stream_routes(api: &ApiServer, most: usize) -> Vec<(&'static str, MethodRoute
         let api = api.clone();
         post(move |Extension(reservation): Extension<CallReservation>, headers: HeaderMap, body: Body| async move {
             let decoder = RequestDecoder::new(&api, "WatchRequest", reservation);
-            let (caller, requests) = api.open(gateway_request(&headers, request_stream(decoder, body, most)));
-            streaming_response("WatchResponse", api.serve_watches(caller, requests)).await
+            let credentials = Credentials::of(&gateway_request(&headers, ()));
+            streaming_response("WatchResponse", api.serve_watches(credentials, request_stream(decoder, body, most)))
+                .await
         })
     };
     let keep_alive = {

@@ -1,17 +1,19 @@
 //! Implements etcd's `KV` service.
 
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ApiServer;
 use super::proto::kv_server::Kv;
 use super::proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use crate::auth::access::Caller;
 use crate::engine::error::EngineError;
 use crate::engine::response_budget::BudgetedResponse;
-use crate::engine::validation;
+use crate::engine::{range, validation};
 
 /// Attaches the permit of a large response as an extension, so that `routes` can hold it until the response is sent.
 fn with_permit<T>(budgeted: BudgetedResponse<T>) -> Response<T> {
@@ -52,10 +54,27 @@ impl ApiServer {
 
 #[async_trait]
 impl Kv for ApiServer {
+    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (caller, request) = self.open(request);
         validation::range(&request)?;
         Ok(with_permit(self.engine.range_as(&caller, &request).await?))
+    }
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let (caller, request) = self.open(request);
+        validation::range(&request)?;
+        // The texts are etcd's (`checkRangeStreamRequest` in `v3rpc/key.go`).
+        if !range::is_in_key_order(&request) {
+            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+        }
+        if range::is_filtered(&request) {
+            return Err(Status::unimplemented("RangeStream does not support revision filters"));
+        }
+        let chunks = self.engine.range_stream(&caller, request).await?;
+        let responses = chunks.map(|chunk| Ok(RangeStreamResponse { range_response: Some(chunk?) }));
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -63,7 +82,7 @@ impl Kv for ApiServer {
         self.check_space(&caller, validation::put_cost(&request)).await?;
         validation::put(&request)?;
         self.check_size(&request)?;
-        Ok(Response::new(self.engine.put(&caller, request).await?))
+        Ok(with_permit(self.engine.put(&caller, request).await?))
     }
 
     async fn delete_range(

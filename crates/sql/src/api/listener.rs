@@ -18,6 +18,8 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use super::connections::{ConnectionLimits, ConnectionOrigin, EvictionQueue};
+use super::credentials;
+use super::legacy_authority::AuthorityFilter;
 use crate::log::{LogLevel, log};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,10 +134,14 @@ impl ServerPort {
     async fn serve_http(&self, Connection { stream, origin }: Connection) {
         let router = TowerToHyperService::new(self.router.clone());
         let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            if matches!(origin, ConnectionOrigin::MustLogIn) {
+                credentials::require_login(request.headers_mut());
+            }
             request.extensions_mut().insert(origin.clone());
             router.call(request)
         });
-        let mut serving = std::pin::pin!(self.http.serve_connection(TokioIo::new(stream), service));
+        let mut serving =
+            std::pin::pin!(self.http.serve_connection(TokioIo::new(AuthorityFilter::new(stream)), service));
         let mut is_draining = self.is_draining.subscribe();
         // A client's error only ends its own connection.
         tokio::select! {
@@ -169,10 +175,9 @@ pub async fn serve(listener: TcpListener, tls: Option<Arc<ServerConfig>>, port: 
 }
 
 /// Accepts and serves the connections that the launcher relays, until the port is drained.
-pub async fn serve_socket(listener: UnixListener, port: Arc<ServerPort>) {
+pub async fn serve_socket(listener: UnixListener, origin: ConnectionOrigin, port: Arc<ServerPort>) {
     while let Some((stream, _)) = accept_next(&port, || listener.accept()).await {
-        let (port, connection) =
-            (port.clone(), Connection { stream: Box::new(stream), origin: ConnectionOrigin::Relayed });
+        let (port, connection) = (port.clone(), Connection { stream: Box::new(stream), origin: origin.clone() });
         tokio::spawn(async move { port.serve_connection(std::future::ready(Some(connection)), "unix").await });
     }
 }

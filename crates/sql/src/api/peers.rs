@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Method, Request, header};
@@ -44,6 +44,8 @@ const FORWARD_PATH: &str = "/quorate/forward";
 const KEY_HEADER: &str = "quorate-forward-key";
 /// The size limit for the body of a request with forwarded writes.
 const MAX_FORWARD_BYTES: usize = 16 << 20;
+/// The size limit for the leader's reply. Only a leader of an earlier version can come close to it.
+const MAX_REPLY_BYTES: usize = 128 << 20;
 
 /// Returns the routes that other servers call on the client port.
 pub(super) fn routes(api: &ApiServer) -> axum::Router {
@@ -232,6 +234,7 @@ impl PeerConnection {
         self.0.ready().await.ok()?;
         let response = self.0.send_request(request).await.ok()?;
         let is_success = response.status().is_success();
-        Some(response.into_body().collect().await.ok()?.to_bytes()).filter(|_| is_success)
+        Some(Limited::new(response.into_body(), MAX_REPLY_BYTES).collect().await.ok()?.to_bytes())
+            .filter(|_| is_success)
     }
 }

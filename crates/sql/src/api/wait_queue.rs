@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::ApiServer;
+use super::credentials::Credentials;
 use super::proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use super::proto::range_request::{SortOrder, SortTarget};
 use super::proto::request_op::Request as Operation;
@@ -105,7 +106,7 @@ impl WaitQueue {
             let watch = WatchCreateRequest { start_revision: after_revision + 1, ..watch };
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) })
         });
-        self.api.serve_watches(self.caller.clone(), stream::iter(requests))
+        self.api.serve_watches(Credentials::Verified(self.caller.clone()), stream::iter(requests))
     }
 
     /// Joins the queue with `value`, and waits until the key is at its head. Returns `None` if the key is deleted

@@ -13,15 +13,15 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::ApiServer;
+use super::credentials::Credentials;
 use super::proto::event::EventType;
 use super::proto::watch_create_request::FilterType;
 use super::proto::watch_request::RequestUnion;
 use super::proto::watch_server::Watch;
 use super::proto::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::auth::AuthError;
-use crate::auth::access::{Caller, CallerPermissions, KeyOperation};
+use crate::auth::access::{CallerPermissions, KeyOperation};
 use crate::engine::error::EngineError;
-use crate::engine::handle::Engine;
 use crate::engine::key_range::KeyRange;
 use crate::engine::watch_hub::{WatchMessage, WatchSpec, WatchStream};
 use crate::engine::{change, range};
@@ -41,8 +41,7 @@ impl Watch for ApiServer {
     type WatchStream = WatchResponses;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<WatchResponses>, Status> {
-        let (caller, requests) = self.open(request);
-        Ok(Response::new(self.serve_watches(caller, requests)))
+        Ok(Response::new(self.serve_watches(Credentials::of(&request), request.into_inner())))
     }
 }
 
@@ -52,11 +51,11 @@ impl ApiServer {
     /// As in etcd, the caller's permissions are checked when a watch is created, and not again while it runs.
     pub fn serve_watches(
         &self,
-        caller: Caller,
+        credentials: Credentials,
         requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     ) -> WatchResponses {
         let watches = Arc::new(self.engine.watch_hub().open());
-        let asked = tokio::spawn(handle_requests(self.engine.clone(), caller, Box::pin(requests), watches.clone()));
+        let asked = tokio::spawn(handle_requests(self.clone(), credentials, Box::pin(requests), watches.clone()));
         // Add jitter, so that clients that reconnect together do not all get their notifications at the same moment.
         let period = self.limits.progress_interval.mul_f64(1.0 + jitter() / 10.0);
         let mut progress = tokio::time::interval_at(Instant::now() + period, period);
@@ -76,8 +75,8 @@ impl ApiServer {
 /// Handles the requests of a watch stream. A client that closes its side still gets events. A request that cannot be
 /// decoded ends the stream with its error.
 async fn handle_requests(
-    engine: Engine,
-    caller: Caller,
+    api: ApiServer,
+    credentials: Credentials,
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
     watches: Arc<WatchStream>,
 ) -> Result<(), Status> {
@@ -85,6 +84,8 @@ async fn handle_requests(
     while let Some(arrived) = requests.next().await {
         let is_creation =
             |request: &WatchRequest| matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
+        // The token may have expired since the stream was opened.
+        let (engine, caller) = (&api.engine, api.identify(&credentials));
         if arrived.iter().flatten().any(is_creation) {
             engine.catch_up_for(&caller).await;
         }

@@ -11,9 +11,9 @@ use super::table::{AuthTable, PasswordId, ROOT, UserEntry};
 use crate::api::proto::request_op::Request;
 use crate::api::proto::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::engine::key_range::{KeyRange, RangeEnd};
-use crate::engine::lease_store::LeaseStore;
+use crate::engine::lease_store::LeaseKeys;
 
-/// The identity that a request has proved. It has no effect while authentication is disabled.
+/// The identity that a request has proved. Only `Rejected` has an effect while authentication is disabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// The server itself, which may do everything.
@@ -22,6 +22,8 @@ pub enum Caller {
     Anonymous,
     /// A client whose token is forged or has expired.
     InvalidToken,
+    /// A client that had to log in but has no valid token. It gets this error even if authentication is disabled.
+    Rejected(AuthError),
     /// A client whose verified certificate has this common name.
     Certificate(Bytes),
     /// A client with a genuine token. The token is only valid while the user still has this password.
@@ -60,6 +62,7 @@ impl AuthTable {
     /// Returns the caller's permissions. Fails if authentication is enabled and the caller has not proved an identity.
     pub fn access(&self, caller: &Caller) -> Result<CallerPermissions<'_>, AuthError> {
         let user = match caller {
+            Caller::Rejected(error) => return Err(error.clone()),
             _ if !self.is_enabled => return Ok(CallerPermissions::Full),
             Caller::Server => return Ok(CallerPermissions::Full),
             Caller::Anonymous => return Err(AuthError::UserEmpty),
@@ -136,8 +139,8 @@ impl<'t> CallerPermissions<'t> {
 
     /// Requires permission for every key that is attached to a lease. It skips over all the keys that one permission
     /// covers, so the check is cheap even for a large lease.
-    pub fn require_lease(self, action: KeyOperation, leases: &LeaseStore, id: i64) -> Verdict {
-        permit_if(leases.get(id).is_none_or(|lease| self.covers_keys(action, &lease.keys)))
+    pub fn require_lease(self, action: KeyOperation, leases: &impl LeaseKeys, id: i64) -> Verdict {
+        permit_if(leases.all_pass(id, &|keys| self.covers_keys(action, keys)))
     }
 
     fn covers_keys(self, action: KeyOperation, keys: &BTreeSet<Bytes>) -> bool {
@@ -156,7 +159,7 @@ impl<'t> CallerPermissions<'t> {
 
     /// Requires the permissions for a put. Attaching a key to a lease is only permitted if the caller could also revoke
     /// that lease.
-    pub fn require_put(self, put: &PutRequest, leases: &LeaseStore) -> Verdict {
+    pub fn require_put(self, put: &PutRequest, leases: &impl LeaseKeys) -> Verdict {
         self.require_range(KeyOperation::Write, &put.key, &Bytes::new())?;
         self.require_lease(KeyOperation::Write, leases, put.lease)?;
         if put.prev_kv { self.require_range(KeyOperation::Read, &put.key, &Bytes::new()) } else { Ok(()) }
@@ -168,7 +171,7 @@ impl<'t> CallerPermissions<'t> {
     }
 
     /// Requires the permissions for the comparisons and for both branches, including those of nested transactions.
-    pub fn require_txn(self, txn: &TxnRequest, leases: &LeaseStore) -> Verdict {
+    pub fn require_txn(self, txn: &TxnRequest, leases: &impl LeaseKeys) -> Verdict {
         txn.compare.iter().try_for_each(|one| self.require_range(KeyOperation::Read, &one.key, &one.range_end))?;
         let mut requests = txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref());
         requests.try_for_each(|request| match request {

@@ -57,7 +57,7 @@ impl Engine {
     ) -> Verdict {
         match self.authorize_locally(caller, &require) {
             // No change to the users can help these callers, so an unauthenticated client causes no query.
-            Err(_) if !matches!(caller, Caller::Anonymous | Caller::InvalidToken) => {
+            Err(_) if !matches!(caller, Caller::Anonymous | Caller::InvalidToken | Caller::Rejected(_)) => {
                 self.authorize(caller, require).await
             }
             verdict => verdict,

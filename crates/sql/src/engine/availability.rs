@@ -20,8 +20,6 @@ const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(1500);
 pub(super) enum DatabaseActivity {
     Read,
     Heartbeat,
-    /// The heartbeat that is committed just before leases are expired.
-    Expiry,
     Append,
 }
 
@@ -42,8 +40,8 @@ struct RunningStatement {
 #[derive(Debug)]
 pub(super) struct AvailabilityTracker {
     /// The statement that each task is running, indexed by `DatabaseActivity`.
-    running: [Option<RunningStatement>; 4],
-    failures: [Option<Arc<DatabaseError>>; 4],
+    running: [Option<RunningStatement>; 3],
+    failures: [Option<Arc<DatabaseError>>; 3],
     last_commit: Instant,
     /// Whether any statement has failed since the last commit.
     was_interrupted: bool,
@@ -51,7 +49,7 @@ pub(super) struct AvailabilityTracker {
 
 impl AvailabilityTracker {
     pub(super) fn new(now: Instant) -> Self {
-        Self { running: [None; 4], failures: Default::default(), last_commit: now, was_interrupted: false }
+        Self { running: [None; 3], failures: Default::default(), last_commit: now, was_interrupted: false }
     }
 
     /// Records the start of a statement that writes `bytes` bytes.
@@ -63,8 +61,6 @@ impl AvailabilityTracker {
     /// Records a failed statement. The failure counts as an outage until the same task succeeds.
     pub(super) fn fail(&mut self, activity: DatabaseActivity, error: Arc<DatabaseError>) {
         self.running[activity as usize] = None;
-        // Charge the failure to the heartbeat, because no further expiry may come to clear it.
-        let activity = if activity == DatabaseActivity::Expiry { DatabaseActivity::Heartbeat } else { activity };
         self.failures[activity as usize] = Some(error);
         self.was_interrupted = true;
     }
@@ -90,6 +86,15 @@ impl AvailabilityTracker {
         was_out.then_some(gap)
     }
 
+    /// Returns the time of the last commit, if there is an outage.
+    pub(super) fn outage_start(&self, now: Instant) -> Option<Instant> {
+        self.outage_cause(now).map(|_| self.last_commit)
+    }
+
+    pub(super) fn is_hanging(&self, activity: DatabaseActivity, now: Instant) -> bool {
+        self.running[activity as usize].is_some_and(|statement| now > statement.deadline)
+    }
+
     /// Returns the task's last error, unless the task has succeeded since.
     pub(super) fn failure(&self, activity: DatabaseActivity) -> Option<Arc<DatabaseError>> {
         self.failures[activity as usize].clone()
@@ -98,10 +103,8 @@ impl AvailabilityTracker {
     /// Returns why a write cannot commit, or `None` if the database is available.
     pub(super) fn outage_cause(&self, now: Instant) -> Option<OutageCause> {
         // The heartbeat is retried every second, so it has the most recent reason.
-        let order =
-            [DatabaseActivity::Heartbeat, DatabaseActivity::Read, DatabaseActivity::Append, DatabaseActivity::Expiry];
-        let hangs =
-            |activity: &DatabaseActivity| self.running[*activity as usize].is_some_and(|one| now > one.deadline);
+        let order = [DatabaseActivity::Heartbeat, DatabaseActivity::Read, DatabaseActivity::Append];
+        let hangs = |activity: &DatabaseActivity| self.is_hanging(*activity, now);
         let failure = order.iter().find_map(|activity| self.failure(*activity)).map(OutageCause::Failed);
         failure.or_else(|| [DatabaseActivity::Read].into_iter().chain(order).find(hangs).map(OutageCause::Hangs))
     }

@@ -2,7 +2,6 @@
 
 use super::batch::WriteBatch;
 use super::error::EngineError;
-use super::lease_store::RenewalOutcome;
 use super::response_budget::{BudgetPermit, BudgetedResponse};
 use crate::api::proto::request_op::Request;
 use crate::api::proto::{
@@ -66,15 +65,18 @@ impl WriteCommand {
     /// Checks the caller's permissions as of this point in the batch.
     fn authorize(&self, batch: &WriteBatch<'_>, caller: &Caller) -> Result<(), AuthError> {
         let access = batch.auth.access(caller)?;
-        let leases = || batch.shared.leases();
+        if access.is_full() {
+            return Ok(());
+        }
+        let committed = batch.shared.leases();
+        let leases = batch.leases.over(&committed);
         match self {
-            _ if access.is_full() => Ok(()),
-            Self::Put(request) => access.require_put(request, &leases()),
+            Self::Put(request) => access.require_put(request, &leases),
             Self::Delete(request) => access.require_delete(request),
-            Self::Txn(request) => access.require_txn(request, &leases()),
+            Self::Txn(request) => access.require_txn(request, &leases),
             Self::Grant(_) => Ok(()),
             Self::Revoke(LeaseRevokeRequest { id }) | Self::Renew(LeaseKeepAliveRequest { id }) => {
-                access.require_lease(KeyOperation::Write, &leases(), *id)
+                access.require_lease(KeyOperation::Write, &leases, *id)
             }
         }
     }
@@ -83,7 +85,10 @@ impl WriteCommand {
     pub(super) fn apply(&self, batch: &mut WriteBatch<'_>, caller: &Caller) -> Result<CommandOutput, EngineError> {
         self.authorize(batch, caller)?;
         let (response, room) = match self {
-            Self::Put(request) => (CommandResponse::Put(batch.put(request)?), None),
+            Self::Put(request) => {
+                let BudgetedResponse { response, permit } = batch.put(request)?;
+                (CommandResponse::Put(response), permit)
+            }
             Self::Delete(request) => {
                 let BudgetedResponse { response, permit } = batch.delete_range(request)?;
                 (CommandResponse::Delete(response), permit)
@@ -98,10 +103,7 @@ impl WriteCommand {
                 (CommandResponse::Revoke(LeaseRevokeResponse { header: Some(batch.current_header()) }), None)
             }
             Self::Renew(request) => {
-                let ttl = match batch.renew(request.id) {
-                    RenewalOutcome::Renewed(ttl) => ttl,
-                    RenewalOutcome::Unknown | RenewalOutcome::Ending => 0,
-                };
+                let ttl = batch.renew(request.id).unwrap_or(0);
                 (CommandResponse::Renew(LeaseKeepAliveResponse { header: None, id: request.id, ttl }), None)
             }
         };

@@ -7,15 +7,18 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_base::clock;
 use quorate_boltdb::keyspace;
-use quorate_plan::revision::RevisionBump;
-use rusqlite::params_from_iter;
+use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
 use tokio::sync::MutexGuard;
 
 use super::error::EngineError;
 use super::handle::Engine;
 use crate::log::{LogLevel, log};
+use crate::remote::servers::LiveServer;
+use crate::remote::set_aside;
 use crate::store;
+use crate::store::StoreError;
 
 /// How many keys are compacted each time the index is locked.
 const KEYS_PER_STEP: usize = 1000;
@@ -45,6 +48,28 @@ impl Engine {
             batch.schedule_compaction(revision)
         })
         .await
+    }
+
+    /// Bumps the revision if this server has replaced a copy whose last revisions the database has given out again.
+    /// `configured` is `cluster-reset-bump-revision`. It must succeed before the server serves clients.
+    pub(crate) async fn bump_past_replaced_copy(&self, configured: Option<u64>) -> Result<(), EngineError> {
+        let member = self.shared.store.dir();
+        let Some(served) = set_aside::served_revision(member) else { return Ok(()) };
+        // After a later compaction, such as that of another bump, no client can resume a watch from the old copy.
+        if self.compact_revision() <= served + 1 {
+            let bump = RevisionBump::choose(configured, served.max(self.header().revision), clock::now());
+            // Servers that accept no forwarded writes are too old to apply a bump.
+            let is_outdated =
+                |server: &LiveServer| server.id != self.identity().member_id && server.facts.forward_key.is_empty();
+            if bump.is_none() || self.servers().iter().flatten().any(is_outdated) {
+                log(LogLevel::Warn, RESTART_WATCHERS_WARNING, &[]);
+            } else {
+                let revision = self.bump_revision(bump).await?;
+                let message = "bumped the revision, because the database has lost writes that clients may have seen";
+                log(LogLevel::Warn, message, &[("revision", &revision)]);
+            }
+        }
+        Ok(set_aside::forget_served_revision(member).map_err(StoreError::from)?)
     }
 
     /// Deletes the rows of each compaction, whichever server or process scheduled it. Never returns.
@@ -98,14 +123,7 @@ impl Engine {
             for row in &rows {
                 self.shared.values.evict(*row);
             }
-            self.write_locally(move |batch| {
-                batch.run_in_transaction(|connection| {
-                    let marks = vec!["?"; rows.len()].join(",");
-                    let mut delete = connection.prepare_cached(&format!("DELETE FROM log WHERE id IN ({marks})"))?;
-                    delete.execute(params_from_iter(&rows)).map(|_| ())
-                })
-            })
-            .await?;
+            self.write_locally(move |batch| batch.delete_rows(&rows)).await?;
             pending.drain(..count);
         }
         pending.shrink_to_fit();

@@ -1,7 +1,8 @@
 //! Exports the data as an etcd database, either to a file or as a snapshot stream for a client. It also defragments the
 //! SQLite file.
 //!
-//! An export reads in a single transaction, so it is consistent and does not block writes.
+//! An export reads in a single transaction, so it is consistent and does not block writes. A running server never
+//! exports data that fails its checksum. It replaces its local copy instead.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write};
@@ -23,7 +24,7 @@ use super::handle::Engine;
 use super::spool::{self, SpoolReader, SpoolWriter};
 use super::state::{EngineState, RAFT_TERM};
 use crate::store;
-use crate::store::StoreError;
+use crate::store::{DataChecksum, StoreError};
 
 /// How often the client gets an empty message while the layout of its snapshot is being planned.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,6 +40,13 @@ pub struct ExportedFile<T> {
     pub metadata: T,
 }
 
+/// Whether an export compares the data with its checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verification {
+    Required,
+    Skipped,
+}
+
 impl Engine {
     /// Exports the current data as an etcd database to an unnamed file in the data directory. `read` runs in the same
     /// read transaction, so it sees exactly the state that is in the file.
@@ -50,7 +58,8 @@ impl Engine {
         let made = blocking(move || {
             let (connection, dir) = (shared.values.connection(&shared.store)?, scratch_dir(&shared));
             let file = durable::create_anonymous(&dir)?;
-            let metadata = write_file(&connection, &file, read).map_err(|failure| failure.into_store_error(&dir))?;
+            let written = write_file(&connection, &file, Verification::Required, read);
+            let metadata = written.map_err(|failure| export_failure(&shared, failure, &dir))?;
             shared.values.return_connection(connection);
             Ok::<_, StoreError>(ExportedFile { file, metadata })
         });
@@ -70,7 +79,7 @@ impl Engine {
                 // This fails if the database file was deleted. The snapshot then uses a single connection.
                 let twin = shared.store.connect().ok();
                 write_stream(&connection, twin, &mut writer, estimate)
-                    .map_err(|failure| failure.into_store_error(&dir))?;
+                    .map_err(|failure| export_failure(&shared, failure, &dir))?;
                 shared.values.return_connection(connection);
                 Ok(())
             });
@@ -106,6 +115,19 @@ impl Engine {
     }
 }
 
+/// Converts the failure of an export to `dir`. If the local copy of a shared database is damaged, it also stops the
+/// engine, so that the copy is fetched again.
+fn export_failure(shared: &EngineState, failure: ExportError, dir: &Path) -> StoreError {
+    match failure {
+        ExportError::Read(rusqlite::Error::SqliteFailure(code, message)) => {
+            let error = || shared.store.sqlite_error("read", rusqlite::Error::SqliteFailure(code, message.clone()));
+            shared.note_damage(error());
+            error()
+        }
+        other => other.into_store_error(dir),
+    }
+}
+
 /// Returns the directory for unnamed files. It falls back to the system's temporary directory if the data directory was
 /// deleted, because a snapshot is then the last chance to save the data.
 fn scratch_dir(shared: &EngineState) -> PathBuf {
@@ -113,20 +135,21 @@ fn scratch_dir(shared: &EngineState) -> PathBuf {
 }
 
 /// Exports the data as an etcd database to the empty `file`, and rewinds the file. `path` is only used in error
-/// messages.
+/// messages. The checksum is ignored, so that an operator can still inspect a damaged copy.
 pub fn write_etcd_database(connection: &Connection, file: &File, path: &Path) -> Result<(), StoreError> {
-    write_file(connection, file, |_| Ok(())).map_err(|failure| failure.into_store_error(path))
+    write_file(connection, file, Verification::Skipped, |_| Ok(())).map_err(|failure| failure.into_store_error(path))
 }
 
 /// Exports the data to `file` and calls `read`, both in the same transaction.
 fn write_file<T>(
     connection: &Connection,
     mut file: &File,
+    verification: Verification,
     read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
 ) -> Result<T, ExportError> {
     let reading = connection.unchecked_transaction()?;
     let mut writer = BulkWriter::new(file)?;
-    write_buckets(&reading, &mut writer)?;
+    write_buckets(&reading, &mut writer, verification)?;
     writer.finish()?;
     let found = read(&reading)?;
     reading.finish()?;
@@ -154,7 +177,7 @@ fn write_stream(
     })?;
     spool.begin(layout.size());
     let mut writer = BulkWriter::streaming(spool, layout)?;
-    write_buckets(readers.main(), &mut writer)?;
+    write_buckets(readers.main(), &mut writer, Verification::Required)?;
     Ok(writer.finish_stream()?)
 }
 
@@ -177,16 +200,26 @@ fn plan_layout(
     Ok(planner.finish()?)
 }
 
-fn write_buckets(reading: &Connection, writer: &mut BulkWriter<impl Write>) -> Result<(), ExportError> {
+fn write_buckets(
+    reading: &Connection,
+    writer: &mut BulkWriter<impl Write>,
+    verification: Verification,
+) -> Result<(), ExportError> {
+    let expected = DataChecksum::stored(reading)?.filter(|_| verification == Verification::Required);
+    let mut found = expected.map(|_| DataChecksum::of_buckets(reading)).transpose()?;
     for bucket in ETCD_BUCKETS {
         if bucket == "key" {
             let (mut key, mut record, mut written) = (Vec::new(), Vec::new(), Ok(()));
             store::scan(reading, 0, |row| {
+                if let Some(found) = &mut found {
+                    found.add_row(row);
+                }
                 keyspace::encode(&row.change(), &mut key, &mut record);
                 written = writer.pair(&key, &record);
                 Ok(written.is_ok())
             })?;
             written?;
+            expected.zip(found).map(|(expected, found)| expected.verify(found)).transpose()?;
         } else {
             for (key, value) in non_key_bucket_pairs(reading, bucket)? {
                 writer.pair(&key, &value)?;

@@ -9,6 +9,9 @@ use crate::auth::AuthError;
 use crate::auth::access::Caller;
 use crate::remote::tables::{JournalEntry, JournalPosition};
 
+/// The leader declines the remaining commands of a batch once its responses have this size.
+pub(super) const MAX_RESULT_BYTES: usize = 8 << 20;
+
 /// A batch of commands that a server sends to the leader.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ForwardRequest {
@@ -54,7 +57,7 @@ impl WireCommand {
         let caller = match caller {
             Caller::Anonymous => None,
             Caller::Server => Some(WireCaller::Server(true)),
-            Caller::InvalidToken => Some(WireCaller::InvalidToken(true)),
+            Caller::InvalidToken | Caller::Rejected(_) => Some(WireCaller::InvalidToken(true)),
             Caller::Certificate(name) => Some(WireCaller::Certificate(name)),
             Caller::Token { user, password_id } => Some(WireCaller::Token([&password_id[..], &user].concat().into())),
         };
@@ -160,6 +163,12 @@ impl WireResult {
                 Self { response: None, refusal: index, message: refusal.to_string() }
             }
         }
+    }
+
+    /// Checks whether the leader has left the command undone, because it had no memory for the response.
+    pub(super) fn is_declined(&self) -> bool {
+        let known = self.refusal.and_then(|index| WIRE_ERRORS.get(index as usize).cloned());
+        matches!(known, Some(EngineError::TooManyRequests))
     }
 
     pub(super) fn into_result(self) -> Result<CommandResponse, EngineError> {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::batch::WriteBatch;
 use super::command::ClientCommand;
 use super::error::EngineError;
-use super::forward_messages::{ForwardReply, ForwardRequest, WireCommand, WireEntry, WireResult};
+use super::forward_messages::{ForwardReply, ForwardRequest, MAX_RESULT_BYTES, WireCommand, WireEntry, WireResult};
 use super::forwarding::{APPLIED_KEY, BatchId, WriteForwarder};
 use super::handle::{Engine, WriteRequest};
 
@@ -29,10 +29,18 @@ impl WriteRequest for ReceivedBatch {
             return;
         }
         let before = batch.entry_bytes();
+        let mut bytes = 0;
         let apply = |write: &ClientCommand| {
-            batch.run_atomically(|batch| write.command.apply(batch, &write.caller)).map(|output| output.response)
+            let output = if bytes < MAX_RESULT_BYTES {
+                batch.run_atomically(|batch| write.command.apply(batch, &write.caller))
+            } else {
+                Err(EngineError::TooManyRequests)
+            };
+            let result = WireResult::from_result(output.map(|output| output.response));
+            bytes += result.encoded_len();
+            result
         };
-        self.results = Some(self.commands.iter().map(apply).map(WireResult::from_result).collect());
+        self.results = Some(self.commands.iter().map(apply).collect());
         // Commands that changed nothing can safely be evaluated again by their sender.
         if batch.entry_bytes() > before {
             batch.annotate(APPLIED_KEY, &self.id.encode());

@@ -10,9 +10,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_base::clock;
 
+use super::command::CommandOutput;
 use super::error::EngineError;
-use super::forward_messages::{ForwardReply, ForwardRequest, WireCommand, WireEntry, WireResult};
+use super::forward_messages::{ForwardReply, ForwardRequest, MAX_RESULT_BYTES, WireCommand, WireEntry, WireResult};
 use super::handle::{REQUEST_TIMEOUT, WriteRequest};
+use super::response_budget::{BudgetPermit, BudgetReservation};
 use super::writer::{
     BatchWriter, MAX_BATCH_BYTES, MAX_BATCH_REQUESTS, ReplicaWriterState, ReturningClients, WriteRequests, answer_all,
 };
@@ -26,6 +28,8 @@ pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 const OTHER_WRITERS_TTL: Duration = Duration::from_secs(1);
 /// How long a batch waits at most for the previous batch's clients to send their next requests.
 const MAX_GATHER_DELAY: Duration = Duration::from_millis(3);
+/// The share of the response budget that a forwarded batch needs. The leader's last response may exceed its limit.
+const RESERVED_REPLY_BYTES: u64 = 2 * MAX_RESULT_BYTES as u64;
 
 impl BatchWriter {
     /// Gets `first` and the other waiting requests committed, either by the leader or directly.
@@ -38,7 +42,12 @@ impl BatchWriter {
         let Some(following) = &shared.following else { return Ok(()) };
         let has_other_writers = remote.others_wrote_at.is_some_and(|at| at.elapsed() < OTHER_WRITERS_TTL);
         let leader = following.forwarding.leader.borrow().clone().filter(|_| has_other_writers);
-        let Some(leader) = leader.filter(|_| first.forwardable().is_some() && following.outage().is_none()) else {
+        // Reserve the memory for the responses now, because a write that the leader has applied can no longer be
+        // refused.
+        let mut reserved = BudgetReservation::default();
+        let leader = leader.filter(|_| first.forwardable().is_some() && following.outage().is_none());
+        let Some(leader) = leader.filter(|_| shared.room.try_reserve(&mut reserved, RESERVED_REPLY_BYTES).is_ok())
+        else {
             return self.commit_shared(remote, vec![first], None).map(drop);
         };
         let (requests, commands) = self.collect_forwardable(remote, first);
@@ -49,11 +58,14 @@ impl BatchWriter {
         let request = ForwardRequest { cluster: shared.identity.cluster_id, id: id.encode(), known, commands };
         let mut pending = leader.send(request.encode_to_vec().into());
         let count = requests.len();
-        let decode =
-            move |reply: Option<Bytes>| ForwardReply::decode(reply?).ok().filter(|reply| reply.results.len() == count);
+        let decode = move |reply: Option<Bytes>| {
+            let bytes = reply.as_ref()?.len() as u64;
+            let reply = ForwardReply::decode(reply?).ok().filter(|reply| reply.results.len() == count)?;
+            Some((reply, bytes))
+        };
         let waited = remote.runtime.block_on(async { tokio::time::timeout(FORWARD_TIMEOUT, &mut pending).await });
         let may_still_reply = waited.is_err();
-        if let Some(mut reply) = waited.ok().and_then(decode) {
+        if let Some((mut reply, bytes)) = waited.ok().and_then(decode) {
             let results = std::mem::take(&mut reply.results);
             let (seq, revision) = (remote.journal.position().seq, shared.revision());
             return match self.catch_up_to_reply(remote, reply) {
@@ -66,8 +78,8 @@ impl BatchWriter {
                     following.forwarding.note_reply();
                     let deadline = clock::monotonic() + (begun.elapsed() / 3).min(MAX_GATHER_DELAY);
                     remote.returning = Some(ReturningClients { count, deadline });
-                    deliver_results(requests, results, member_id);
-                    Ok(())
+                    let declined = deliver_results(requests, results, member_id, reserved.shrink_to(bytes).as_ref());
+                    if declined.is_empty() { Ok(()) } else { self.commit_shared(remote, declined, None).map(drop) }
                 }
                 Ok(false) => {
                     // The database has lost what the leader committed, or the two use different databases.
@@ -87,7 +99,11 @@ impl BatchWriter {
                 let late =
                     if may_still_reply { tokio::time::timeout(REQUEST_TIMEOUT, pending).await.ok() } else { None };
                 match late.and_then(decode) {
-                    Some(reply) => deliver_results(requests, reply.results, member_id),
+                    Some((reply, bytes)) => {
+                        let permit = reserved.shrink_to(bytes);
+                        let declined = deliver_results(requests, reply.results, member_id, permit.as_ref());
+                        drop(answer_all(declined, Err(EngineError::TooManyRequests)));
+                    }
                     None => drop(answer_all(requests, Err(EngineError::TimedOut))),
                 }
             });
@@ -150,13 +166,24 @@ impl BatchWriter {
     }
 }
 
-/// Passes the leader's results to the waiting clients.
-fn deliver_results(requests: WriteRequests, results: Vec<WireResult>, member_id: u64) {
+/// Passes the leader's results to the waiting clients, and returns the requests that the leader has declined. All
+/// responses share `permit`, because they share the memory of the reply.
+fn deliver_results(
+    requests: WriteRequests,
+    results: Vec<WireResult>,
+    member_id: u64,
+    permit: Option<&BudgetPermit>,
+) -> WriteRequests {
+    let mut declined = Vec::new();
     for (request, result) in requests.into_iter().zip(results) {
-        let mut result = result.into_result();
-        if let Ok(response) = &mut result {
-            response.set_member(member_id);
+        if result.is_declined() {
+            declined.push(request);
+            continue;
         }
-        request.answer_from_leader(result);
+        request.answer_from_leader(result.into_result().map(|mut response| {
+            response.set_member(member_id);
+            CommandOutput { response, room: permit.cloned() }
+        }));
     }
+    declined
 }

@@ -15,7 +15,6 @@ use super::alarm_store::AlarmStore;
 use super::batch::WriteBatch;
 use super::command::{ClientCommand, CommandOutput, CommandResponse, WriteCommand};
 use super::error::EngineError;
-use super::lease_store::RenewalOutcome;
 use super::replica::ReplicaState;
 use super::response_budget::BudgetedResponse;
 use super::state::{CommitMetrics, EngineState};
@@ -24,7 +23,7 @@ use crate::api::proto::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::auth::access::{Caller, KeyOperation};
+use crate::auth::access::Caller;
 use crate::store::{DatabaseSize, StoreIdentity};
 
 /// etcd's request timeout (`ReqTimeout`), which is 5 s plus two election timeouts.
@@ -51,7 +50,7 @@ pub(crate) trait WriteRequest: Send {
     }
 
     /// Replies with the leader's result for the command from [`Self::forwardable`].
-    fn answer_from_leader(self: Box<Self>, _: Result<CommandResponse, EngineError>) {
+    fn answer_from_leader(self: Box<Self>, _: Result<CommandOutput, EngineError>) {
         self.answer(Err(EngineError::Stopped));
     }
 }
@@ -105,11 +104,13 @@ impl WriteRequest for ClientRequest {
     }
 
     fn forwardable(&self) -> Option<&ClientCommand> {
-        Some(&self.write).filter(|write| write.command.may_be_forwarded())
+        // Leaders of earlier versions would treat a rejected caller as an ordinary anonymous caller.
+        Some(&self.write)
+            .filter(|write| write.command.may_be_forwarded() && !matches!(write.caller, Caller::Rejected(_)))
     }
 
-    fn answer_from_leader(self: Box<Self>, result: Result<CommandResponse, EngineError>) {
-        let _ = self.reply.send(result.map(|response| CommandOutput { response, room: None }));
+    fn answer_from_leader(self: Box<Self>, result: Result<CommandOutput, EngineError>) {
+        let _ = self.reply.send(result);
     }
 }
 
@@ -162,8 +163,12 @@ impl std::fmt::Debug for Engine {
 
 impl Engine {
     /// Stores a key, and returns once the write is durable.
-    pub(crate) async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, EngineError> {
-        Ok(execute!(self, caller, Put, request).response)
+    pub(crate) async fn put(
+        &self,
+        caller: &Caller,
+        request: PutRequest,
+    ) -> Result<BudgetedResponse<PutResponse>, EngineError> {
+        Ok(execute!(self, caller, Put, request))
     }
 
     /// Deletes a range of keys, and returns once the write is durable.
@@ -184,8 +189,12 @@ impl Engine {
         Ok(execute!(self, caller, Txn, request))
     }
 
-    /// Grants a lease.
-    pub(crate) async fn grant(
+    /// Commits the renewal of a lease to the shared database, and returns the lease's TTL.
+    pub(super) async fn commit_renewal(&self, caller: &Caller, id: i64) -> Result<i64, EngineError> {
+        Ok(execute!(self, caller, Renew, LeaseKeepAliveRequest { id }).response.ttl)
+    }
+
+    pub(super) async fn commit_grant(
         &self,
         caller: &Caller,
         request: LeaseGrantRequest,
@@ -274,39 +283,14 @@ impl Engine {
         }
     }
 
-    /// Renews a lease. Returns its TTL in seconds, or 0 if the lease no longer exists.
-    pub(crate) async fn keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, EngineError> {
-        const MAX_ATTEMPTS: u32 = 500;
-        if self.shared.following.is_some() {
-            return Ok(execute!(self, caller, Renew, LeaseKeepAliveRequest { id }).response.ttl);
-        }
-        self.authorize_leases(caller, |access, leases| access.require_lease(KeyOperation::Write, leases, id))?;
-        for _ in 0..MAX_ATTEMPTS {
-            let renewal = self.shared.leases().renew(id, clock::monotonic());
-            match renewal {
-                RenewalOutcome::Renewed(ttl) => return Ok(ttl),
-                RenewalOutcome::Unknown => return Ok(0),
-                // Wait for the revocation, so that the client never sees the lease gone while its keys still exist.
-                RenewalOutcome::Ending => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-        Err(EngineError::TimedOut)
-    }
-
     /// Returns the TTL of a lease, and its keys if `with_keys` is set. Returns `None` if the lease does not exist.
     #[must_use]
     pub(crate) fn time_to_live(&self, id: i64, with_keys: bool) -> Option<LeaseTtl> {
-        let (granted, left, keys) = {
-            let leases = self.shared.leases();
-            let lease = leases.get(id)?;
-            let left = lease.expires.saturating_duration_since(clock::monotonic());
-            (lease.ttl, left, if with_keys { lease.keys.iter().cloned().collect() } else { Vec::new() })
-        };
-        let (index, revision) = (self.shared.index(), self.shared.revision());
-        // Leave out keys whose write is not durable yet.
-        let is_attached = |key: &bytes::Bytes| index.find(key, revision).is_some_and(|version| version.lease == id);
-        let keys = keys.into_iter().filter(is_attached).collect();
-        Some(LeaseTtl { remaining: i64::try_from(left.as_secs()).unwrap_or(i64::MAX), granted, keys })
+        let leases = self.shared.leases();
+        let lease = leases.get(id)?;
+        let left = lease.expires.saturating_duration_since(clock::monotonic());
+        let keys = if with_keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+        Some(LeaseTtl { remaining: i64::try_from(left.as_secs()).unwrap_or(i64::MAX), granted: lease.ttl, keys })
     }
 
     /// Returns the IDs of all leases, in order of expiry.

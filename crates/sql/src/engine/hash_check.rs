@@ -51,10 +51,14 @@ impl Engine {
     #[must_use]
     pub(crate) fn database_status(&self) -> DatabaseStatus {
         let trouble = self.database_outage().map(|error| ErrorReport::of(&*error));
-        let live = self.servers().unwrap_or_default();
         let clone_url = self.shared.following.as_ref().and_then(|following| following.observer.lock().clone_url());
-        let differing = servers::with_different_hash(&live, self.identity().member_id);
+        let differing = self.differing_copies();
         DatabaseStatus { trouble, differing, clone_url, is_auth_enabled: self.auth_table().is_enabled }
+    }
+
+    /// Returns the names of the servers whose data differs from this server's.
+    pub(super) fn differing_copies(&self) -> Vec<String> {
+        servers::with_different_hash(&self.servers().unwrap_or_default(), self.identity().member_id)
     }
 
     /// Takes part in the hash comparisons. Returns only if the local copy is damaged or deleted.

@@ -51,7 +51,7 @@ fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -
     let (mut changes, mut next): (Vec<ChangeSet>, i64) = (Vec::new(), newest + 1);
     let (mut bytes, mut rows, mut last_revision) = (0, 0, None);
     let range = &behind.wanted.range;
-    shared.values.with_connection(&shared.store, |connection| {
+    let scanned = shared.values.with_connection(&shared.store, |connection| {
         let first = store::first_row_from(connection, behind.next)?;
         store::scan(connection, first, |one| {
             let revision = one.revision;
@@ -69,6 +69,8 @@ fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -
             }
             let (key, value) = (Bytes::copy_from_slice(one.key), Bytes::copy_from_slice(one.value));
             let version = KeyVersion::of(one, u32::try_from(value.len()).unwrap_or(u32::MAX));
+            let indexed = shared.index().find(&key, revision).filter(|indexed| indexed.row == one.id);
+            indexed.map_or(Ok(()), |indexed| indexed.verify(&value))?;
             let previous = shared.index().find(&key, revision - 1);
             bytes += key.len() + value.len();
             bytes += previous.filter(|_| behind.wanted.previous).map_or(0, |previous| previous.size as usize);
@@ -79,6 +81,7 @@ fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -
             }
             Ok(true)
         })
-    })?;
+    });
+    scanned.map_err(|error| shared.note_damage(error))?;
     Ok(HistoryPage { changes, next })
 }

@@ -89,7 +89,8 @@ impl Engine {
         let (mut known, mut interval) = (None, CHECK_INTERVAL);
         loop {
             tokio::time::sleep(interval).await;
-            if !self.is_leader() {
+            // While the copies differ, the database's image and journal are the only data that is known to be good.
+            if !self.is_leader() || !self.differing_copies().is_empty() {
                 continue;
             }
             interval = match self.store_image_or_trim(following, &mut *tables, policy, &mut known).await {

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
+use quorate_base::checksum::crc32c;
 
 use super::key_range::{KeyRange, RangeEnd};
-use crate::store::{LogRow, RowKind};
+use crate::store::{self, LogRow, RowKind};
 
 /// The metadata of one version of a key. Each version takes about 50 bytes of memory until it is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub struct KeyVersion {
     /// The size of the value in bytes.
     pub size: u32,
     pub is_deletion: bool,
+    /// A checksum of the value, or 0 if values are not checked, as on the SQLite datastore. It fits into the padding.
+    pub value_check: u16,
 }
 
 /// All versions of one key. The newest version is stored inline, so that most reads need not follow a pointer.
@@ -65,7 +68,21 @@ impl KeyVersion {
             row: row.id,
             size,
             is_deletion: row.kind == RowKind::Deletion,
+            value_check: 0,
         }
+    }
+
+    /// Returns this version with the checksum of its value.
+    #[must_use]
+    pub fn with_check(self, value: &[u8]) -> Self {
+        let [low, high, ..] = crc32c(value).to_le_bytes();
+        Self { value_check: u16::from_le_bytes([low, high]).max(1), ..self }
+    }
+
+    /// Fails if a value that was read from disk does not match this version's checksum.
+    pub fn verify(self, value: &[u8]) -> rusqlite::Result<()> {
+        let is_intact = self.value_check == 0 || self.with_check(value).value_check == self.value_check;
+        if is_intact { Ok(()) } else { Err(store::checksum_mismatch()) }
     }
 }
 
@@ -302,6 +319,14 @@ impl KeyIndex {
     /// Returns all keys of `range` that exist at `revision`, with their versions.
     #[must_use]
     pub fn collect_range(&self, range: &KeyRange, revision: i64) -> Vec<(Bytes, KeyVersion)> {
+        // Nearly every transaction compares one key, which needs only a single search.
+        if range.end == RangeEnd::Single {
+            return self
+                .find(&range.start, revision)
+                .map(|version| (range.start.clone(), version))
+                .into_iter()
+                .collect();
+        }
         let mut found = Vec::new();
         self.visit(range, None, revision, usize::MAX, |key, version| {
             found.push((key.clone(), *version));
@@ -378,7 +403,16 @@ mod tests {
     use super::*;
 
     fn version(revision: i64, is_deletion: bool) -> KeyVersion {
-        KeyVersion { revision, created: revision, changes: 1, lease: 0, row: revision, size: 0, is_deletion }
+        KeyVersion {
+            revision,
+            created: revision,
+            changes: 1,
+            lease: 0,
+            row: revision,
+            size: 0,
+            is_deletion,
+            value_check: 0,
+        }
     }
 
     fn all() -> KeyRange {

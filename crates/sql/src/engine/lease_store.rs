@@ -28,13 +28,29 @@ impl Lease {
     }
 }
 
-/// Adds `seconds` to `now`. It adds at most a century, because the largest TTL could overflow an `Instant`.
-fn add_seconds(now: Instant, seconds: i64) -> Instant {
+/// Converts a TTL in seconds to at most a century, because the largest TTL could overflow an `Instant`.
+pub(super) fn ttl_duration(seconds: i64) -> Duration {
     const CENTURY: u64 = 100 * 365 * 86_400;
-    now + Duration::from_secs(u64::try_from(seconds).unwrap_or(0).min(CENTURY))
+    Duration::from_secs(u64::try_from(seconds).unwrap_or(0).min(CENTURY))
 }
 
-/// All leases by ID, in memory. Expiry times are never stored on disk.
+fn add_seconds(now: Instant, seconds: i64) -> Instant {
+    now + ttl_duration(seconds)
+}
+
+/// Gives permission checks access to the keys that are attached to leases.
+pub trait LeaseKeys {
+    /// Checks whether `check` accepts the keys of a lease, which it may get in several sets.
+    fn all_pass(&self, id: i64, check: &dyn Fn(&BTreeSet<Bytes>) -> bool) -> bool;
+}
+
+impl LeaseKeys for LeaseStore {
+    fn all_pass(&self, id: i64, check: &dyn Fn(&BTreeSet<Bytes>) -> bool) -> bool {
+        self.get(id).is_none_or(|lease| check(&lease.keys))
+    }
+}
+
+/// All committed leases by ID, in memory. Expiry times are never stored on disk.
 #[derive(Debug, Default)]
 pub struct LeaseStore {
     all: HashMap<i64, Lease>,
@@ -92,10 +108,15 @@ impl LeaseStore {
 
     /// Renews a lease like [`Self::renew`], even if it has expired but is not revoked yet. With a shared database, the
     /// journal decides whether the renewal or the revocation came first.
-    pub fn renew_even_if_expired(&mut self, id: i64, now: Instant) -> RenewalOutcome {
-        let Some(lease) = self.all.get_mut(&id) else { return RenewalOutcome::Unknown };
-        lease.expires = add_seconds(now, lease.ttl);
-        RenewalOutcome::Renewed(lease.ttl)
+    pub fn renew_even_if_expired(&mut self, id: i64, now: Instant) {
+        self.extend_to(id, Duration::MAX, now);
+    }
+
+    /// Makes a lease last for at least `remaining`, up to its full TTL.
+    pub fn extend_to(&mut self, id: i64, remaining: Duration, now: Instant) {
+        if let Some(lease) = self.all.get_mut(&id) {
+            lease.expires = lease.expires.max(now + remaining.min(ttl_duration(lease.ttl)));
+        }
     }
 
     /// Extends each lease by the length of an outage that ended `now`, up to its full TTL.
@@ -116,6 +137,11 @@ impl LeaseStore {
     #[must_use]
     pub fn is_expired(&self, id: i64, now: Instant) -> bool {
         self.all.get(&id).is_some_and(|lease| lease.expires <= now)
+    }
+
+    #[must_use]
+    pub fn has_expired(&self, now: Instant) -> bool {
+        self.all.values().any(|lease| lease.expires <= now)
     }
 
     /// Returns the IDs of a limited number of expired leases, in order of expiry.

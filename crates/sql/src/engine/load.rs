@@ -1,4 +1,5 @@
-//! Loads the engine's in-memory state at startup, in a single pass over the rows that skips their values.
+//! Loads the engine's in-memory state at startup, in a single pass over the rows. It skips their values, unless the
+//! file is the local copy of a shared database, which is verified against its checksum.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, mpsc};
@@ -6,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_base::clock;
-use quorate_boltdb::{keyspace, schema};
+use quorate_boltdb::schema;
 use rusqlite::Connection;
 use tokio::sync::{Notify, watch};
 
@@ -20,7 +21,7 @@ use super::value_cache::ValueCache;
 use super::watch_hub::WatchHub;
 use crate::auth::table::AuthTable;
 use crate::store;
-use crate::store::{DatabaseSize, SqliteStore, StoreError, StoreIdentity};
+use crate::store::{DataChecksum, DatabaseSize, LogRow, SqliteStore, StoreError, StoreIdentity};
 
 /// An empty store is at revision 1.
 const INITIAL_REVISION: i64 = 1;
@@ -50,7 +51,13 @@ pub(super) fn load(
 ) -> Result<EngineState, StoreError> {
     let connection = store.connect()?;
     let alarms = AlarmStore::default();
-    let (index, read) = read_index(&store, &connection)?;
+    let failed = |source| store.sqlite_error("read", source);
+    let stored = DataChecksum::stored(&connection).map_err(failed)?;
+    let mut found = following.as_ref().map(|_| DataChecksum::of_buckets(&connection)).transpose().map_err(failed)?;
+    let (index, read) = read_index(&store, &connection, found.as_mut())?;
+    stored.zip(found).map_or(Ok(()), |(stored, found)| stored.verify(found)).map_err(failed)?;
+    // A copy from an earlier version has no checksum until its next commit.
+    let checksum = stored.or(found);
     let loaded = read_remaining_state(&connection, &settings, &alarms, index, read)
         .map_err(|source| store.sqlite_error("read", source))?;
     let values = ValueCache::default();
@@ -70,6 +77,7 @@ pub(super) fn load(
         log_pages: Arc::default(),
         silent_changes: AtomicI64::new(loaded.silent),
         leases: Mutex::new(loaded.leases),
+        checksum: Mutex::new(checksum),
         alarms,
         auth: RwLock::new(Arc::new(loaded.auth)),
         values,
@@ -85,8 +93,12 @@ pub(super) fn load(
 }
 
 /// Builds the key index, and returns it with the newest revision. One thread reads the rows while another sorts and
-/// inserts them.
-fn read_index(store: &SqliteStore, connection: &Connection) -> Result<(KeyIndex, i64), StoreError> {
+/// inserts them. If `checksum` is given, the values are read too, and the rows are added to it.
+fn read_index(
+    store: &SqliteStore,
+    connection: &Connection,
+    checksum: Option<&mut DataChecksum>,
+) -> Result<(KeyIndex, i64), StoreError> {
     let (full, batches) = mpsc::sync_channel::<Vec<(Bytes, KeyVersion)>>(MAX_QUEUED_MESSAGES);
     std::thread::scope(|scope| {
         let indexing = std::thread::Builder::new().name("index".into()).spawn_scoped(scope, move || {
@@ -108,13 +120,20 @@ fn read_index(store: &SqliteStore, connection: &Connection) -> Result<(KeyIndex,
         });
         let indexing = indexing.map_err(|source| store.spawn_error(source))?;
         let (mut revision, mut batch) = (INITIAL_REVISION, Vec::with_capacity(ROWS_PER_MESSAGE));
-        let scanned = store::scan_keys(connection, |one, size| {
+        let mut add = |one: &LogRow<'_>, version| {
             revision = revision.max(one.revision);
-            batch.push((Bytes::copy_from_slice(one.key), KeyVersion::of(one, size)));
+            batch.push((Bytes::copy_from_slice(one.key), version));
             // The indexing thread outlives the scan, so the send fails only if that thread has panicked.
             Ok(batch.len() < ROWS_PER_MESSAGE
                 || full.send(std::mem::replace(&mut batch, Vec::with_capacity(ROWS_PER_MESSAGE))).is_ok())
-        });
+        };
+        let scanned = match checksum {
+            None => store::scan_keys(connection, |one, size| add(one, KeyVersion::of(one, size))),
+            Some(checksum) => store::scan(connection, 0, |one| {
+                checksum.add_row(one);
+                add(one, KeyVersion::of(one, u32::try_from(one.value.len()).unwrap_or(u32::MAX)).with_check(one.value))
+            }),
+        };
         let _ = full.send(batch);
         drop(full);
         let index = indexing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -130,8 +149,7 @@ fn read_remaining_state(
     index: KeyIndex,
     newest: i64,
 ) -> rusqlite::Result<LoadedState> {
-    let mark = store::pairs(connection, "meta")?.into_iter().find(|(key, _)| key == b"scheduledCompactRev");
-    let compacted = mark.and_then(|(_, value)| keyspace::compaction(&value).ok()).unwrap_or(-1);
+    let compacted = store::compact_revision(connection)?;
     let revision = newest.max(compacted);
     let (now, mut leases) = (clock::monotonic(), LeaseStore::default());
     for (key, value) in store::pairs(connection, "lease")? {

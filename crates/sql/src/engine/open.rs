@@ -2,11 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use quorate_base::clock;
-
-use super::availability::DatabaseActivity;
 use super::error::EngineError;
 use super::handle::Engine;
 use super::replica::ReplicaState;
@@ -17,12 +13,6 @@ use crate::remote::servers::{LiveServer, ServerMetadata};
 use crate::remote::tables::{JournalPosition, SharedDatabase};
 use crate::store;
 use crate::store::SqliteStore;
-
-/// How often the engine checks for expired leases (etcd `lessor.go`, `runLoop`).
-const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a server that is not the leader waits before it revokes an expired lease itself.
-const FOLLOWER_EXPIRY_DELAY: Duration = Duration::from_secs(3);
 
 impl Engine {
     /// Loads the SQLite datastore in the directory `member`, and starts the writer thread. This call blocks.
@@ -72,28 +62,6 @@ impl Engine {
             () = self.run_compactions() => EngineError::Stopped,
             failure = self.replicate() => failure,
             failure = self.compare_copies() => failure,
-        }
-    }
-
-    async fn expire_leases(&self) {
-        let mut tables = self.shared.following.as_ref().map(|following| following.database.clone().tables());
-        loop {
-            tokio::time::sleep(EXPIRY_INTERVAL).await;
-            let now = clock::monotonic();
-            let due = if self.is_leader() { Some(now) } else { now.checked_sub(FOLLOWER_EXPIRY_DELAY) };
-            let expired = due.map(|due| self.shared.leases().expired(due)).unwrap_or_default();
-            if expired.is_empty() || self.leader() == 0 {
-                continue;
-            }
-            // An outage may have begun undetected. Committing a heartbeat first waits for its end, which extends the
-            // leases.
-            if let Some(tables) = &mut tables
-                && self.commit_heartbeat(DatabaseActivity::Expiry, &mut **tables).await.is_err()
-            {
-                continue;
-            }
-            // If this fails, the next round finds the same leases.
-            let _ = self.write(move |batch| expired.iter().try_for_each(|id| batch.expire(*id))).await;
         }
     }
 }

@@ -43,7 +43,16 @@ fn sort_order_and_target(request: &RangeRequest) -> (SortOrder, SortTarget) {
     }
 }
 
-fn is_filtered(request: &RangeRequest) -> bool {
+/// Checks whether a request asks for no order, or for the order of the keys.
+#[must_use]
+pub fn is_in_key_order(request: &RangeRequest) -> bool {
+    request.sort_order == SortOrder::None as i32
+        || sort_order_and_target(request) == (SortOrder::Ascend, SortTarget::Key)
+}
+
+/// Checks whether a request selects keys by their revisions.
+#[must_use]
+pub fn is_filtered(request: &RangeRequest) -> bool {
     let filters =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
     filters.iter().any(|filter| *filter != 0)
@@ -56,7 +65,7 @@ fn matches_filters(request: &RangeRequest, version: &KeyVersion) -> bool {
 }
 
 /// Returns the request's limit on entries, or `None` if it has none.
-fn limit(request: &RangeRequest) -> Option<usize> {
+pub(super) fn limit(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
 }
 

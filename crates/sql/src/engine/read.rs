@@ -18,11 +18,12 @@ use super::txn_compare::holds;
 use crate::api::proto::request_op::Request;
 use crate::api::proto::response_op::Response;
 use crate::api::proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse};
+use crate::auth::AuthError;
 use crate::auth::access::{Caller, CallerPermissions, KeyOperation};
 
 /// How many keys are scanned each time the index is locked. A range that needs more than two steps continues on a
 /// blocking thread.
-const KEYS_PER_STEP: usize = 2000;
+pub(super) const KEYS_PER_STEP: usize = 2000;
 /// How many times a read of the newest revision is attempted if compactions keep removing that revision.
 const MAX_READ_ATTEMPTS: u32 = 20;
 
@@ -38,21 +39,14 @@ impl Engine {
         caller: &Caller,
         request: &RangeRequest,
     ) -> Result<BudgetedResponse<RangeResponse>, EngineError> {
-        let require =
-            |access: CallerPermissions<'_>| access.require_range(KeyOperation::Read, &request.key, &request.range_end);
-        if request.serializable {
-            self.authorize_stale(caller, require).await?;
-        } else {
-            self.read_barrier().await?;
-            self.authorize_locally(caller, require)?;
-        }
+        self.prepare_range(caller, request).await?;
         for _ in 0..MAX_READ_ATTEMPTS {
             let newest = self.shared.revision();
             match self.range_at(request, newest).await {
                 Err(EngineError::Compacted) if request.revision <= 0 => {}
                 done => {
                     // The data may have been written after a revocation that the first check did not see.
-                    self.authorize_locally(caller, require)?;
+                    self.authorize_range(caller, request)?;
                     let mut answer = done?;
                     answer.response.header = Some(ResponseHeader { revision: newest, ..self.shared.header() });
                     return Ok(answer);
@@ -60,6 +54,19 @@ impl Engine {
             }
         }
         Err(EngineError::TimedOut)
+    }
+
+    /// Checks the caller's permissions, and waits for the newest data unless the request is serializable.
+    pub(super) async fn prepare_range(&self, caller: &Caller, request: &RangeRequest) -> Result<(), EngineError> {
+        if request.serializable {
+            return Ok(self.authorize_stale(caller, |access| require_range(access, request)).await?);
+        }
+        self.read_barrier().await?;
+        self.authorize_range(caller, request)
+    }
+
+    pub(super) fn authorize_range(&self, caller: &Caller, request: &RangeRequest) -> Result<(), EngineError> {
+        Ok(self.authorize_locally(caller, |access| require_range(access, request))?)
     }
 
     async fn range_at(
@@ -96,27 +103,33 @@ impl Engine {
         Ok(BudgetedResponse { response: answer, permit: room })
     }
 
-    /// Returns the row IDs of the values that are not cached.
-    fn uncached_rows<'v>(&self, versions: impl Iterator<Item = &'v KeyVersion>) -> Vec<i64> {
-        versions.filter(|version| self.shared.values.cached(version).is_none()).map(|version| version.row).collect()
+    /// Returns the versions whose values are not cached.
+    pub(super) fn uncached_rows<'v>(&self, versions: impl Iterator<Item = &'v KeyVersion>) -> Vec<KeyVersion> {
+        versions.filter(|version| self.shared.values.cached(version).is_none()).copied().collect()
     }
 
-    async fn read_rows(&self, rows: Vec<i64>) -> Result<HashMap<i64, Bytes>, EngineError> {
+    pub(super) async fn read_rows(&self, rows: Vec<KeyVersion>) -> Result<HashMap<i64, Bytes>, EngineError> {
         if rows.is_empty() {
             return Ok(HashMap::new());
         }
         let shared = self.shared.clone();
         let read = blocking(move || shared.values.read(&shared.store, &rows)).await;
-        Ok(read.map_err(|_| EngineError::Stopped)??)
+        read.map_err(|_| EngineError::Stopped)?.map_err(|error| self.shared.note_damage(error))
     }
 
-    /// Serves a transaction that contains only range requests. All of it reads the same revision.
+    /// Serves a transaction that contains only range requests. All of it reads the same revision. As in etcd, it is
+    /// linearizable unless all of its ranges are serializable.
     pub(crate) async fn read_txn(
         &self,
         caller: &Caller,
         request: TxnRequest,
     ) -> Result<BudgetedResponse<TxnResponse>, EngineError> {
-        self.read_barrier().await?;
+        // etcd also treats a transaction without any range as serializable, but clients use those to check a lock.
+        if ranges_of(&request).next().is_some() && ranges_of(&request).all(|range| range.serializable) {
+            self.authorize_stale(caller, |access| access.require_txn(&request, &*self.shared.leases())).await?;
+        } else {
+            self.read_barrier().await?;
+        }
         let (engine, caller) = (self.clone(), caller.clone());
         blocking(move || {
             for _ in 0..MAX_READ_ATTEMPTS {
@@ -126,7 +139,7 @@ impl Engine {
                 match read_txn(&engine.shared, &request, newest) {
                     // Retry if a compaction overtook a read of the newest revision. A request for an explicit revision
                     // gets the error.
-                    Err(EngineError::Compacted) if !has_explicit_revision(&request) => {}
+                    Err(EngineError::Compacted) if ranges_of(&request).all(|range| range.revision == 0) => {}
                     done => return done,
                 }
             }
@@ -154,7 +167,11 @@ impl Engine {
     }
 }
 
-fn find_value(
+fn require_range(access: CallerPermissions<'_>, request: &RangeRequest) -> Result<(), AuthError> {
+    access.require_range(KeyOperation::Read, &request.key, &request.range_end)
+}
+
+pub(super) fn find_value(
     shared: &Arc<EngineState>,
     read: &HashMap<i64, Bytes>,
     version: &KeyVersion,
@@ -163,13 +180,16 @@ fn find_value(
         return Ok(value);
     }
     // The value was evicted from the cache after the missing rows were read.
-    shared.values.read(&shared.store, &[version.row])?.remove(&version.row).ok_or(EngineError::Compacted)
+    let mut read = shared.values.read(&shared.store, &[*version]).map_err(|error| shared.note_damage(error))?;
+    read.remove(&version.row).ok_or(EngineError::Compacted)
 }
 
-fn has_explicit_revision(request: &TxnRequest) -> bool {
-    let all = request.success.iter().chain(&request.failure);
-    all.filter_map(|operation| operation.request.as_ref())
-        .any(|one| matches!(one, Request::RequestRange(range) if range.revision != 0))
+/// Returns the range requests in both branches of a transaction.
+fn ranges_of(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
+    request.success.iter().chain(&request.failure).filter_map(|operation| match &operation.request {
+        Some(Request::RequestRange(range)) => Some(range),
+        _ => None,
+    })
 }
 
 fn read_txn(

@@ -1,21 +1,26 @@
 //! The state that the engine needs only if its SQLite file is the local copy of a shared database.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorate_base::clock;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::availability::{AvailabilityTracker, DatabaseActivity, OutageCause};
 use super::error::EngineError;
 use super::forwarding::ForwardingState;
+use super::renewal_tracker::RenewalTracker;
 use crate::remote::error::DatabaseError;
-use crate::remote::servers::{HeartbeatObserver, LiveServer};
+use crate::remote::servers::{HeartbeatObserver, LiveServer, RenewalReport};
 use crate::remote::tables::{JournalPosition, SharedDatabase};
 
 /// How many reads may wait for one query.
 pub(super) const MAX_WAITING_READS: usize = 16_384;
+/// The limit on leases in a heartbeat. A server with more uncommitted renewals holds back all expiries.
+const MAX_REPORTED_LEASES: usize = 4096;
 
 /// The reply channel of a waiting linearizable read. It receives the sequence number of the newest entry.
 pub(super) type WaitingRead = oneshot::Sender<Result<i64, EngineError>>;
@@ -40,6 +45,13 @@ pub struct ReplicaState {
     pub(super) forwarding: ForwardingState,
     /// The total size of the entries that this process has applied.
     pub(super) applied_bytes: AtomicU64,
+    /// When the local copy last applied an entry, which is the last evidence that appends work.
+    pub(super) last_entry_at: Mutex<Instant>,
+    /// The sequence number of the newest entry that a query has found. The local copy may not have applied it yet.
+    pub(super) newest_seen: AtomicI64,
+    pub(super) renewals: Mutex<RenewalTracker>,
+    /// Notified when another server is about to expire leases, and is waiting for this server's next heartbeat.
+    pub(super) heartbeat_now: Notify,
 }
 
 impl ReplicaState {
@@ -58,6 +70,10 @@ impl ReplicaState {
             availability: Mutex::new(AvailabilityTracker::new(clock::monotonic())),
             forwarding: ForwardingState::default(),
             applied_bytes: AtomicU64::default(),
+            last_entry_at: Mutex::new(clock::monotonic()),
+            newest_seen: AtomicI64::default(),
+            renewals: Mutex::new(RenewalTracker::new(clock::monotonic())),
+            heartbeat_now: Notify::new(),
         }
     }
 
@@ -69,6 +85,35 @@ impl ReplicaState {
             OutageCause::Hangs(DatabaseActivity::Read) => Arc::new(DatabaseError::Silent(self.database.place())),
             OutageCause::Hangs(_) => Arc::new(DatabaseError::CommitHangs(self.database.place())),
         })
+    }
+
+    /// Checks whether commits hang, so that the host may be a deposed primary even if it reports no standby.
+    pub(super) fn is_host_suspect(&self) -> bool {
+        // The failure of a read must not count, or reads could never recover without a commit.
+        let (availability, now) = (self.availability.lock(), clock::monotonic());
+        availability.is_hanging(DatabaseActivity::Heartbeat, now)
+            || availability.failure(DatabaseActivity::Heartbeat).is_some_and(|error| error.may_be_deposed())
+    }
+
+    /// Returns the remaining milliseconds of each lease whose renewal this server has not been able to commit.
+    pub(super) fn uncommitted_renewals(&self) -> BTreeMap<i64, u64> {
+        let now = clock::monotonic();
+        let outage = self.availability.lock().outage_start(now);
+        let mut renewals = self.renewals.lock();
+        if let Some(since) = outage {
+            renewals.credit_stall(since, now);
+        }
+        renewals.uncommitted(now)
+    }
+
+    /// Returns the report for a heartbeat. The entry `as_of` must already exist.
+    pub(super) fn renewal_report(&self, as_of: i64) -> RenewalReport {
+        let remaining = self.uncommitted_renewals();
+        if remaining.len() > MAX_REPORTED_LEASES {
+            RenewalReport::default()
+        } else {
+            RenewalReport { as_of, remaining }
+        }
     }
 
     /// Returns the error for a request that timed out. During an outage, that is the cause of the outage.

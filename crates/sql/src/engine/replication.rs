@@ -2,6 +2,7 @@
 //! linearizable read, polls for entries whose notification it has missed, and sends heartbeats.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_base::clock;
@@ -15,9 +16,8 @@ use super::replica::{MAX_WAITING_READS, ReplicaState, WaitingRead};
 use super::state::EngineState;
 use crate::log::{LogLevel, log};
 use crate::remote::error::DatabaseError;
-use crate::remote::servers;
-use crate::remote::servers::LiveServer;
-use crate::remote::tables::{CopyFreshness, DatabaseResult, DatabaseTables};
+use crate::remote::servers::{self, LiveServer, ServerMetadata};
+use crate::remote::tables::{CopyFreshness, DatabaseResult, DatabaseTables, JournalPosition};
 
 /// How often the database is polled while no client reads, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,12 +43,17 @@ impl EngineState {
             Ok(value) => {
                 if let Some(outage) = availability.succeed(activity, now) {
                     self.leases().extend_all(outage, now);
+                    following.renewals.lock().credit_stall(now.checked_sub(outage).unwrap_or(now), now);
                 }
                 Ok(value)
             }
             Err(error) => {
                 let error = Arc::new(error);
                 let is_new = availability.failure(activity).is_none_or(|last| last.to_string() != error.to_string());
+                if activity == DatabaseActivity::Append && availability.failure(activity).is_none() {
+                    // Heartbeats can commit while appends cannot, so this outage may have begun much earlier.
+                    self.leases().extend_all(following.last_entry_at.lock().elapsed(), now);
+                }
                 availability.fail(activity, error.clone());
                 drop(availability);
                 if is_new && !error.invalidates_copy() {
@@ -153,7 +158,7 @@ impl Engine {
         following.own.lock().facts.since = self.applied_seq();
         let tables = &mut *following.database.clone().tables();
         // Write before reading, so that if two servers start together, at least one of them sees the other.
-        let _ = self.commit_heartbeat(DatabaseActivity::Heartbeat, tables).await;
+        let _ = self.commit_heartbeat(following, tables).await;
         let _ = self.refresh_servers(following, tables).await;
     }
 
@@ -174,10 +179,18 @@ impl Engine {
             let _ = tokio::time::timeout(POLL_INTERVAL, reads.recv_many(&mut waiting, MAX_WAITING_READS)).await;
             let known = *following.position.borrow();
             following.begin(DatabaseActivity::Read, 0);
-            let newest = tables.newest().await.and_then(|newest| {
+            // A poll needs no proof that the host is the primary, unless the host seems to have lost entries.
+            let polled = if waiting.is_empty() { Some(tables.newest().await) } else { None };
+            let is_plausible = |newest: &JournalPosition| known.freshness(*newest, String::new).is_ok();
+            let newest = match polled.filter(|polled| polled.as_ref().map_or(true, is_plausible)) {
+                Some(polled) => polled,
+                None => tables.confirm_newest(following.is_host_suspect()).await,
+            };
+            let newest = newest.and_then(|newest| {
                 if known.freshness(newest, || tables.place())? == CopyFreshness::Behind {
                     self.request_catch_up(newest.seq);
                 }
+                following.newest_seen.store(newest.seq, Ordering::Relaxed);
                 Ok(newest.seq)
             });
             let newest = self.shared.record_outcome(DatabaseActivity::Read, newest);
@@ -196,7 +209,14 @@ impl Engine {
     async fn send_heartbeats(&self, following: &ReplicaState) -> EngineError {
         let mut tables = following.database.clone().tables();
         loop {
-            tokio::time::sleep(if following.outage().is_some() { POLL_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
+            let due =
+                clock::monotonic() + if following.outage().is_some() { POLL_INTERVAL } else { HEARTBEAT_INTERVAL };
+            while clock::monotonic() < due
+                && tokio::time::timeout_at(due.into(), following.heartbeat_now.notified()).await.is_ok()
+            {
+                // The next regular heartbeat is the retry.
+                let _ = self.commit_heartbeat(following, &mut *tables).await;
+            }
             let is_committed = self.heartbeat_round(following, &mut *tables).await.is_ok();
             let own = following.own.lock().facts.clone();
             if let Some(url) = following.observer.lock().senior_clone_url(&own) {
@@ -213,16 +233,21 @@ impl Engine {
         }
     }
 
-    /// Commits a heartbeat, which shows that a write can commit.
-    pub(super) async fn commit_heartbeat(
+    /// Commits a heartbeat, which shows that a write can commit. It also publishes the renewals that this server could
+    /// not commit.
+    async fn commit_heartbeat(
         &self,
-        activity: DatabaseActivity,
+        following: &ReplicaState,
         tables: &mut dyn DatabaseTables,
     ) -> Result<(), EngineError> {
-        let Some(following) = &self.shared.following else { return Ok(()) };
-        let facts = serde_json::to_vec(&following.own.lock().facts).unwrap_or_default();
-        following.begin(activity, 0);
-        self.shared.record_outcome(activity, tables.heartbeat(self.shared.identity.member_id, &facts).await)
+        // Read the entry number first, so that the renewals are at least as recent.
+        let as_of = self.applied_seq().max(following.newest_seen.load(Ordering::Relaxed));
+        let renewals = Some(following.renewal_report(as_of));
+        let facts = ServerMetadata { renewals, ..following.own.lock().facts.clone() };
+        let facts = serde_json::to_vec(&facts).unwrap_or_default();
+        following.begin(DatabaseActivity::Heartbeat, 0);
+        let committed = tables.heartbeat(self.shared.identity.member_id, &facts).await;
+        self.shared.record_outcome(DatabaseActivity::Heartbeat, committed)
     }
 
     async fn heartbeat_round(
@@ -236,7 +261,7 @@ impl Engine {
             following.begin(DatabaseActivity::Heartbeat, 0);
             let _ = self.refresh_servers(following, tables).await;
         }
-        self.commit_heartbeat(DatabaseActivity::Heartbeat, tables).await
+        self.commit_heartbeat(following, tables).await
     }
 
     /// Updates the list of live servers. The leader also deletes the row of a server that has long been gone.

@@ -53,6 +53,14 @@ impl BudgetReservation {
     pub fn into_permit(self) -> Option<BudgetPermit> {
         self.permit.map(|permit| BudgetPermit(Arc::new(permit)))
     }
+
+    /// Converts the reservation to a permit for a response of this size, and releases the rest.
+    #[must_use]
+    pub fn shrink_to(self, bytes: u64) -> Option<BudgetPermit> {
+        let (mut all, kib) = (self.permit?, needed_kib(bytes).unwrap_or(BUDGET_KIB) as usize);
+        let part = (kib > 0).then(|| all.split(kib))?;
+        Some(BudgetPermit(Arc::new(part.unwrap_or(all))))
+    }
 }
 
 /// Returns the KiB that a response of this size must reserve. A response that exceeds the budget reserves all of it.

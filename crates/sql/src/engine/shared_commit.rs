@@ -13,6 +13,7 @@ use super::availability::DatabaseActivity;
 use super::batch::{CommittedBatch, WriteBatch};
 use super::error::EngineError;
 use super::forwarding::{BatchId, CANCELLED_KEY};
+use super::replica::ReplicaState;
 use super::state::EngineState;
 use super::writer::{BatchWriter, ReplicaWriterState, WriteRequests, answer_all};
 use crate::remote::error::DatabaseError;
@@ -27,7 +28,7 @@ const CONTENTION_TTL: Duration = Duration::from_secs(1);
 
 enum CommitAttempt {
     /// The batch is committed, with its journal entry if it needed one.
-    Committed(CommittedBatch, Option<JournalEntry>),
+    Committed(Box<CommittedBatch>, Option<JournalEntry>),
     /// Another server has appended, so the requests must be evaluated again.
     Overtaken,
 }
@@ -83,7 +84,7 @@ impl BatchWriter {
             Ok(done) => done,
             Err(refusal) => return answer_all(requests, Err(refusal)).map(|()| None),
         };
-        let is_written = self.publish(committed, begun);
+        let is_written = self.publish(*committed, begun);
         if let Some(entry) = entry {
             let (previous, position) = (remote.journal.position(), entry.position);
             remote.journal.advance_to_own(position);
@@ -134,12 +135,12 @@ impl BatchWriter {
             None => {}
         }
         if !batch.can_commit() {
-            return batch.commit().map(|committed| CommitAttempt::Committed(committed, None));
+            return batch.commit().map(|committed| CommitAttempt::Committed(committed.into(), None));
         }
         let is_local = requests.iter().all(|request| request.is_local());
         match commit_to_journal(&shared, journal, &mut batch, is_local) {
             Ok(JournalOutcome::Durable(entry)) => {
-                batch.commit().map(|committed| CommitAttempt::Committed(committed, entry))
+                batch.commit().map(|committed| CommitAttempt::Committed(committed.into(), entry))
             }
             other => {
                 batch.roll_back();
@@ -195,7 +196,7 @@ impl BatchWriter {
 
     /// Makes the entries that the local copy has stored after `previous` available to waiting reads and to forwarding
     /// servers.
-    fn announce_applied(&self, mut previous: JournalPosition, entries: Vec<JournalEntry>) {
+    fn announce_applied(&mut self, mut previous: JournalPosition, entries: Vec<JournalEntry>) {
         let Some(following) = &self.shared.following else { return };
         let has_others = following.live.borrow().len() > 1;
         for entry in entries {
@@ -207,6 +208,10 @@ impl BatchWriter {
             previous = position;
         }
         following.position.send_replace(previous);
+        *following.last_entry_at.lock() = clock::monotonic();
+        if std::mem::take(&mut self.is_heartbeat_due) {
+            following.heartbeat_now.notify_one();
+        }
     }
 }
 
@@ -224,7 +229,9 @@ fn commit_to_journal(
     is_local: bool,
 ) -> Result<JournalOutcome, EngineError> {
     let (Some(data), Some(following)) = (batch.take_entry(), &shared.following) else {
-        let is_current = is_local || journal.freshness()? == CopyFreshness::Current;
+        // A write that changes nothing, such as a failed comparison, is a linearizable read.
+        let is_suspect = || shared.following.as_ref().is_some_and(ReplicaState::is_host_suspect);
+        let is_current = is_local || journal.freshness(is_suspect())? == CopyFreshness::Current;
         return Ok(if is_current { JournalOutcome::Durable(None) } else { JournalOutcome::Overtaken });
     };
     following.begin(DatabaseActivity::Append, data.len());

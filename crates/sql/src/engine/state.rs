@@ -18,7 +18,7 @@ use super::value_cache::ValueCache;
 use super::watch_hub::WatchHub;
 use crate::api::proto::ResponseHeader;
 use crate::auth::table::AuthTable;
-use crate::store::{DatabaseSize, SqliteStore, StoreIdentity};
+use crate::store::{DataChecksum, DatabaseSize, SqliteStore, StoreError, StoreIdentity};
 
 /// The Raft term that the server reports. A single etcd member is in term 2 after its first election.
 pub(crate) const RAFT_TERM: u64 = 2;
@@ -49,6 +49,8 @@ pub(crate) struct EngineState {
     /// The number of durable changes that did not increase the revision, such as lease grants.
     pub(super) silent_changes: AtomicI64,
     pub(super) leases: Mutex<LeaseStore>,
+    /// The checksum of the committed data. Only the local copy of a shared database has one.
+    pub(super) checksum: Mutex<Option<DataChecksum>>,
     pub(super) alarms: AlarmStore,
     /// The users and roles as of the newest durable batch.
     pub(super) auth: RwLock<Arc<AuthTable>>,
@@ -156,6 +158,17 @@ impl EngineState {
 
     pub(super) fn leases(&self) -> MutexGuard<'_, LeaseStore> {
         self.leases.lock()
+    }
+
+    /// Passes on an error from reading the file. If the local copy of a shared database is damaged, it also stops the
+    /// engine, so that the copy is fetched again.
+    pub(super) fn note_damage(&self, error: StoreError) -> EngineError {
+        let is_damaged_copy = self.following.is_some() && error.is_damaged();
+        let error = EngineError::from(error);
+        if is_damaged_copy {
+            self.failure.send_replace(Some(error.clone()));
+        }
+        error
     }
 
     pub(super) fn compacted(&self) -> i64 {

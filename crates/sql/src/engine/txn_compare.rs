@@ -14,8 +14,16 @@ pub(super) fn holds(
     found: &[(Bytes, KeyVersion)],
     value: &mut dyn FnMut(&KeyVersion) -> Result<Bytes, EngineError>,
 ) -> Result<bool, EngineError> {
-    const MISSING: KeyVersion =
-        KeyVersion { revision: 0, created: 0, changes: 0, lease: 0, row: 0, size: 0, is_deletion: false };
+    const MISSING: KeyVersion = KeyVersion {
+        revision: 0,
+        created: 0,
+        changes: 0,
+        lease: 0,
+        row: 0,
+        size: 0,
+        is_deletion: false,
+        value_check: 0,
+    };
     let target = CompareTarget::try_from(compare.target).ok();
     if found.is_empty() {
         // A comparison of values always fails for a missing key, because the API cannot express "no value".

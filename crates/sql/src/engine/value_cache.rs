@@ -86,14 +86,18 @@ impl ValueCache {
         Ok(done)
     }
 
-    /// Reads the values of `rows` from SQLite. Compacted rows are left out of the result. This call blocks.
-    pub fn read(&self, store: &SqliteStore, rows: &[i64]) -> Result<HashMap<i64, Bytes>, StoreError> {
+    /// Reads and verifies the values of `versions`, and returns them by row ID. Compacted rows are left out of the
+    /// result. This call blocks.
+    pub fn read(&self, store: &SqliteStore, versions: &[KeyVersion]) -> Result<HashMap<i64, Bytes>, StoreError> {
         let found = self.with_connection(store, |connection| {
             // Use one transaction, because each query would otherwise lock and unlock the file.
             let reading = connection.unchecked_transaction()?;
-            let mut found = HashMap::with_capacity(rows.len());
-            for row in rows {
-                found.extend(store::value(&reading, *row)?.map(|value| (*row, Bytes::from(value))));
+            let mut found = HashMap::with_capacity(versions.len());
+            for version in versions {
+                if let Some(value) = store::value(&reading, version.row)? {
+                    version.verify(&value)?;
+                    found.insert(version.row, Bytes::from(value));
+                }
             }
             reading.finish()?;
             Ok(found)

@@ -101,7 +101,8 @@ pub enum WatchMessage {
         id: i64,
         wanted: Arc<WatchSpec>,
         change: SharedChangeSet,
-        /// Whether the watch is catching up. See [`WatchStream::rest_of_backlog`].
+        /// Whether the watch is catching up, or the revision shares its commit with other revisions. See
+        /// [`WatchStream::rest_of_backlog`].
         is_backlog: bool,
     },
     /// All events up to this revision have been sent. The ID -1 stands for all watches of the stream.
@@ -192,8 +193,10 @@ impl WatchHub {
     pub fn publish(&self, changes: Vec<SharedChangeSet>, show_to_readers: impl FnOnce()) {
         let mut state = self.state.lock();
         show_to_readers();
+        // Concurrent writes share a response, which costs much less than a response for each revision.
+        let is_backlog = changes.len() > 1;
         for change in changes {
-            state.publish(&change);
+            state.publish(&change, is_backlog);
             state.add_to_recent(change);
         }
     }
@@ -230,7 +233,7 @@ impl WatchHub {
 }
 
 impl HubState {
-    fn publish(&mut self, change: &SharedChangeSet) {
+    fn publish(&mut self, change: &SharedChangeSet, is_backlog: bool) {
         self.revision = change.revision;
         let mut interested: Vec<(u64, i64)> = Vec::new();
         for event in &change.events {
@@ -244,7 +247,7 @@ impl HubState {
         }
         for (number, id) in interested {
             if let Some(stream) = self.streams.get_mut(&number) {
-                stream.offer(id, change);
+                stream.offer(id, change, is_backlog);
             }
         }
     }
@@ -291,7 +294,7 @@ impl StreamState {
 
     /// Queues a new change for a watch whose range it touches. If the queue is full, the watch becomes unsynced
     /// instead.
-    fn offer(&mut self, id: i64, change: &SharedChangeSet) {
+    fn offer(&mut self, id: i64, change: &SharedChangeSet, is_backlog: bool) {
         let (is_full, is_behind) = (self.is_full(), self.behind.contains(&id));
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         if is_behind || watcher.is_over || change.revision < watcher.next {
@@ -307,7 +310,7 @@ impl StreamState {
         if watcher.wanted.matching_events(change).next().is_some() {
             watcher.is_idle = false;
             let wanted = watcher.wanted.clone();
-            self.push(WatchMessage::Change { id, wanted, change: change.clone(), is_backlog: false });
+            self.push(WatchMessage::Change { id, wanted, change: change.clone(), is_backlog });
         }
     }
 
@@ -433,8 +436,8 @@ impl WatchStream {
         self.with_state(|stream, _| stream.pop())
     }
 
-    /// Takes the past changes that directly follow `first` in the queue and fit into the same response. Like etcd, the
-    /// server sends a watch that is catching up many revisions per response.
+    /// Takes the backlog of changes that directly follows `first` in the queue and fits into the same response. Like
+    /// etcd, the server sends a watch that is catching up many revisions per response.
     pub fn rest_of_backlog(&self, watch_id: i64, wanted: &WatchSpec, first: &ChangeSet) -> Vec<SharedChangeSet> {
         let mut bytes = wanted.response_bytes(first);
         self.with_state(|stream, _| {
@@ -565,8 +568,16 @@ mod tests {
 
     fn put(hub: &WatchHub, key: u8) {
         let revision = hub.revision() + 1;
-        let version =
-            KeyVersion { revision, created: revision, changes: 1, lease: 0, row: 0, size: 0, is_deletion: false };
+        let version = KeyVersion {
+            revision,
+            created: revision,
+            changes: 1,
+            lease: 0,
+            row: 0,
+            size: 0,
+            is_deletion: false,
+            value_check: 0,
+        };
         let event = ChangeEvent { key: vec![key].into(), version, value: Bytes::new(), previous: None };
         hub.publish(vec![Arc::new(ChangeSet { revision, events: vec![event] })], || ());
     }

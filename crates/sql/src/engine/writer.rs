@@ -79,7 +79,8 @@ pub(super) fn start(shared: Arc<EngineState>, journal: Option<JournalCursor>) ->
         last_forwarded: BatchId { sender, number: 0 },
     });
     let queue = JobQueue { jobs: queue, next: None, announced: 0 };
-    let mut writer = BatchWriter { shared: shared.clone(), connection, next_row, long_log, copying, queue };
+    let mut writer =
+        BatchWriter { shared: shared.clone(), connection, next_row, is_heartbeat_due: false, long_log, copying, queue };
     if let Some(remote) = &mut remote {
         writer.catch_up(remote)?;
     }
@@ -184,6 +185,8 @@ pub(super) struct BatchWriter {
     /// The ID of the next row in the table `log`.
     pub(super) next_row: i64,
     pub(super) queue: JobQueue,
+    /// Whether the last published batch asks for a heartbeat, which must wait until its position is published too.
+    pub(super) is_heartbeat_due: bool,
     /// Wakes the checkpoint thread when the write-ahead log is long.
     long_log: SyncSender<()>,
     /// The checkpoint thread.
@@ -277,11 +280,17 @@ impl BatchWriter {
         self.shared.silent_changes.store(committed.silent_changes, Ordering::Relaxed);
         // Permissions go first, so that a reader who sees a revision also sees every revocation that preceded it.
         *self.shared.auth.write() = committed.auth;
-        let show_to_readers = || self.shared.revision.store(committed.revision, Ordering::Release);
+        let show_to_readers = || {
+            // Hold the lock until the revision is stored, so that a lease and its keys disappear together.
+            let mut leases = self.shared.leases();
+            committed.leases.apply(&mut leases, clock::monotonic());
+            self.shared.revision.store(committed.revision, Ordering::Release);
+        };
         self.shared.hub.publish(committed.changes, show_to_readers);
         for news in &committed.news {
             match *news {
                 AppliedEffect::Alarm(member, kind, is_raised) => self.shared.alarms.set(member, kind, is_raised),
+                AppliedEffect::ExpiryAnnounced => self.is_heartbeat_due = true,
                 AppliedEffect::Compaction(revision) => {
                     self.shared.compacted.fetch_max(revision, Ordering::AcqRel);
                     self.shared.hub.compact(revision);

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_base::datastore_endpoint::DatabaseKind;
 use sqlx::error::DatabaseError as DatabaseFailure;
@@ -33,9 +33,19 @@ pub(super) enum SqlValue<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StatementKind {
     Read,
+    /// A query that locks a row, and so ends with a commit like a write.
+    LockingRead,
+    /// A query of which only the presence of a row matters.
+    Exists,
     Write,
     /// Transaction control, which is sent unprepared and may consist of several statements.
     Control,
+}
+
+impl StatementKind {
+    const fn is_plain_query(self) -> bool {
+        matches!(self, Self::Read | Self::Exists)
+    }
 }
 
 /// A statement with `?` for each value.
@@ -58,7 +68,17 @@ impl<'a> SqlStatement<'a> {
         Self { purpose: StatementKind::Write, ..Self::read(text, values) }
     }
 
-    fn control(text: &'a str) -> Self {
+    /// Creates a query that locks a row. It is not retried after a lost connection.
+    pub(super) fn locking_read(text: &'a str, values: &'a [SqlValue<'a>]) -> Self {
+        Self { purpose: StatementKind::LockingRead, ..Self::read(text, values) }
+    }
+
+    /// Creates a query whose columns are not decoded. Its result shows whether it matched any row.
+    pub(super) fn exists(text: &'a str) -> Self {
+        Self { purpose: StatementKind::Exists, ..Self::read(text, &[]) }
+    }
+
+    pub(super) fn control(text: &'a str) -> Self {
         Self { purpose: StatementKind::Control, ..Self::read(text, &[]) }
     }
 
@@ -84,8 +104,8 @@ impl ResultRow {
 
 #[derive(Debug, Default)]
 pub(super) struct StatementResult {
-    /// Whether a write matched any row. An insert of an existing key matches none.
-    pub(super) has_changed: bool,
+    /// Whether the statement matched any row. An insert of an existing key matches none.
+    pub(super) has_matched: bool,
     pub(super) rows: Vec<ResultRow>,
 }
 
@@ -96,6 +116,8 @@ pub(super) struct JournalClient {
     transaction: Option<ConnectionGuard>,
     /// How many journal rows the next page lists.
     pub(super) page_rows: usize,
+    /// Whether commits wait for a standby, and when the database last reported that.
+    pub(super) replication: Option<(bool, Instant)>,
 }
 
 /// A connection borrowed from the pool. If it is dropped without being returned, its session counts as abandoned.
@@ -161,7 +183,7 @@ impl ConnectionGuard {
 
 impl JournalClient {
     pub(super) fn new(pool: Arc<ConnectionPool>) -> Self {
-        Self { pool, transaction: None, page_rows: usize::MAX }
+        Self { pool, transaction: None, page_rows: usize::MAX, replication: None }
     }
 
     pub(super) fn kind(&self) -> DatabaseKind {
@@ -178,17 +200,21 @@ impl JournalClient {
         let pool = &self.pool;
         let mut borrowed = ConnectionGuard { pool: pool.clone(), checkout: Some(pool.take().await?) };
         let connection = borrowed.connection()?;
-        let is_read = purpose == StatementKind::Read;
+        let is_read = purpose.is_plain_query();
         if pool.abandoned.is_empty() || (is_read && connection.idle_since.is_some()) {
             return Ok(borrowed);
         }
-        let place = pool.host_address(connection.host);
+        let (host, place) = (connection.host, pool.host_address(connection.host));
         let ending = pool.abandoned.terminate(connection, pool.is_pooled.load(Ordering::Relaxed));
         let ended = tokio::time::timeout(STATEMENT_TIMEOUT, ending).await;
         let ended = ended.map_err(|_| DatabaseError::Silent(place.clone()))?;
         let refusal = match ended.map_err(|error| classify_error(&place, &error))? {
             SessionState::Running if !is_read => DatabaseError::CommitHangs(place),
-            SessionState::WaitingForStandby if !is_read => DatabaseError::NoStandby(place),
+            SessionState::WaitingForStandby if !is_read => {
+                // The standby may have been promoted. If no other host accepts writes, the pool returns to this host.
+                pool.avoid(host);
+                DatabaseError::NoStandby(place)
+            }
             _ => return Ok(borrowed),
         };
         borrowed.return_to_pool();
@@ -231,7 +257,7 @@ impl JournalClient {
             let is_worth_repeating = match error {
                 DatabaseError::Pooled(_) => true,
                 // The connection may have been cut while it was idle.
-                DatabaseError::Unreachable { .. } => was_idle && statement.purpose == StatementKind::Read,
+                DatabaseError::Unreachable { .. } => was_idle && statement.purpose.is_plain_query(),
                 _ => false,
             };
             if !(is_worth_repeating && std::mem::take(&mut may_repeat)) {
@@ -311,13 +337,16 @@ async fn execute(
             }
             if statement.purpose == StatementKind::Write {
                 return match $open.execute(query).await {
-                    Ok(done) => Ok(StatementResult { has_changed: done.rows_affected() > 0, rows: Vec::new() }),
+                    Ok(done) => Ok(StatementResult { has_matched: done.rows_affected() > 0, rows: Vec::new() }),
                     Err(error) if is_mysql_duplicate(&error) => Ok(StatementResult::default()),
                     Err(error) => Err(error),
                 };
             }
-            let mut rows = Vec::new();
-            for found in $open.fetch_all(query).await? {
+            let (found, mut rows) = ($open.fetch_all(query).await?, Vec::new());
+            if statement.purpose == StatementKind::Exists {
+                return Ok(StatementResult { has_matched: !found.is_empty(), rows });
+            }
+            for found in found {
                 let mut row = ResultRow::default();
                 for column in found.columns() {
                     if column.name() == "data" {
@@ -328,7 +357,7 @@ async fn execute(
                 }
                 rows.push(row);
             }
-            Ok(StatementResult { has_changed: false, rows })
+            Ok(StatementResult { has_matched: !rows.is_empty(), rows })
         }};
     }
     match &mut connection.open {

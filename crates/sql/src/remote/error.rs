@@ -82,14 +82,17 @@ diagnostic! { DatabaseError {
         "if a dump is being loaded, wait for it to finish. If the tables were dropped, restart this server to see the \
          recovery options: systemctl restart quorate-server"
     ),
-    Self::TwoPrimaries(..) => DatabaseRefused("stop the former primary, or remove it from datastore-endpoint"),
+    Self::TwoPrimaries(behind, _) => DatabaseRefused(
+        "stop the former primary, or remove it from datastore-endpoint. The host with fewer writes is {behind}"
+    ),
     Self::Conflict(_) => DatabaseUnreachable("try again"),
     Self::Locked(_) => DatabaseUnreachable(
         "find the session and terminate it; see pg_locks in PostgreSQL, or SHOW PROCESSLIST in MySQL"
     ),
     Self::CommitHangs(_) => DatabaseUnreachable("check the database's disk space, locks and synchronous standbys"),
     Self::NoStandby(_) => DatabaseUnreachable(
-        "start the standby, or remove it from the database's list of synchronous standbys"
+        "if a standby has been promoted, stop this former primary. Otherwise, start the standby, or remove it from the \
+         database's list of synchronous standbys"
     ),
     Self::Unsupported { remedy, .. } => DatastoreUnfit("{remedy}"),
     Self::DamagedImage(_) => DatabaseDamaged(
@@ -175,6 +178,12 @@ impl DatabaseError {
                 | Self::CommitHangs(_)
                 | Self::NoStandby(_)
         )
+    }
+
+    /// Checks whether a commit may be waiting for a standby, which is how a deposed primary behaves.
+    #[must_use]
+    pub(crate) const fn may_be_deposed(&self) -> bool {
+        matches!(self, Self::Silent(_) | Self::CommitHangs(_) | Self::NoStandby(_))
     }
 
     /// Checks whether a restart would fail in the same way until an operator intervenes.

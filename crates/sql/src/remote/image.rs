@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::EntryBuilder;
 use super::error::DatabaseError;
 use super::journal::new_mark;
-use super::lineage::Lineage;
+use super::lineage::{Lineage, REPLACEMENT_GAP};
 use super::tables::{DatabaseResult, DatabaseTables, JournalEntry, JournalPosition, JournalSpan, StoredImage, part};
 
 const MAX_PART_BYTES: usize = 1 << 20;
@@ -176,9 +176,8 @@ pub async fn replacement_position(
     tables: &mut dyn DatabaseTables,
     own: JournalPosition,
 ) -> DatabaseResult<JournalPosition> {
-    const GAP: i64 = 1 << 32;
     let last_image = tables.image_extents().await?.last().map_or(0, |image| image.seq);
-    let seq = tables.newest().await?.seq.max(last_image).max(own.seq) + GAP;
+    let seq = tables.newest().await?.seq.max(last_image).max(own.seq) + REPLACEMENT_GAP;
     Ok(JournalPosition { seq, mark: new_mark(tables)? })
 }
 

@@ -141,9 +141,11 @@ impl JournalCursor {
         Ok(is_added)
     }
 
-    /// Checks whether the database has entries that the local copy lacks.
-    pub fn freshness(&mut self) -> DatabaseResult<CopyFreshness> {
-        let newest = self.runtime.block_on(self.tables.newest())?;
+    /// Checks whether the primary has entries that the local copy lacks. This also releases the journal lock.
+    pub fn freshness(&mut self, is_suspect: bool) -> DatabaseResult<CopyFreshness> {
+        let newest = self.runtime.block_on(self.tables.confirm_newest(is_suspect));
+        self.release_lock();
+        let newest = newest?;
         self.position.freshness(newest, || self.tables.place())
     }
 
@@ -162,11 +164,24 @@ impl JournalCursor {
             Err(JournalBreak::Trimmed) => Err(DatabaseError::Trimmed(known.seq)),
             Err(JournalBreak::Lost) => {
                 self.release_lock();
-                let newest = self.runtime.block_on(self.tables.newest())?.seq;
-                Err(DatabaseError::WentBack { place: self.tables.place(), known: known.seq, newest })
+                Err(self.runtime.block_on(confirm_loss(&mut *self.tables, known)))
             }
         }
     }
+}
+
+/// Returns the error for a database that seems to lack the entry `known`. A deposed primary also lacks recent entries,
+/// so the result is [`DatabaseError::WentBack`] only if the current primary lacks it.
+pub(super) async fn confirm_loss(tables: &mut dyn DatabaseTables, known: JournalPosition) -> DatabaseError {
+    let confirmed = async {
+        let newest = tables.confirm_newest(false).await?.seq;
+        // The pool may have moved to another host in the meantime.
+        if tables.mark_of(known.seq).await? == Some(known.mark) {
+            return Ok(DatabaseError::Conflict(tables.place()));
+        }
+        Ok(DatabaseError::WentBack { place: tables.place(), known: known.seq, newest })
+    };
+    confirmed.await.unwrap_or_else(|error| error)
 }
 
 /// The reason why a page of the journal does not continue from a local copy.

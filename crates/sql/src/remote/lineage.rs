@@ -7,16 +7,19 @@
 
 use std::collections::BTreeMap;
 
-use quorate_plan::restore::DEFAULT_REVISION_BUMP;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::tables::JournalPosition;
+use crate::lost_writes::{DataVersion, LaterWrites};
 use crate::store;
 
-/// The bucket in `state.db` that holds the last entry of each mark. Snapshots leave out both buckets of the lineage,
+/// The bucket in `state.db` that holds the last entry of each mark. Snapshots leave out the buckets of the lineage,
 /// because etcd does not have them.
 const MARKS_BUCKET: &str = "lineage";
+/// The bucket that holds `DataVersion::auth` for the entries in `MARKS_BUCKET`, whose format earlier versions depend
+/// on.
+const AUTH_BUCKET: &str = "lineage-auth";
 const FORMER_CLUSTERS_BUCKET: &str = "former-clusters";
 /// The setting in `state.db` that holds `Lineage::floor`.
 const FLOOR_SETTING: &str = "lineage-floor";
@@ -25,13 +28,16 @@ const FLOOR_SETTING: &str = "lineage-floor";
 const MAX_MARKS: usize = 1024;
 /// The stored lineage is pruned if the mark changes at a sequence number that is a multiple of this.
 const PRUNE_EVERY_ENTRIES: i64 = 256;
+/// A reset or restore continues this far beyond the last entry, so that no other server can reach its position.
+pub(super) const REPLACEMENT_GAP: i64 = 1 << 32;
 
 /// The last journal entry that has a given mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LastMarkedEntry {
     pub seq: i64,
-    /// The revision after that entry.
-    pub revision: i64,
+    /// The version of the data after that entry.
+    #[serde(flatten)]
+    pub version: DataVersion,
 }
 
 /// A summary of a history, which shows whether the history contains a given journal entry.
@@ -50,7 +56,7 @@ pub struct Lineage {
 pub struct CopyHistory {
     /// The last entry in the copy.
     pub position: JournalPosition,
-    pub revision: i64,
+    pub version: DataVersion,
     /// The cluster ID.
     pub cluster: u64,
     /// The copy's lineage, including `position`.
@@ -63,9 +69,9 @@ pub struct CopyHistory {
 pub enum CopyVerdict {
     /// Nothing would be lost. The other history includes the copy's history, or an operator has replaced it on purpose.
     Contained,
-    /// The copy has this many revisions that the other history lacks. 0 means that they cannot be counted.
+    /// The copy has this many writes that the other history lacks. 0 means that they cannot be counted.
     Ahead(u64),
-    /// The lineage does not reach back far enough to decide.
+    /// The lineage does not reach back far enough to decide, or the other history lacks only quorate's own writes.
     Unknown,
     /// The copy cannot be read.
     Damaged,
@@ -82,10 +88,10 @@ impl Lineage {
         Self { floor: (position.seq - 1).max(0), ..Self::default() }
     }
 
-    /// Records that the history contains the entry at `position`, which ends at `revision`.
-    pub fn add(&mut self, position: JournalPosition, revision: i64) {
+    /// Records that the history contains the entry at `position`, which ends at `version`.
+    pub fn add(&mut self, position: JournalPosition, version: DataVersion) {
         if position.seq > 0 {
-            let landmark = LastMarkedEntry { seq: position.seq, revision };
+            let landmark = LastMarkedEntry { seq: position.seq, version };
             self.marks.entry(position.mark).and_modify(|known| *known = landmark.max(*known)).or_insert(landmark);
         }
     }
@@ -113,27 +119,36 @@ impl Lineage {
         }
     }
 
-    /// Determines what `copy` has that this history lacks. `cluster` is the ID of this history's cluster.
+    /// Determines what `copy` has that this history lacks. `cluster` is the ID of this history's cluster, and
+    /// `writes_since` returns the copy's writes after a version that both histories have.
     #[must_use]
-    pub(crate) fn judge(&self, cluster: u64, copy: &CopyHistory) -> CopyVerdict {
+    pub(crate) fn judge(
+        &self,
+        cluster: u64,
+        copy: &CopyHistory,
+        writes_since: impl FnOnce(DataVersion) -> LaterWrites,
+    ) -> CopyVerdict {
         if copy.cluster != cluster && !self.descends_from(copy.cluster) && !copy.lineage.descends_from(cluster) {
             return CopyVerdict::Unrelated;
         }
         match self.contains(copy.position) {
             // Data without a position did not come from the journal.
-            _ if copy.position.seq == 0 && copy.revision > 1 => CopyVerdict::Ahead(0),
+            _ if copy.position.seq == 0 && copy.version.revision > 1 => CopyVerdict::Ahead(0),
             Some(true) => CopyVerdict::Contained,
             None => CopyVerdict::Unknown,
             Some(false) => {
                 let shared = |(mark, theirs): (&i64, &LastMarkedEntry)| Some(*self.marks.get(mark)?.min(theirs));
-                match copy.lineage.marks.iter().filter_map(shared).max() {
+                let fork = copy.lineage.marks.iter().filter_map(shared).max();
+                // If the copy has been reset or restored since the fork, its rows do not continue from there.
+                let Some(fork) = fork.filter(|fork| copy.position.seq - fork.seq < REPLACEMENT_GAP) else {
+                    let is_same = fork.is_some_and(|fork| fork.version == copy.version);
+                    return if is_same { CopyVerdict::Contained } else { CopyVerdict::Ahead(0) };
+                };
+                match writes_since(fork.version).reported() {
+                    Some(writes) => CopyVerdict::Ahead(writes),
                     // The lost entries only renewed or granted leases.
-                    Some(fork) if fork.revision == copy.revision => CopyVerdict::Contained,
-                    // A larger difference comes from a revision bump, and does not reflect the number of writes.
-                    Some(fork) if copy.revision.abs_diff(fork.revision) < DEFAULT_REVISION_BUMP => {
-                        CopyVerdict::Ahead(copy.revision.abs_diff(fork.revision))
-                    }
-                    _ => CopyVerdict::Ahead(0),
+                    None if fork.version.revision == copy.version.revision => CopyVerdict::Contained,
+                    None => CopyVerdict::Unknown,
                 }
             }
         }
@@ -151,7 +166,8 @@ impl Lineage {
 
     /// Replaces the lineage that is stored in a local copy.
     pub(crate) fn store(&self, connection: &Connection) -> rusqlite::Result<()> {
-        connection.execute("DELETE FROM bucket WHERE name IN (?1, ?2)", [MARKS_BUCKET, FORMER_CLUSTERS_BUCKET])?;
+        let buckets = [MARKS_BUCKET, AUTH_BUCKET, FORMER_CLUSTERS_BUCKET];
+        connection.execute("DELETE FROM bucket WHERE name IN (?1, ?2, ?3)", buckets)?;
         for (mark, landmark) in &self.marks {
             store_last_marked_entry(connection, *mark, *landmark)?;
         }
@@ -163,15 +179,20 @@ impl Lineage {
 }
 
 fn store_last_marked_entry(connection: &Connection, mark: i64, landmark: LastMarkedEntry) -> rusqlite::Result<()> {
-    let value = [landmark.seq.to_be_bytes(), landmark.revision.to_be_bytes()].concat();
+    if let Some(auth) = landmark.version.auth {
+        // The sequence number shows whether an earlier version has moved the mark since.
+        let value = [landmark.seq.to_be_bytes(), auth.to_be_bytes()].concat();
+        store::set_pair(connection, AUTH_BUCKET, &mark.to_be_bytes(), &value)?;
+    }
+    let value = [landmark.seq.to_be_bytes(), landmark.version.revision.to_be_bytes()].concat();
     store::set_pair(connection, MARKS_BUCKET, &mark.to_be_bytes(), &value)
 }
 
-/// Records in a copy that the entry after `last` has a different mark. `revision` is the revision after `last`.
+/// Records in a copy that the entry after `last` has a different mark. `version` is the version after `last`.
 pub(crate) fn record_mark_change(
     connection: &Connection,
     last: JournalPosition,
-    revision: i64,
+    version: DataVersion,
 ) -> rusqlite::Result<()> {
     if last.seq == 0 {
         return Ok(());
@@ -180,7 +201,7 @@ pub(crate) fn record_mark_change(
         // An earlier version of quorate made this copy.
         store::set_setting(connection, FLOOR_SETTING, last.seq - 1)?;
     }
-    store_last_marked_entry(connection, last.mark, LastMarkedEntry { seq: last.seq, revision })?;
+    store_last_marked_entry(connection, last.mark, LastMarkedEntry { seq: last.seq, version })?;
     if last.seq % PRUNE_EVERY_ENTRIES == 0 { stored_lineage(connection, last)?.store(connection) } else { Ok(()) }
 }
 
@@ -188,10 +209,15 @@ fn stored_lineage(connection: &Connection, position: JournalPosition) -> rusqlit
     let number = |bytes: &[u8]| bytes.try_into().map(i64::from_be_bytes).ok();
     let mut lineage = Lineage::starting_at(position);
     lineage.floor = store::setting(connection, FLOOR_SETTING)?.unwrap_or(lineage.floor);
-    lineage.marks.extend(store::pairs(connection, MARKS_BUCKET)?.iter().filter_map(|(mark, value)| {
-        let (seq, revision) = value.split_at_checked(8)?;
-        Some((number(mark)?, LastMarkedEntry { seq: number(seq)?, revision: number(revision)? }))
-    }));
+    let decode = |(mark, value): (Vec<u8>, Vec<u8>)| {
+        let (seq, rest) = value.split_at_checked(8)?;
+        Some(((number(&mark)?, number(seq)?), number(rest)?))
+    };
+    let auth: BTreeMap<_, _> = store::pairs(connection, AUTH_BUCKET)?.into_iter().filter_map(decode).collect();
+    for ((mark, seq), revision) in store::pairs(connection, MARKS_BUCKET)?.into_iter().filter_map(decode) {
+        let version = DataVersion { revision, auth: auth.get(&(mark, seq)).map(|auth| auth.cast_unsigned()) };
+        lineage.marks.insert(mark, LastMarkedEntry { seq, version });
+    }
     let clusters = store::pairs(connection, FORMER_CLUSTERS_BUCKET)?;
     lineage.former_clusters.extend(clusters.iter().filter_map(|(id, _)| number(id)).map(i64::cast_unsigned));
     lineage.prune();
@@ -199,20 +225,14 @@ fn stored_lineage(connection: &Connection, position: JournalPosition) -> rusqlit
 }
 
 impl CopyHistory {
-    /// Determines what `other` has that this copy lacks.
-    #[must_use]
-    pub fn judge(&self, other: &Self) -> CopyVerdict {
-        self.lineage.judge(self.cluster, other)
-    }
-
     /// Reads the history from a local copy's SQLite file.
     pub fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let number = |name| store::setting(connection, name).map(Option::unwrap_or_default);
         let position = JournalPosition { seq: number(store::SEQ_SETTING)?, mark: number(store::MARK_SETTING)? };
-        let revision = store::newest_revision(connection)?;
+        let version = DataVersion::read(connection)?;
         let mut lineage = stored_lineage(connection, position)?;
-        lineage.add(position, revision);
-        Ok(Self { position, revision, cluster: number("cluster")?.cast_unsigned(), lineage })
+        lineage.add(position, version);
+        Ok(Self { position, version, cluster: number("cluster")?.cast_unsigned(), lineage })
     }
 }
 
@@ -224,12 +244,24 @@ mod tests {
 
     /// Returns a history in which each entry has the given mark and adds one revision.
     fn history(marks: &[i64]) -> CopyHistory {
-        let mut history = CopyHistory { revision: 1, cluster: 1, ..CopyHistory::default() };
+        let version = DataVersion { revision: 1, auth: None };
+        let mut history = CopyHistory { version, cluster: 1, ..CopyHistory::default() };
         for (seq, mark) in (1..).zip(marks) {
-            (history.position, history.revision) = (JournalPosition { seq, mark: *mark }, seq + 1);
-            history.lineage.add(history.position, history.revision);
+            (history.position, history.version.revision) = (JournalPosition { seq, mark: *mark }, seq + 1);
+            history.lineage.add(history.position, history.version);
         }
         history
+    }
+
+    fn judge(database: &Lineage, cluster: u64, copy: &CopyHistory) -> CopyVerdict {
+        database.judge(cluster, copy, |fork| LaterWrites::Exactly(copy.version.revision.abs_diff(fork.revision)))
+    }
+
+    #[test]
+    fn manifests_of_earlier_versions_are_read() {
+        let lineage: Lineage = serde_json::from_str(r#"{"marks":{"-5":{"seq":7,"revision":9}}}"#).unwrap();
+        assert_eq!(lineage.marks[&-5], LastMarkedEntry { seq: 7, version: DataVersion { revision: 9, auth: None } });
+        assert!(serde_json::to_string(&lineage).unwrap().contains(r#"{"seq":7,"revision":9,"#));
     }
 
     #[test]
@@ -243,16 +275,16 @@ mod tests {
             (&[1, 1, 2, 1, 4, 2, 4], CopyVerdict::Ahead(3)),
             (&[9], CopyVerdict::Ahead(0)),
         ] {
-            assert_eq!(database.judge(1, &history(copy)), expected, "{copy:?}");
+            assert_eq!(judge(&database, 1, &history(copy)), expected, "{copy:?}");
         }
     }
 
     #[test]
     fn a_restored_cluster_is_related_to_its_former_self_only() {
         let (copy, mut restored) = (history(&[1]), history(&[1, 1]).lineage);
-        assert_eq!(restored.judge(2, &copy), CopyVerdict::Unrelated);
+        assert_eq!(judge(&restored, 2, &copy), CopyVerdict::Unrelated);
         restored.add_former_cluster(1);
-        assert_eq!(restored.judge(2, &copy), CopyVerdict::Contained);
+        assert_eq!(judge(&restored, 2, &copy), CopyVerdict::Contained);
     }
 
     #[test]
@@ -261,8 +293,8 @@ mod tests {
         let mut database = history(&marks).lineage;
         database.prune();
         assert_eq!(database.marks.len(), MAX_MARKS);
-        assert_eq!(database.judge(1, &history(&marks[..10])), CopyVerdict::Unknown);
-        assert_eq!(database.judge(1, &history(&marks[..1500])), CopyVerdict::Contained);
+        assert_eq!(judge(&database, 1, &history(&marks[..10])), CopyVerdict::Unknown);
+        assert_eq!(judge(&database, 1, &history(&marks[..1500])), CopyVerdict::Contained);
     }
 
     proptest! {
@@ -275,7 +307,7 @@ mod tests {
         ) {
             let database = history(&[&common[..], &later].concat()).lineage;
             let expected = if lost.is_empty() { CopyVerdict::Contained } else { CopyVerdict::Ahead(lost.len() as u64) };
-            prop_assert_eq!(database.judge(1, &history(&[&common[..], &lost].concat())), expected);
+            prop_assert_eq!(judge(&database, 1, &history(&[&common[..], &lost].concat())), expected);
         }
     }
 }

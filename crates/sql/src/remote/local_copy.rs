@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_base::datadir::{Datastore, SQLITE_FILE};
+use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE};
 use quorate_base::durable;
 use quorate_base::durable::WriteError;
 use quorate_base::error::diagnostic;
@@ -19,14 +19,15 @@ use quorate_boltdb::membership::{InitialMembership, MembershipError};
 use super::entry::{EntryBucket, EntryBuilder, EntryPair, EntryReader, MalformedEntry};
 use super::error::DatabaseError;
 use super::image::{self, ImageError, ImageManifest};
-use super::journal::{JournalBreak, new_mark, successors};
+use super::journal::{JournalBreak, confirm_loss, new_mark, successors};
 use super::lineage::{CopyHistory, CopyVerdict, Lineage};
 use super::set_aside;
 use super::tables::{DatabaseResult, DatabaseTables, JournalPosition, SharedDatabase};
 use crate::import::{ImportError, import};
 use crate::log::{LogLevel, log};
-use crate::store;
-use crate::store::{SqliteStore, StoreError, StoreIdentity};
+use crate::lost_writes::LaterWrites;
+use crate::store::{DataChecksum, SqliteStore, StoreError, StoreIdentity};
+use crate::{lost_writes, store};
 
 /// The key of the first pair in the first entry. Its value is the cluster ID.
 const CLUSTER_ID_KEY: &[u8] = b"cluster";
@@ -153,10 +154,14 @@ pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> R
         (Some(Ok(copy)), None) => {
             return Err(DatabaseError::WentBack { place: tables.place(), known: copy.position.seq, newest: 0 }.into());
         }
-        (Some(Ok(copy)), Some(cluster)) => match check_continuity(tables, cluster, &copy).await? {
+        (Some(Ok(copy)), Some(cluster)) => match check_continuity(tables, cluster, member, &copy).await? {
             None | Some(CopyVerdict::Contained) if set_aside::is_marked_damaged(member) => CopyVerdict::Damaged,
             None => return Ok(true),
-            Some(verdict) => verdict,
+            Some(CopyVerdict::Contained) => CopyVerdict::Contained,
+            Some(verdict) => {
+                set_aside::record_served_revision(member, copy.version.revision)?;
+                verdict
+            }
         },
     };
     mark_as_copy(member, database.datastore())?;
@@ -174,27 +179,47 @@ pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> R
 async fn check_continuity(
     tables: &mut dyn DatabaseTables,
     cluster: u64,
+    member: &Path,
     copy: &CopyHistory,
 ) -> DatabaseResult<Option<CopyVerdict>> {
     let known = copy.position;
     let verdict = match successors(known, tables.next_entry(known.seq).await?) {
-        _ if known.seq == 0 && copy.revision > 1 => CopyVerdict::Ahead(0),
+        _ if known.seq == 0 && copy.version.revision > 1 => CopyVerdict::Ahead(0),
         Ok(_) if known.seq > 0 || copy.cluster == cluster => return Ok(None),
         _ if known.seq == 0 => CopyVerdict::Contained,
         Ok(_) | Err(JournalBreak::Lost) => CopyVerdict::Unrelated,
         Err(JournalBreak::Trimmed) => match tables.newest_image().await? {
             Some(image) => match image::manifest(tables, image.seq).await? {
-                Some(manifest) => manifest.lineage.judge(image.cluster, copy),
+                Some(manifest) => judge(&manifest.lineage, image.cluster, member, copy),
                 None => CopyVerdict::Unknown,
             },
             None => CopyVerdict::Unrelated,
         },
     };
     if verdict == CopyVerdict::Unrelated {
-        let newest = tables.newest().await?.seq;
-        return Err(DatabaseError::WentBack { place: tables.place(), known: known.seq, newest });
+        return Err(confirm_loss(tables, known).await);
     }
     Ok(Some(verdict))
+}
+
+/// Determines what the copy in `member`, whose history is `copy`, has that the history `other` of `cluster` lacks.
+#[must_use]
+pub fn judge(other: &Lineage, cluster: u64, member: &Path, copy: &CopyHistory) -> CopyVerdict {
+    other.judge(cluster, copy, |fork| {
+        let counted = read(member, |connection| lost_writes::since(connection, fork));
+        counted.unwrap_or(LaterWrites::Uncounted)
+    })
+}
+
+/// Judges the copy that was moved to the directory `kept` against the new copy in `member`, which must be up to date,
+/// and records the verdict. `old` is the history of the moved copy, unless that is unreadable.
+pub fn judge_replaced(member: &Path, kept: &Path, old: Option<&CopyHistory>) -> Result<CopyVerdict, CopyError> {
+    let (new, moved) = (read_history(member)?, kept.join(DataDir::MEMBER_NAME));
+    let verdict = old.map_or(CopyVerdict::Damaged, |old| judge(&new.lineage, new.cluster, &moved, old));
+    if verdict != CopyVerdict::Unrelated {
+        set_aside::record_verdict(kept, verdict)?;
+    }
+    Ok(verdict)
 }
 
 /// How a local copy's history relates to the database's history.
@@ -208,13 +233,14 @@ pub enum CopyRelation {
     Diverged,
 }
 
-/// Compares a local copy's history with the history of the database, whose cluster ID is `cluster`.
+/// Compares the history of the local copy in `member` with the history of the database, whose cluster ID is `cluster`.
 pub async fn relation(
     tables: &mut dyn DatabaseTables,
     cluster: u64,
+    member: &Path,
     copy: &CopyHistory,
 ) -> DatabaseResult<CopyRelation> {
-    match check_continuity(tables, cluster, copy).await {
+    match check_continuity(tables, cluster, member, copy).await {
         Ok(None | Some(CopyVerdict::Contained)) => Ok(CopyRelation::Contained),
         Ok(Some(_)) => {
             // The copy is ahead if another server was reset to an earlier point in this copy's history, and nothing was
@@ -294,13 +320,26 @@ fn store_position(
 ) -> rusqlite::Result<()> {
     store::set_setting(connection, store::SEQ_SETTING, position.seq)?;
     store::set_setting(connection, store::MARK_SETTING, position.mark)?;
+    DataChecksum::compute(connection)?.store(connection)?;
     lineage.store(connection)
 }
 
 /// Reads the history of the data in the directory `member`. Data that is not a local copy has the default position.
 pub fn read_history(member: &Path) -> Result<CopyHistory, StoreError> {
+    read(member, CopyHistory::read)
+}
+
+/// Fails if the local copy in the directory `member` does not match its checksum.
+pub fn verify(member: &Path) -> Result<(), StoreError> {
+    read(member, |connection| match DataChecksum::stored(connection)? {
+        Some(stored) => stored.verify(DataChecksum::compute(connection)?),
+        None => Ok(()),
+    })
+}
+
+fn read<T>(member: &Path, query: impl FnOnce(&rusqlite::Connection) -> rusqlite::Result<T>) -> Result<T, StoreError> {
     let store = SqliteStore::open(member)?;
-    CopyHistory::read(&store.connect()?).map_err(|source| store.sqlite_error("read", source))
+    query(&store.connect()?).map_err(|source| store.sqlite_error("read", source))
 }
 
 /// Turns the data in the directory `member` into a local copy of the image that was created from it.

@@ -21,6 +21,7 @@ pub(crate) mod journal;
 pub mod lineage;
 pub mod local_copy;
 pub mod pool;
+mod primary_check;
 pub(crate) mod process_list;
 pub mod servers;
 mod session;

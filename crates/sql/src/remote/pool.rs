@@ -42,6 +42,8 @@ pub struct ConnectionPool {
     hosts: Range<usize>,
     /// The index of the host to try first.
     preferred: AtomicUsize,
+    /// The number of connections that have been opened.
+    opened: AtomicUsize,
     /// The warnings about the database's settings that were already logged.
     warned: Mutex<Vec<String>>,
 }
@@ -50,6 +52,21 @@ pub struct ConnectionPool {
 pub(super) struct PooledConnection {
     pub(super) connection: DbSession,
     pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// An attempt to connect to one host. If it fails or its caller gives up, the next attempt starts with another host.
+struct ConnectAttempt<'p> {
+    pool: &'p ConnectionPool,
+    host: usize,
+    has_failed: bool,
+}
+
+impl Drop for ConnectAttempt<'_> {
+    fn drop(&mut self) {
+        if self.has_failed {
+            self.pool.avoid(self.host);
+        }
+    }
 }
 
 impl std::fmt::Debug for ConnectionPool {
@@ -79,6 +96,7 @@ impl ConnectionPool {
             free: Arc::new(Semaphore::new(limit)),
             idle: Mutex::default(),
             preferred: AtomicUsize::new(hosts.start),
+            opened: AtomicUsize::new(0),
             hosts,
             warned: Mutex::default(),
         })
@@ -120,9 +138,11 @@ impl ConnectionPool {
         idle.pop()
     }
 
-    /// Returns a healthy connection to the pool.
+    /// Returns a healthy connection to the pool, or closes it if the pool has moved to another host.
     pub(super) fn put(&self, PooledConnection { connection, permit }: PooledConnection) {
-        self.idle.lock().push(DbSession { idle_since: Some(clock::monotonic()), ..connection });
+        if connection.host == self.preferred.load(Ordering::Relaxed) {
+            self.idle.lock().push(DbSession { idle_since: Some(clock::monotonic()), ..connection });
+        }
         drop(permit);
     }
 
@@ -131,18 +151,28 @@ impl ConnectionPool {
         self.idle.lock().clear();
     }
 
+    /// Makes the next connection try the other hosts before `host`, unless the pool has already moved on.
+    pub(super) fn avoid(&self, host: usize) {
+        let next = if host + 1 < self.hosts.end { host + 1 } else { self.hosts.start };
+        if next != host && self.preferred.compare_exchange(host, next, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+            self.clear();
+        }
+    }
+
     /// Connects to the first host that accepts writes, starting with the host that last did.
     async fn connect_to_any(&self) -> DatabaseResult<DbSession> {
-        let first = self.preferred.load(Ordering::Relaxed);
+        let (first, opened) = (self.preferred.load(Ordering::Relaxed), self.opened.load(Ordering::Relaxed));
         let mut failures = Vec::new();
         for host in (first..self.hosts.end).chain(self.hosts.start..first) {
-            // If the caller gives up on an unresponsive host, the next attempt starts with another host.
-            let next = if host + 1 < self.hosts.end { host + 1 } else { self.hosts.start };
-            self.preferred.store(next, Ordering::Relaxed);
+            let mut attempt = ConnectAttempt { pool: self, host, has_failed: true };
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(host)).await;
             match connected.unwrap_or_else(|_| Err(DatabaseError::Silent(self.host_address(host)))) {
                 Ok(connection) => {
-                    self.preferred.store(host, Ordering::Relaxed);
+                    attempt.has_failed = false;
+                    // A former primary that wakes up must not displace a host that another task has found meanwhile.
+                    if self.opened.fetch_add(1, Ordering::Relaxed) == opened {
+                        self.preferred.store(host, Ordering::Relaxed);
+                    }
                     return Ok(connection);
                 }
                 Err(failure) => failures.push(failure),

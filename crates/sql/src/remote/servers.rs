@@ -3,7 +3,7 @@
 //! Each server increments a heartbeat counter in its row every few seconds. The other servers time its changes with
 //! their own clocks, so clocks need not be synchronised.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,18 @@ pub struct ServerMetadata {
     pub hash: Option<PublishedHash>,
     /// The hash before `hash`. It keeps two servers comparable while only one of them has published the next hash.
     pub previous_hash: Option<PublishedHash>,
+    /// The renewals that the server has not been able to commit. It is `None` in rows from earlier versions.
+    pub renewals: Option<RenewalReport>,
+}
+
+/// The leases that a server's clients have renewed, but that may look expired to the other servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RenewalReport {
+    /// A journal entry that already existed when the report was made. It is 0 if the report is incomplete.
+    pub as_of: i64,
+    /// The number of milliseconds for which each lease must still last, by lease ID.
+    pub remaining: BTreeMap<i64, u64>,
 }
 
 /// The HashKV of a server's copy.
@@ -57,6 +69,7 @@ pub struct LiveServer {
 struct LastBeat {
     beat: i64,
     at: Instant,
+    is_gone: bool,
 }
 
 /// Determines which servers are live from successive reads of `quorate_server`. It also detects a clone of this server.
@@ -108,6 +121,12 @@ impl HeartbeatObserver {
         self.impostor.as_ref().filter(|impostor| impostor.sightings >= MIN_SIGHTINGS).map(|impostor| &impostor.facts)
     }
 
+    /// Checks whether the last observation found this row's server silent for too long, and the row has not changed
+    /// since.
+    pub fn is_gone(&self, row: &ServerRow) -> bool {
+        self.beats.get(&row.id).is_some_and(|last| last.beat == row.beat && last.is_gone)
+    }
+
     /// Processes the rows of `quorate_server` that were read at `now`.
     pub fn observe(&mut self, own: &LiveServer, rows: Vec<ServerRow>, now: Instant) -> LivenessReport {
         let (mut live, mut forgotten) = (vec![own.clone()], Vec::new());
@@ -120,14 +139,16 @@ impl HeartbeatObserver {
         });
         self.beats.retain(|id, _| rows.iter().any(|row| row.id == *id));
         for ServerRow { id, beat, facts } in rows.into_iter().filter(|row| row.id != own.id) {
-            let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now });
+            let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now, is_gone: false });
             if last.beat != beat {
-                *last = LastBeat { beat, at: now };
+                *last = LastBeat { beat, at: now, is_gone: false };
             }
             let silence = now.duration_since(last.at);
-            let facts: ServerMetadata = serde_json::from_slice(&facts).unwrap_or_default();
+            last.is_gone = silence >= LIVE_TTL;
+            // The report changes with nearly every heartbeat, which would wake all subscribers of the list.
+            let facts = ServerMetadata { renewals: None, ..serde_json::from_slice(&facts).unwrap_or_default() };
             let is_former = facts.cluster != own.facts.cluster && facts.cluster != 0;
-            if silence < LIVE_TTL && !is_former {
+            if !last.is_gone && !is_former {
                 live.push(LiveServer { id, facts });
             } else if silence >= ROW_TTL {
                 forgotten.push(id);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE, SQLITE_LOCK_FILE};
 use quorate_base::durable::{PathContext as _, WriteError};
+use quorate_base::host::files::read_small;
 use quorate_base::{clock, durable};
 
 use super::lineage::CopyVerdict;
@@ -17,9 +18,27 @@ pub const DIR_PREFIX: &str = "set-aside-";
 pub const VERDICT_FILE: &str = "verdict.json";
 /// The file that is present in `member` after a server has found its copy damaged.
 const DAMAGE_MARKER: &str = "state.damaged";
+/// The file in `member` that holds the revision of a replaced copy, until the cluster's revision has been bumped past
+/// it.
+const SERVED_REVISION_FILE: &str = "served-revision";
+
+/// Records that clients may have seen `revision` of a history that the database has lost.
+pub(crate) fn record_served_revision(member: &Path, revision: i64) -> Result<(), WriteError> {
+    let text = revision.max(served_revision(member).unwrap_or(0)).to_string();
+    durable::write_file(&member.join(SERVED_REVISION_FILE), text.as_bytes(), durable::PRIVATE_FILE_MODE)
+}
+
+/// Returns the revision from [`record_served_revision`], or `None` if no bump is pending.
+pub(crate) fn served_revision(member: &Path) -> Option<i64> {
+    String::from_utf8(read_small(&member.join(SERVED_REVISION_FILE)).ok()?).ok()?.trim().parse().ok()
+}
+
+pub(crate) fn forget_served_revision(member: &Path) -> Result<(), WriteError> {
+    durable::remove_file(&member.join(SERVED_REVISION_FILE)).map(drop)
+}
 
 /// Marks the local copy as damaged, so that the next start replaces it.
-pub(crate) fn mark_damaged(member: &Path) -> Result<(), WriteError> {
+pub fn mark_damaged(member: &Path) -> Result<(), WriteError> {
     durable::write_file(&member.join(DAMAGE_MARKER), b"", durable::PRIVATE_FILE_MODE)
 }
 

@@ -59,7 +59,7 @@ impl JournalClient {
         }
     }
 
-    async fn first_row(&mut self, statement: SqlStatement<'_>) -> DatabaseResult<Option<ResultRow>> {
+    pub(super) async fn first_row(&mut self, statement: SqlStatement<'_>) -> DatabaseResult<Option<ResultRow>> {
         Ok(self.run(statement).await?.rows.into_iter().next())
     }
 
@@ -70,7 +70,7 @@ impl JournalClient {
 
     /// Runs a write, and returns whether it matched any row.
     async fn run_write(&mut self, statement: SqlStatement<'_>) -> DatabaseResult<bool> {
-        Ok(self.run(statement).await?.has_changed)
+        Ok(self.run(statement).await?.has_matched)
     }
 
     async fn create_tables(&mut self) -> DatabaseResult<()> {
@@ -259,6 +259,16 @@ impl DatabaseTables for JournalClient {
         Ok(JournalPosition { seq: row.number(0), mark: row.number(1) })
     }
 
+    async fn confirm_newest(&mut self, is_suspect: bool) -> DatabaseResult<JournalPosition> {
+        match self.newest_on_primary(is_suspect).await {
+            // The connection may have been cut while it was idle, or another host may be the primary now.
+            Err(DatabaseError::Unreachable { .. } | DatabaseError::ReadOnly(_) | DatabaseError::Conflict(_)) => {
+                self.newest_on_primary(is_suspect).await
+            }
+            newest => newest,
+        }
+    }
+
     async fn mark_of(&mut self, seq: i64) -> DatabaseResult<Option<i64>> {
         const TEXT: &str = "SELECT mark FROM quorate_journal WHERE seq = ? AND part = 0";
         Ok(self.first_row(SqlStatement::read(TEXT, &[Number(seq)])).await?.map(|row| row.number(0)))
@@ -297,14 +307,9 @@ impl DatabaseTables for JournalClient {
 
     async fn confirm(&mut self, position: JournalPosition) -> DatabaseResult<bool> {
         // If a session is terminated while its commit waits for a synchronous standby, the commit becomes visible
-        // although no standby has it. Updating the row makes PostgreSQL wait for the standby again.
-        const TEXT: &str = "UPDATE quorate_journal SET mark = mark WHERE seq = ? AND part = 0 AND mark = ?";
-        match self.kind() {
-            DatabaseKind::Postgres => {
-                self.run_write(SqlStatement::write(TEXT, &[Number(position.seq), Number(position.mark)])).await
-            }
-            DatabaseKind::Mysql => Ok(self.mark_of(position.seq).await? == Some(position.mark)),
-        }
+        // although no standby has it. A later commit waits for the standby again.
+        const COLUMN: &str = "(SELECT count(*) FROM quorate_journal WHERE seq = ? AND part = 0 AND mark = ?)";
+        Ok(self.query_and_commit(COLUMN, &[Number(position.seq), Number(position.mark)]).await?.number(0) > 0)
     }
 
     async fn lock(&mut self, lock: JournalLock) -> DatabaseResult<()> {

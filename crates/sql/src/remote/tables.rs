@@ -160,6 +160,14 @@ pub trait DatabaseTables: Send {
     /// Returns the position of the newest entry, or the default position if the journal is empty.
     async fn newest(&mut self) -> DatabaseResult<JournalPosition>;
 
+    /// Returns the position of the newest entry like [`Self::newest`], but only if no other host can have acknowledged
+    /// a later entry before this call.
+    ///
+    /// With synchronous replication, a deposed primary still answers queries but can no longer commit, so the query
+    /// then runs in a transaction whose commit is replicated. `is_suspect` requests that commit even if the database
+    /// reports no synchronous standby.
+    async fn confirm_newest(&mut self, is_suspect: bool) -> DatabaseResult<JournalPosition>;
+
     /// Returns the mark of the entry `seq`, if the database has that entry.
     async fn mark_of(&mut self, seq: i64) -> DatabaseResult<Option<i64>>;
 
@@ -174,7 +182,8 @@ pub trait DatabaseTables: Send {
     /// Appends the entry that follows `after`. Returns false if `after` is missing or already has a successor.
     async fn append(&mut self, after: JournalPosition, mark: i64, data: &[u8]) -> DatabaseResult<bool>;
 
-    /// Checks whether the database has this entry, and waits until it is as durable as a new commit would be.
+    /// Checks whether the database has this entry, in a transaction whose commit is replicated. The entry is then as
+    /// durable as a new entry, and a deposed primary cannot deny having it.
     async fn confirm(&mut self, position: JournalPosition) -> DatabaseResult<bool>;
 
     /// Starts a transaction during which no other server can append. A failed operation rolls it back, and the database
@@ -215,7 +224,7 @@ pub trait DatabaseTables: Send {
     /// Deletes the parts of an image below `part`. With `kept`, it does so only if that other image is complete.
     async fn delete_image_parts(&mut self, seq: i64, part: i64, kept: Option<i64>) -> DatabaseResult<()>;
 
-    /// Publishes a server's metadata and increments its heartbeat counter. Fails or hangs if an append would.
+    /// Publishes a server's metadata and increments its heartbeat counter. Fails or hangs if no write can commit.
     async fn heartbeat(&mut self, id: u64, facts: &[u8]) -> DatabaseResult<()>;
 
     /// Fails if the database has no space for an entry of moderate size.

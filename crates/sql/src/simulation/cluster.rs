@@ -1,7 +1,7 @@
-//! The simulated servers. Each runs the same steps as the real process. Where a real server would wait for `--rejoin`,
-//! a simulated server accepts the database's data.
+//! The simulated servers. Each runs the same steps as the real process, and runs the steps of `--rejoin` where a real
+//! server would stop. It panics if it stops without a cause, or gives out revisions again without a bump.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use quorate_base::datadir::Datastore;
+use quorate_base::durable;
 use tokio::sync::Notify;
 
 use super::database::{MemoryDatabase, NetworkPath};
@@ -19,12 +20,13 @@ use crate::engine::forwarding::WriteForwarder;
 use crate::engine::handle::Engine;
 use crate::engine::state::EngineSettings;
 use crate::remote::error::DatabaseError;
-use crate::remote::lineage::CopyVerdict;
+use crate::remote::lineage::{CopyHistory, CopyVerdict};
 use crate::remote::local_copy::{CopyError, CopySpec};
 use crate::remote::servers::ServerMetadata;
+use crate::remote::set_aside::DIR_PREFIX;
 use crate::remote::tables::SharedDatabase;
 use crate::remote::{local_copy, set_aside};
-use crate::store::StoreError;
+use crate::store::{SqliteStore, StoreError};
 
 pub const SETTINGS: EngineSettings =
     EngineSettings { quota: None, shortest_lease: 1, election_timeout: Duration::ZERO };
@@ -40,12 +42,24 @@ pub struct SimulatedServer {
     /// Notified to stop the engine, which then restarts unless `is_shut_down` is set.
     pub restart: Notify,
     pub is_shut_down: AtomicBool,
+    /// The files that replace the local copy when the engine next stops, as if later writes had not reached the disk.
+    pub files_after_crash: Mutex<Vec<(PathBuf, Vec<u8>)>>,
+}
+
+/// A copy that `--rejoin` has moved aside, but has not compared with the new copy yet.
+struct ReplacedCopy {
+    dir: PathBuf,
+    history: CopyHistory,
 }
 
 impl SimulatedServer {
     pub fn new(memory: &Arc<MemoryDatabase>, member: PathBuf, number: usize) -> Arc<Self> {
-        let route =
-            NetworkPath { memory: memory.clone(), is_cut: AtomicBool::new(false), latency: 1 + memory.dice.below(3) };
+        let route = NetworkPath {
+            memory: memory.clone(),
+            is_cut: AtomicBool::new(false),
+            is_misrouted: AtomicBool::new(false),
+            latency: 1 + memory.dice.below(3),
+        };
         Arc::new(Self {
             route: Arc::new(route),
             member,
@@ -54,6 +68,7 @@ impl SimulatedServer {
             life: AtomicU64::default(),
             restart: Notify::new(),
             is_shut_down: AtomicBool::new(false),
+            files_after_crash: Mutex::default(),
         })
     }
 
@@ -70,47 +85,107 @@ impl SimulatedServer {
     pub async fn supervise(self: Arc<Self>) {
         let database: Arc<dyn SharedDatabase> = self.route.clone();
         let (name, peer_urls) = (format!("n{}", self.number), [format!("https://10.0.0.{}:2380", self.number)]);
+        // The revision that this server last served from a history that has been rolled back.
+        let (mut replaced, mut lost_revision) = (Vec::new(), None);
         while !self.is_shut_down.load(Ordering::Relaxed) {
-            match local_copy::ensure(&database, CopySpec { member: &self.member, name: &name, peer_urls: &peer_urls })
-                .await
-            {
-                Ok(true) => self.serve(&database).await,
-                Err(CopyError::Database(DatabaseError::WentBack { .. })) => {
-                    set_aside::move_aside(&self.member, Datastore::Postgres, CopyVerdict::Ahead(0)).unwrap();
-                }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            let old = match local_copy::read_history(&self.member) {
+                Err(StoreError::Missing(_)) => None,
                 // A client still holds the previous engine.
-                Err(CopyError::Store(StoreError::InUse(_))) => {}
+                Err(StoreError::InUse(_)) => continue,
+                history => Some(history.unwrap()),
+            };
+            let was_removed = |old: &CopyHistory| self.route.memory.state.lock().was_removed(old.position);
+            let spec = CopySpec { member: &self.member, name: &name, peer_urls: &peer_urls };
+            let ensured = local_copy::ensure(&database, spec).await;
+            // The copy was moved aside without an operator.
+            if let Some(old) = old.as_ref().filter(|old| set_aside_histories(&self.member).contains(old)) {
+                lost_revision = lost_revision.max(Some(old.version.revision).filter(|_| was_removed(old)));
+            }
+            match ensured {
+                Ok(true) => {
+                    let Some(engine) = self.open(&database).await else { continue };
+                    if replaced.is_empty() {
+                        self.serve(engine, &mut lost_revision).await;
+                        continue;
+                    }
+                    engine.stop().await;
+                    drop(engine);
+                    // The writer thread may still hold the lock of the new copy.
+                    replaced.retain(|ReplacedCopy { dir, history }| {
+                        local_copy::judge_replaced(&self.member, dir, Some(history)).is_err()
+                    });
+                }
+                Err(CopyError::Database(DatabaseError::WentBack { .. })) => {
+                    let history = old.filter(was_removed).unwrap_or_else(|| panic!("{name} has stopped for no reason"));
+                    set_aside::record_served_revision(&self.member, history.version.revision).unwrap();
+                    // The real verdict is recorded later, so this one must not count as a report.
+                    let dir = set_aside::move_aside(&self.member, Datastore::Postgres, CopyVerdict::Unknown).unwrap();
+                    replaced.push(ReplacedCopy { dir, history });
+                }
                 Err(CopyError::Database(error)) if error.is_transient() => {}
                 other => panic!("{name} cannot start: {other:?}"),
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    async fn serve(&self, database: &Arc<dyn SharedDatabase>) {
+    async fn open(&self, database: &Arc<dyn SharedDatabase>) -> Option<Engine> {
         let (member, database) = (self.member.clone(), database.clone());
-        let open = move || Engine::open_replica(&member, SETTINGS, database, ServerMetadata::default());
-        let ended = match tokio::task::spawn_blocking(open).await.unwrap() {
-            Err(refusal) => Some(refusal),
-            Ok(engine) => {
-                engine.register().await;
-                self.life.fetch_add(1, Ordering::SeqCst);
-                *self.running.lock() = Some(engine.clone());
-                let ended = tokio::select! {
-                    refusal = engine.run() => Some(refusal),
-                    () = self.restart.notified() => None,
-                };
-                *self.running.lock() = None;
-                engine.stop().await;
-                ended
-            }
+        let facts = ServerMetadata { forward_key: format!("key of n{}", self.number), ..ServerMetadata::default() };
+        let open = move || Engine::open_replica(&member, SETTINGS, database, facts);
+        match tokio::task::spawn_blocking(open).await.unwrap() {
+            Ok(engine) => Some(engine),
+            Err(EngineError::Database(error)) if !matches!(*error, DatabaseError::Malformed(_)) => None,
+            Err(refusal) => panic!("n{} cannot open its copy: {refusal}", self.number),
+        }
+    }
+
+    async fn serve(&self, engine: Engine, lost_revision: &mut Option<i64>) {
+        engine.register().await;
+        if engine.bump_past_replaced_copy(None).await.is_err() {
+            return engine.stop().await;
+        }
+        if let Some(lost) = lost_revision.take() {
+            assert!(engine.compact_revision() > lost, "n{} lets watches resume from a lost history", self.number);
+        }
+        self.life.fetch_add(1, Ordering::SeqCst);
+        *self.running.lock() = Some(engine.clone());
+        let ended = tokio::select! {
+            refusal = engine.run() => Some(refusal),
+            () = self.restart.notified() => None,
         };
+        *self.running.lock() = None;
+        engine.stop().await;
+        drop(engine);
         match ended {
             None => {}
             Some(EngineError::Database(error)) if !matches!(*error, DatabaseError::Malformed(_)) => {}
             Some(refusal) => panic!("n{} has ended: {refusal}", self.number),
         }
+        let files = std::mem::take(&mut *self.files_after_crash.lock());
+        if !files.is_empty() {
+            while matches!(SqliteStore::open(&self.member), Err(StoreError::InUse(_))) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            set_aside::discard(&self.member).unwrap();
+            for (path, contents) in files {
+                durable::write_file(&path, &contents, durable::PRIVATE_FILE_MODE).unwrap();
+            }
+        }
     }
+}
+
+/// Returns the directories of the copies that a server has set aside.
+pub fn set_aside_dirs(member: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(member).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(DIR_PREFIX))
+        .map(|entry| entry.path())
+        .collect()
+}
+
+fn set_aside_histories(member: &Path) -> Vec<CopyHistory> {
+    set_aside_dirs(member).iter().map(|dir| local_copy::read_history(&dir.join("member")).unwrap()).collect()
 }
 
 /// A connection to another server that loses and delays messages, and breaks when that server restarts.

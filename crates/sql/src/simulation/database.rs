@@ -1,10 +1,11 @@
 //! An in-memory shared database with injected faults. It also replays its journal to determine the expected contents of
 //! each revision.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,6 +30,10 @@ const PAGE_ENTRIES: usize = 20;
 const PART_BYTES: usize = 2048;
 /// Clients put each key with this prefix only once.
 pub const WRITE_ONCE_PREFIX: &str = "once/";
+/// The key whose value clients only increment, with a compare-and-swap.
+pub const COUNTER_KEY: &str = "counter";
+/// How long a commit on a deposed primary hangs before it fails.
+const HANG_TIME: Duration = Duration::from_millis(100);
 
 /// Returns a key's contribution to the digest of a revision.
 pub fn digest(key: &[u8], revision: i64, value: &[u8]) -> u64 {
@@ -47,8 +52,11 @@ pub struct SimulatedContents {
     keys: HashMap<Vec<u8>, u64>,
     /// For each revision, the XOR of the digests of its keys.
     pub digests: BTreeMap<i64, u64>,
-    /// The write-once keys that were put more than once, which would be a bug.
-    pub applied_twice: Vec<String>,
+    /// The mark of every entry in the history, including the entries that were trimmed.
+    history: BTreeMap<i64, i64>,
+    pub users: HashSet<Vec<u8>>,
+    /// The writes that a correct server would never have appended.
+    pub violations: Vec<String>,
 }
 
 impl SimulatedContents {
@@ -58,6 +66,10 @@ impl SimulatedContents {
 
     pub fn has_key(&self, key: &str) -> bool {
         self.keys.contains_key(key.as_bytes())
+    }
+
+    pub fn has_prefix(&self, prefix: &str) -> bool {
+        self.keys.keys().any(|key| key.starts_with(prefix.as_bytes()))
     }
 
     fn newest(&self) -> JournalPosition {
@@ -81,20 +93,28 @@ impl SimulatedContents {
             return false;
         }
         let mut total = self.digests.last_key_value().map_or(0, |(_, digest)| *digest);
-        for pair in
-            EntryReader::parse(&entry.data).unwrap().map(Result::unwrap).filter(|pair| pair.bucket == EntryBucket::Key)
-        {
+        for pair in EntryReader::parse(&entry.data).unwrap().map(Result::unwrap) {
+            if pair.bucket == EntryBucket::AuthUsers {
+                self.users.insert(pair.key.to_vec());
+            }
+            if pair.bucket != EntryBucket::Key {
+                continue;
+            }
             let change = keyspace::change(pair.key, pair.value.unwrap()).unwrap();
             let (key, revision) = (change.record.key, change.record.revision.main);
             if key.starts_with(WRITE_ONCE_PREFIX.as_bytes()) && change.version > 1 {
-                self.applied_twice.push(String::from_utf8_lossy(key).into_owned());
+                self.violations.push(format!("{} was put twice", String::from_utf8_lossy(key)));
+            }
+            if key == COUNTER_KEY.as_bytes() && change.value != change.version.to_string().as_bytes() {
+                self.violations.push(format!("an increment of the counter was lost at revision {revision}"));
             }
             total ^= self.keys.remove(key).unwrap_or_default();
-            if !change.record.is_tombstone {
+            if !change.record.is_tombstone && !change.record.is_revision_bump() {
                 total ^= *self.keys.entry(key.to_vec()).or_insert(digest(key, revision, change.value));
             }
             self.digests.insert(revision, total);
         }
+        self.history.insert(entry.position.seq, entry.position.mark);
         self.journal.insert(entry.position.seq, entry);
         true
     }
@@ -109,6 +129,16 @@ pub struct DatabaseState {
     pub contents: SimulatedContents,
     /// The number of rollbacks so far.
     pub epoch: u64,
+    /// The sequence number and the mark of each entry that a rollback has removed.
+    removed: HashSet<(i64, i64)>,
+    /// The contents of the former primary, which stopped changing when its synchronous standby was promoted.
+    pub deposed: SimulatedContents,
+}
+
+impl DatabaseState {
+    pub fn was_removed(&self, position: JournalPosition) -> bool {
+        self.removed.contains(&(position.seq, position.mark))
+    }
 }
 
 /// The simulated database, which all servers share.
@@ -119,7 +149,7 @@ pub struct MemoryDatabase {
     pub has_faults: AtomicBool,
     pub dice: SeededRng,
     /// The journal lock. Ordinary appends share it, and an `ExclusiveTransaction` holds it exclusively.
-    turn: Arc<RwLock<()>>,
+    pub turn: Arc<RwLock<()>>,
 }
 
 impl MemoryDatabase {
@@ -135,7 +165,16 @@ impl MemoryDatabase {
     /// Replaces the contents, like a failover to a standby that has only these contents.
     pub fn roll_back(&self, contents: SimulatedContents) {
         let mut state = self.state.lock();
-        *state = DatabaseState { contents, epoch: state.epoch + 1 };
+        let lost = std::mem::replace(&mut state.contents, contents).history;
+        let lost: Vec<_> =
+            lost.into_iter().filter(|(seq, mark)| state.contents.history.get(seq) != Some(mark)).collect();
+        state.removed.extend(lost);
+        state.epoch += 1;
+    }
+
+    pub fn epoch_and_revision(&self) -> (u64, i64) {
+        let state = self.state.lock();
+        (state.epoch, state.contents.revision())
     }
 
     /// Decides whether to inject a fault, with a probability of one in `one_in` while faults are enabled.
@@ -150,6 +189,8 @@ pub struct NetworkPath {
     pub memory: Arc<MemoryDatabase>,
     /// Whether all messages on this path are lost.
     pub is_cut: AtomicBool,
+    /// Whether the path leads to the deposed primary.
+    pub is_misrouted: AtomicBool,
     /// Each direction takes less than this many milliseconds.
     pub latency: u64,
 }
@@ -191,7 +232,7 @@ fn connection_lost() -> DatabaseError {
 impl Session {
     /// Delays a request or a reply, and may lose it. A lost message also ends the transaction.
     async fn simulate_network(&mut self) -> DatabaseResult<()> {
-        let NetworkPath { memory, is_cut, latency } = &*self.route;
+        let NetworkPath { memory, is_cut, latency, .. } = &*self.route;
         memory.dice.pause(*latency).await;
         if is_cut.load(Ordering::Relaxed) || memory.fails(80) {
             self.turn = None;
@@ -200,7 +241,29 @@ impl Session {
         Ok(())
     }
 
+    /// Runs a query on the host that the path leads to.
+    async fn query<T: Send>(&mut self, statement: impl FnOnce(&SimulatedContents) -> T + Send) -> DatabaseResult<T> {
+        self.simulate_network().await?;
+        let result = {
+            let state = self.route.memory.state.lock();
+            statement(if self.route.is_misrouted.load(Ordering::Relaxed) { &state.deposed } else { &state.contents })
+        };
+        self.simulate_network().await.map(|()| result)
+    }
+
+    /// Fails like a commit that waits for a standby, if the path leads to the deposed primary.
+    async fn require_primary(&mut self) -> DatabaseResult<()> {
+        if !self.route.is_misrouted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.turn = None;
+        tokio::time::sleep(HANG_TIME).await;
+        Err(DatabaseError::NoStandby(DISPLAY_ADDRESS.to_owned()))
+    }
+
+    /// Runs a statement whose commit is replicated.
     async fn run<T: Send>(&mut self, statement: impl FnOnce(&mut SimulatedContents) -> T + Send) -> DatabaseResult<T> {
+        self.require_primary().await?;
         self.simulate_network().await?;
         let result = statement(&mut self.route.memory.state.lock().contents);
         self.simulate_network().await.map(|()| result)
@@ -222,15 +285,19 @@ impl DatabaseTables for Session {
     }
 
     async fn newest(&mut self) -> DatabaseResult<JournalPosition> {
+        self.query(SimulatedContents::newest).await
+    }
+
+    async fn confirm_newest(&mut self, _: bool) -> DatabaseResult<JournalPosition> {
         self.run(|contents| contents.newest()).await
     }
 
     async fn mark_of(&mut self, seq: i64) -> DatabaseResult<Option<i64>> {
-        self.run(|contents| contents.mark_of(seq)).await
+        self.query(|contents| contents.mark_of(seq)).await
     }
 
     async fn entries_after(&mut self, seq: i64) -> DatabaseResult<JournalPage> {
-        self.run(|contents| {
+        self.query(|contents| {
             let entries: Vec<_> =
                 contents.journal.range(seq + 1..).take(PAGE_ENTRIES).map(|(_, entry)| entry.clone()).collect();
             JournalPage { anchor: contents.mark_of(seq), has_more: entries.len() == PAGE_ENTRIES, entries }
@@ -241,6 +308,12 @@ impl DatabaseTables for Session {
     async fn append(&mut self, after: JournalPosition, mark: i64, data: &[u8]) -> DatabaseResult<bool> {
         let entry =
             JournalEntry { position: JournalPosition { seq: after.seq + 1, mark }, data: Bytes::copy_from_slice(data) };
+        self.require_primary().await?;
+        if self.route.memory.fails(150) {
+            self.turn = None;
+            let rejections = [DatabaseError::Locked, DatabaseError::Conflict, DatabaseError::Full];
+            return Err(rejections[self.route.memory.dice.index(3)](DISPLAY_ADDRESS.to_owned()));
+        }
         if self.turn.is_some() {
             let is_accepted = self.run(|contents| contents.can_append_after(after)).await?;
             self.turn.as_mut().unwrap().staged = is_accepted.then_some((after, entry));
@@ -264,10 +337,11 @@ impl DatabaseTables for Session {
     }
 
     async fn confirm(&mut self, position: JournalPosition) -> DatabaseResult<bool> {
-        Ok(self.mark_of(position.seq).await? == Some(position.mark))
+        self.run(|contents| contents.mark_of(position.seq) == Some(position.mark)).await
     }
 
     async fn lock(&mut self, _: JournalLock) -> DatabaseResult<()> {
+        self.require_primary().await?;
         self.simulate_network().await?;
         self.turn =
             Some(ExclusiveTransaction { _lock: self.route.memory.turn.clone().write_owned().await, staged: None });
@@ -311,7 +385,7 @@ impl DatabaseTables for Session {
     }
 
     async fn newest_image(&mut self) -> DatabaseResult<Option<StoredImage>> {
-        self.run(|contents| {
+        self.query(|contents| {
             let ((seq, _), data) = contents.images.iter().rev().find(|((_, number), _)| *number == part::COMPLETE)?;
             let (parts, cluster) = data.split_at(8);
             Some(StoredImage {
@@ -330,7 +404,7 @@ impl DatabaseTables for Session {
     }
 
     async fn image_part(&mut self, seq: i64, part: i64) -> DatabaseResult<Option<Vec<u8>>> {
-        self.run(|contents| contents.images.get(&(seq, part)).cloned()).await
+        self.query(|contents| contents.images.get(&(seq, part)).cloned()).await
     }
 
     async fn add_image_part(&mut self, seq: i64, part: i64, data: &[u8]) -> DatabaseResult<bool> {
@@ -379,7 +453,7 @@ impl DatabaseTables for Session {
     }
 
     async fn servers(&mut self) -> DatabaseResult<Vec<ServerRow>> {
-        self.run(|contents| contents.servers.values().cloned().collect()).await
+        self.query(|contents| contents.servers.values().cloned().collect()).await
     }
 
     async fn forget_server(&mut self, id: u64) -> DatabaseResult<()> {

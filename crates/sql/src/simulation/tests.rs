@@ -8,113 +8,22 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::clients::{self, ClientLedger};
-use super::cluster::{SimulatedPeer, SimulatedServer};
-use super::database::{DatabaseState, MemoryDatabase, SimulatedContents};
+use super::clients::{self, ClientLedger, LEASED_PREFIX};
+use super::cluster::{SimulatedServer, set_aside_dirs};
+use super::database::{DatabaseState, MemoryDatabase};
+use super::faults::Simulation;
 use super::rng::SeededRng;
-use crate::api::proto::{DeleteRangeRequest, PutRequest};
-use crate::auth::access::Caller;
-use crate::engine::handle::Engine;
 use crate::remote::lineage::CopyVerdict;
 use crate::remote::local_copy;
-use crate::remote::set_aside::{DIR_PREFIX, VERDICT_FILE};
+use crate::remote::set_aside::VERDICT_FILE;
 use crate::remote::tables::SharedDatabase as _;
 use crate::store;
 use crate::store::SqliteStore;
 
 const FAULTS_PER_RUN: usize = 60;
-const DEADLINE: Duration = Duration::from_secs(120);
-
-struct Simulation {
-    memory: Arc<MemoryDatabase>,
-    servers: Vec<Arc<SimulatedServer>>,
-    ledger: Arc<ClientLedger>,
-    /// Used only to choose the faults, so that their sequence depends on the seed alone.
-    dice: SeededRng,
-    /// The contents that a standby would have after a failover.
-    standby: SimulatedContents,
-    tasks: JoinSet<()>,
-}
+const DEADLINE: Duration = Duration::from_secs(240);
 
 impl Simulation {
-    /// Fails the test if a task has panicked.
-    fn check_tasks(&mut self) {
-        while let Some(ended) = self.tasks.try_join_next() {
-            ended.unwrap();
-        }
-    }
-
-    /// Waits for a few more acknowledged writes, or a moment if the faults prevent them.
-    async fn make_progress(&mut self) {
-        let wanted = self.ledger.acknowledged.lock().len() + 8;
-        for _ in 0..30 {
-            self.check_tasks();
-            if self.ledger.acknowledged.lock().len() >= wanted {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-
-    async fn inject_fault(&mut self) {
-        let (fault, index) = (self.dice.below(12), self.dice.index(self.servers.len()));
-        let (server, leader) = (self.servers[index].clone(), self.dice.index(index + 1));
-        match (fault, server.engine()) {
-            (0, _) => server.restart.notify_one(),
-            (1, _) => self.standby = self.memory.state.lock().contents.clone(),
-            (2, _) => {
-                server.route.is_cut.store(true, Ordering::Relaxed);
-                self.make_progress().await;
-                server.route.is_cut.store(false, Ordering::Relaxed);
-            }
-            (3, _) => self.fail_over(&server).await,
-            (4, _) if leader == 0 => self.memory.roll_back(self.standby.clone()),
-            (4..=6, Some(engine)) => {
-                self.tasks.spawn(async move { drop(engine.store_image(&mut *server.route.clone().tables()).await) });
-            }
-            (7, Some(engine)) => self.interrupt_compaction(&server, engine).await,
-            (8, Some(engine)) => {
-                self.tasks.spawn(async move { drop(engine.compact(engine.header().revision - 3, false).await) });
-            }
-            (_, Some(engine)) if leader < index => {
-                engine.set_forwarder(Some(SimulatedPeer::connect(&self.servers[leader])));
-            }
-            _ => {}
-        }
-    }
-
-    /// Simulates an asynchronous failover. The other servers never saw the last writes of `ahead`, and reconnect first.
-    async fn fail_over(&mut self, ahead: &Arc<SimulatedServer>) {
-        let cut = |servers: &[Arc<SimulatedServer>], is_cut: &dyn Fn(bool) -> bool| {
-            for server in servers {
-                server.route.is_cut.store(is_cut(Arc::ptr_eq(server, ahead)), Ordering::Relaxed);
-            }
-        };
-        cut(&self.servers, &|is_ahead| !is_ahead);
-        self.servers.iter().filter_map(|server| server.engine()).for_each(|engine| engine.set_forwarder(None));
-        self.standby = self.memory.state.lock().contents.clone();
-        tokio::time::sleep(Duration::from_millis(10 + self.dice.below(30))).await;
-        cut(&self.servers, &|is_ahead| is_ahead);
-        self.memory.roll_back(self.standby.clone());
-        self.make_progress().await;
-        cut(&self.servers, &|_| false);
-    }
-
-    /// Drops the server's connection while it deletes compacted rows. It then deletes all groups and compacts again, so
-    /// any row that the first compaction has left behind would outlive its tombstone and reappear after the restart.
-    async fn interrupt_compaction(&mut self, server: &SimulatedServer, engine: Engine) {
-        if engine.compact(engine.header().revision, false).await.is_ok() {
-            server.route.is_cut.store(true, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            server.route.is_cut.store(false, Ordering::Relaxed);
-            let groups = DeleteRangeRequest { key: "group/".into(), range_end: "group0".into(), prev_kv: false };
-            let _ = engine.delete_range(&Caller::Server, groups).await;
-            let _ = engine.put(&Caller::Server, PutRequest { key: "compacted".into(), ..PutRequest::default() }).await;
-            let _ = engine.compact(engine.header().revision, true).await;
-            server.restart.notify_one();
-        }
-    }
-
     /// Waits until the server has started at least `life` times and serves the database's data.
     async fn converge(&mut self, server: &SimulatedServer, life: u64) {
         let begun = Instant::now();
@@ -132,20 +41,44 @@ impl Simulation {
     }
 }
 
-/// Returns the keys in the copies that a server has set aside and reported as having writes of their own.
-fn reported_keys(member: &Path) -> HashSet<Vec<u8>> {
-    let mut keys = HashSet::new();
-    for entry in std::fs::read_dir(member).unwrap().flatten() {
-        if !entry.file_name().to_string_lossy().starts_with(DIR_PREFIX) {
-            continue;
-        }
-        let verdict = serde_json::from_slice(&std::fs::read(entry.path().join(VERDICT_FILE)).unwrap()).unwrap();
+/// Returns the keys and the users in the copies that a server has set aside and reported as having writes of their own.
+fn reported_names(member: &Path, database: &DatabaseState) -> HashSet<Vec<u8>> {
+    let mut names = HashSet::new();
+    for dir in set_aside_dirs(member) {
+        let verdict = serde_json::from_slice(&std::fs::read(dir.join(VERDICT_FILE)).unwrap()).unwrap();
         if let CopyVerdict::Ahead(_) = verdict {
-            let store = SqliteStore::open(&entry.path().join("member")).unwrap();
-            store::scan_keys(&store.connect().unwrap(), |row, _| Ok(keys.insert(row.key.to_vec()) | true)).unwrap();
+            let position = local_copy::read_history(&dir.join("member")).unwrap().position;
+            assert!(database.was_removed(position), "{dir:?} is reported although the database has all of it");
+            let store = SqliteStore::open(&dir.join("member")).unwrap();
+            let connection = store.connect().unwrap();
+            store::scan_keys(&connection, |row, _| Ok(names.insert(row.key.to_vec()) | true)).unwrap();
+            names.extend(store::pairs(&connection, "authUsers").unwrap().into_iter().map(|(name, _)| name));
         }
     }
-    keys
+    names
+}
+
+fn check_final_state(seed: u64, run: &Simulation) {
+    let (state, ledger) = (run.memory.state.lock().clone(), &run.ledger);
+    assert_eq!(state.contents.violations, Vec::<String>::new());
+    let reported: HashSet<Vec<u8>> = run.servers.iter().flat_map(|one| reported_names(&one.member, &state)).collect();
+    let (keys, users) = (ledger.acknowledged.lock().clone(), ledger.users.lock().clone());
+    let lost_users = users.iter().filter(|user| !state.contents.users.contains(user.as_bytes()));
+    let rolled_back: Vec<&String> = keys.iter().filter(|key| !state.contents.has_key(key)).chain(lost_users).collect();
+    let silently_lost: Vec<_> = rolled_back.iter().filter(|name| !reported.contains(name.as_bytes())).collect();
+    assert!(silently_lost.is_empty(), "acknowledged writes were silently lost: {silently_lost:?}");
+    let counts = [&ledger.checked_reads, &ledger.checked_events, &ledger.increments, &ledger.checked_renewals];
+    let counts @ [reads, events, increments, renewals] = counts.map(|count| count.load(Ordering::Relaxed));
+    println!(
+        "seed {seed}: {} servers, {} rollbacks, {} keys and {} users ({} only in reported copies), {reads} reads, \
+         {events} events, {increments} increments, {renewals} renewals",
+        run.servers.len(),
+        state.epoch,
+        keys.len(),
+        users.len(),
+        rolled_back.len()
+    );
+    assert!(!keys.is_empty() && !counts.contains(&0), "the run has checked nothing");
 }
 
 async fn simulate(seed: u64, dir: &Path) {
@@ -172,17 +105,23 @@ async fn simulate(seed: u64, dir: &Path) {
         run.tasks.spawn(server.clone().supervise());
         run.tasks.spawn(clients::read(server.clone(), ledger.clone()));
         run.tasks.spawn(clients::watch(server.clone(), ledger.clone()));
+        writers.push(tokio::spawn(clients::hold_leases(server.clone(), ledger.clone())));
         writers.extend([(); 2].map(|()| tokio::spawn(clients::write(server.clone(), ledger.clone()))));
     }
     memory.has_faults.store(true, Ordering::Relaxed);
-    for _ in 0..FAULTS_PER_RUN {
+    for step in 0..FAULTS_PER_RUN {
         run.make_progress().await;
-        run.inject_fault().await;
+        run.inject_fault(step).await;
     }
     memory.has_faults.store(false, Ordering::Relaxed);
     for writer in writers {
         writer.abort();
         assert!(writer.await.unwrap_err().is_cancelled(), "a writing client has failed");
+    }
+
+    while memory.state.lock().contents.has_prefix(LEASED_PREFIX) {
+        run.check_tasks();
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
     // A restart shows what is on disk, and a new server shows what is in the newest image.
@@ -193,21 +132,7 @@ async fn simulate(seed: u64, dir: &Path) {
         server.restart.notify_one();
         run.converge(server, next_life).await;
     }
-    let DatabaseState { contents, epoch } = memory.state.lock().clone();
-    assert_eq!(contents.applied_twice, Vec::<String>::new(), "writes were applied twice");
-    let reported: HashSet<Vec<u8>> = servers.iter().flat_map(|server| reported_keys(&server.member)).collect();
-    let acknowledged = ledger.acknowledged.lock().clone();
-    let rolled_back: Vec<&String> = acknowledged.iter().filter(|key| !contents.has_key(key)).collect();
-    let silently_lost: Vec<_> = rolled_back.iter().filter(|key| !reported.contains(key.as_bytes())).collect();
-    assert!(silently_lost.is_empty(), "acknowledged writes were silently lost: {silently_lost:?}");
-    let (reads, events) = (ledger.checked_reads.load(Ordering::Relaxed), ledger.checked_events.load(Ordering::Relaxed));
-    println!(
-        "seed {seed}: {} servers, {epoch} rollbacks, {} writes ({} only in reported copies), {reads} reads, {events} events",
-        servers.len(),
-        acknowledged.len(),
-        rolled_back.len()
-    );
-    assert!(!acknowledged.is_empty() && reads > 0 && events > 0, "the run has checked nothing");
+    check_final_state(seed, &run);
     for server in servers.iter().chain([&latecomer]) {
         server.is_shut_down.store(true, Ordering::Relaxed);
         server.restart.notify_one();

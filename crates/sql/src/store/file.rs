@@ -193,6 +193,8 @@ impl SqliteStore {
     /// Rewrites the database without its free pages. `connection` must be the writer's connection.
     pub fn vacuum(&self, connection: &Connection) -> Result<(), StoreError> {
         self.is_rewriting.store(true, Ordering::Relaxed);
+        // Tests hold the writer here to imitate a large database.
+        let _ = quorate_base::faults::point("sql::vacuum");
         // The file only shrinks when the write-ahead log is checkpointed.
         let rewritten = connection
             .execute_batch("PRAGMA temp_store=FILE; VACUUM; PRAGMA temp_store=MEMORY;")

@@ -12,14 +12,16 @@
 //!
 //! Start with `file`, which creates, locks and opens the file. `rows` has the queries on its tables.
 
+mod checksum;
 mod error;
 mod file;
 mod rows;
 
+pub use self::checksum::{DataChecksum, checksum_mismatch};
 pub use self::error::StoreError;
 pub use self::file::{SqliteStore, StoreIdentity};
 pub use self::rows::{
-    DatabaseSize, LogRow, MARK_SETTING, RowKind, SEQ_SETTING, SILENT_CHANGES_SETTING, first_row_from, insert,
-    mark_auth_enabled, newest_revision, pairs, remove_pair, scan, scan_keys, scan_keys_in, set_pair, set_setting,
-    setting, size, truncate_wal, value,
+    DatabaseSize, LogRow, MARK_SETTING, RowKind, SEQ_SETTING, SILENT_CHANGES_SETTING, compact_revision, delete_rows,
+    first_row_from, insert, mark_auth_enabled, newest_revision, pairs, remove_pair, scan, scan_keys, scan_keys_in,
+    set_pair, set_setting, setting, size, truncate_wal, value, visit_rows,
 };

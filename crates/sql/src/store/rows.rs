@@ -1,8 +1,8 @@
 //! The queries on the tables `log`, `bucket` and `setting`. They run in the caller's transaction, if it has one.
 
 use quorate_base::datadir::{SQLITE_AUTH_SCHEMA_VERSION, SQLITE_SCHEMA_VERSION};
-use quorate_boltdb::keyspace::{KeyChange, KeyRecord, Revision};
-use rusqlite::{Connection, OptionalExtension as _, params};
+use quorate_boltdb::keyspace::{self, KeyChange, KeyRecord, Revision};
+use rusqlite::{Connection, OptionalExtension as _, params, params_from_iter};
 
 /// The setting that holds the sequence number of the last journal entry in a local copy.
 pub const SEQ_SETTING: &str = "seq";
@@ -94,6 +94,28 @@ pub fn value(connection: &Connection, id: i64) -> rusqlite::Result<Option<Vec<u8
     connection.prepare_cached("SELECT value FROM log WHERE id = ?1")?.query_row([id], |row| row.get(0)).optional()
 }
 
+/// Calls `each` for those of the rows `ids` that exist.
+pub fn visit_rows(connection: &Connection, ids: &[i64], mut each: impl FnMut(&LogRow<'_>)) -> rusqlite::Result<()> {
+    let marks = vec!["?"; ids.len()].join(",");
+    let mut statement = connection.prepare_cached(&format!(
+        "SELECT id, rev, sub, kind, creation, version, lease, key, value FROM log WHERE id IN ({marks})"
+    ))?;
+    let mut rows = statement.query(params_from_iter(ids))?;
+    while let Some(row) = rows.next()? {
+        each(&decode_row(row, row.get_ref(8)?.as_blob()?)?);
+    }
+    Ok(())
+}
+
+/// Deletes the rows `ids` from the table `log`.
+pub fn delete_rows(connection: &Connection, ids: &[i64]) -> rusqlite::Result<()> {
+    let marks = vec!["?"; ids.len()].join(",");
+    connection
+        .prepare_cached(&format!("DELETE FROM log WHERE id IN ({marks})"))?
+        .execute(params_from_iter(ids))
+        .map(drop)
+}
+
 /// Calls `each` for the rows of the table `log` in order, starting at `id`, until it returns false.
 pub fn scan(
     connection: &Connection,
@@ -160,6 +182,12 @@ fn decode_row<'a>(row: &'a rusqlite::Row<'_>, value: &'a [u8]) -> rusqlite::Resu
 pub fn newest_revision(connection: &Connection) -> rusqlite::Result<i64> {
     let mut newest = connection.prepare_cached("SELECT rev FROM log ORDER BY id DESC LIMIT 1")?;
     Ok(newest.query_row([], |row| row.get(0)).optional()?.unwrap_or(1))
+}
+
+/// Returns the revision up to which the history is compacted, or -1 if it was never compacted.
+pub fn compact_revision(connection: &Connection) -> rusqlite::Result<i64> {
+    let mark = pairs(connection, "meta")?.into_iter().find(|(key, _)| key == b"scheduledCompactRev");
+    Ok(mark.and_then(|(_, value)| keyspace::compaction(&value).ok()).unwrap_or(-1))
 }
 
 /// Returns the row ID at which a scan must start to see `revision` and all later revisions. If there are none, it

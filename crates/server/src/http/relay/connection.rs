@@ -77,7 +77,7 @@ async fn relay(
     admission: &UrlAdmission,
 ) -> io::Result<()> {
     let received = timeout(HANDSHAKE_TIMEOUT, read_until_protocol_is_known(&mut client)).await??;
-    let etcd = socket.connect().await?;
+    let etcd = socket.connect(admission.access()).await?;
     if received.starts_with(HTTP2_PREFACE) {
         return forward(client, etcd, received, admission).await;
     }

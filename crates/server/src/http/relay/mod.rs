@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_api::session::rate_limit_key;
-use quorate_base::datadir::DataDir;
+use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_failure;
@@ -69,9 +69,10 @@ impl ClientRelay {
     pub(crate) fn new(
         config: &Config,
         data: &DataDir,
+        datastore: Datastore,
         bound: Vec<(ClientUrl, std::net::TcpListener)>,
     ) -> Result<Self, AppError> {
-        let socket = ClientSocket::open(data, config.etcd.user.as_ref())
+        let socket = ClientSocket::open(data, config.etcd.user.as_ref(), datastore)
             .map_err(system_error("prepare the directory server/clients"))?;
         let tls = Mutex::new(load_tls(config, data)?);
         let shared = Arc::new(SharedState { socket, limits: ConnectionLimits::for_this_process(), tls });

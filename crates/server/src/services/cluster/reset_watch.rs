@@ -320,7 +320,9 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
             log_failure!(warn, failure.to_report(), "cannot record that this cluster had a quorum after the reset");
         }
     }
-    if !has_quorum && rejoin::decide(&own, &answers) != RejoinDecision::Start {
+    // On a shared database, a restart would not ask the other servers, and the engine itself switches to newer data.
+    let is_shared = service.context.binary.datastore.is_shared();
+    if !has_quorum && !is_shared && rejoin::decide(&own, &answers) != RejoinDecision::Start {
         return IncarnationState::Outdated;
     }
     if other.nodes.is_empty() { IncarnationState::Present } else { IncarnationState::OtherServes(other) }

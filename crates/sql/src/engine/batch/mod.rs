@@ -1,14 +1,14 @@
 //! Applies writes one after another, in a single SQLite transaction.
 //!
 //! Each write sees the changes of the earlier writes in its batch. Readers see none of them before the commit, because
-//! they read at an older revision. If the batch cannot be stored, its changes to the index and the leases are undone.
+//! they read at an older revision. If the batch cannot be stored, its changes to the index are undone.
 //!
 //! Start with this file, which has the transaction and the basic changes. `requests` builds etcd's requests from them,
-//! `replay` applies the journal entries of other servers, and `undo` reverts the changes in memory.
+//! `replay` applies the journal entries of other servers, and `staged_leases` holds the changes to leases.
 
 mod replay;
 mod requests;
-mod undo;
+mod staged_leases;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use rusqlite::Connection;
 
-use self::undo::UndoStep;
+use self::staged_leases::{LeaseChange, StagedLeases};
 use super::change::{ChangeEvent, ChangeSet, SharedChangeSet};
 use super::error::EngineError;
 use super::key_index::KeyVersion;
@@ -24,16 +24,20 @@ use super::response_budget::BudgetReservation;
 use super::state::EngineState;
 use crate::api::proto::{AlarmType, ResponseHeader};
 use crate::auth::table::AuthTable;
+use crate::lost_writes::DataVersion;
 use crate::remote::entry::{EntryBucket, EntryBuilder, EntryPair};
 use crate::remote::lineage;
 use crate::remote::tables::JournalPosition;
-use crate::store;
-use crate::store::{LogRow, RowKind};
+use crate::store::{DataChecksum, LogRow, RowKind};
+use crate::{lost_writes, store};
 
 type BatchResult<T> = Result<T, EngineError>;
 
 /// The key in the `meta` bucket that holds the compact revision.
 const SCHEDULED_COMPACTION_KEY: &[u8] = b"scheduledCompactRev";
+
+/// The key of the note with which a server asks the other servers for a heartbeat before it expires leases.
+pub(super) const EXPIRY_KEY: &[u8] = b"expiry";
 
 /// An uncommitted group of writes. It must end with `commit` or `roll_back`.
 pub struct WriteBatch<'w> {
@@ -49,7 +53,11 @@ pub struct WriteBatch<'w> {
     events: Vec<ChangeEvent>,
     /// The revisions that this batch has completed.
     changes: Vec<SharedChangeSet>,
-    undo: Vec<UndoStep>,
+    /// The key of each version that this batch has added to the index.
+    indexed: Vec<Bytes>,
+    pub(super) leases: StagedLeases,
+    /// The checksum of the data, including this batch's changes, if the file has one.
+    checksum: Option<DataChecksum>,
     first_row: i64,
     /// The revision before this batch.
     first_revision: i64,
@@ -74,6 +82,7 @@ pub(super) struct CommittedBatch {
     pub(super) next_row: i64,
     pub(super) changes: Vec<SharedChangeSet>,
     pub(super) auth: Arc<AuthTable>,
+    pub(super) leases: StagedLeases,
     /// Whether the batch wrote anything to SQLite.
     pub(super) is_written: bool,
     pub(super) news: Vec<AppliedEffect>,
@@ -87,6 +96,8 @@ pub(super) enum AppliedEffect {
     Compaction(i64),
     /// The alarm of this member and type was raised (true) or disarmed (false).
     Alarm(u64, AlarmType, bool),
+    /// Another server is about to expire leases.
+    ExpiryAnnounced,
 }
 
 impl<'w> WriteBatch<'w> {
@@ -99,7 +110,9 @@ impl<'w> WriteBatch<'w> {
             next_row,
             events: Vec::new(),
             changes: Vec::new(),
-            undo: Vec::new(),
+            indexed: Vec::new(),
+            leases: StagedLeases::default(),
+            checksum: *shared.checksum.lock(),
             first_row: next_row,
             first_revision: revision,
             position: None,
@@ -162,6 +175,11 @@ impl<'w> WriteBatch<'w> {
         self.next_row - self.first_row
     }
 
+    /// Returns the sequence number that this batch's entry will have.
+    pub(super) fn next_seq(&self) -> i64 {
+        self.shared.following.as_ref().map_or(0, |following| following.position.borrow().seq) + 1
+    }
+
     /// Adds a note for other servers to this batch's entry. The batch then has an entry even if it changes nothing.
     pub(super) fn annotate(&mut self, key: &[u8], value: &[u8]) {
         if let Some(draft) = &mut self.draft {
@@ -176,22 +194,23 @@ impl<'w> WriteBatch<'w> {
 
     /// Records that this batch's own entry was appended after `previous`.
     pub(super) fn record_append(&mut self, previous: JournalPosition, position: JournalPosition) -> BatchResult<()> {
-        self.advance_position(previous, self.first_revision, position)
+        let before = DataVersion::of(self.first_revision, &self.shared.auth.read());
+        self.advance_position(previous, before, position)
     }
 
     /// Moves the batch to the journal entry at `position`. If that entry has a different mark (`JournalPosition::mark`)
-    /// from `previous`, it also records `previous` and its `revision` in the lineage.
+    /// from `previous`, it also records `previous` and the `version` after it in the lineage.
     fn advance_position(
         &mut self,
         previous: JournalPosition,
-        revision: i64,
+        version: DataVersion,
         position: JournalPosition,
     ) -> BatchResult<()> {
         self.position = Some(position);
         if previous.mark == position.mark {
             return Ok(());
         }
-        self.run_in_transaction(|connection| lineage::record_mark_change(connection, previous, revision))
+        self.run_in_transaction(|connection| lineage::record_mark_change(connection, previous, version))
     }
 
     /// Commits the batch to the local database, or rolls it back.
@@ -201,12 +220,14 @@ impl<'w> WriteBatch<'w> {
             self.roll_back();
             return Err(refusal);
         }
+        *self.shared.checksum.lock() = self.checksum;
         Ok(CommittedBatch {
             news: std::mem::take(&mut self.news),
             revision: self.revision,
             next_row: self.next_row,
             changes: std::mem::take(&mut self.changes),
             auth: self.auth.clone(),
+            leases: std::mem::take(&mut self.leases),
             is_written: self.is_begun,
             silent_changes,
         })
@@ -227,6 +248,9 @@ impl<'w> WriteBatch<'w> {
         if !self.is_begun {
             return Ok(());
         }
+        if let Some(checksum) = self.checksum {
+            self.run_in_transaction(|connection| checksum.store(connection))?;
+        }
         if self.silent > 0 {
             self.run_in_transaction(|connection| {
                 store::set_setting(connection, store::SILENT_CHANGES_SETTING, silent_changes)
@@ -244,12 +268,12 @@ impl<'w> WriteBatch<'w> {
         self.undo_from(0, self.first_row);
     }
 
-    /// Reverts the in-memory changes after the first `step` undo steps, and evicts the values from `first_row` onwards.
-    fn undo_from(&mut self, step: usize, first_row: i64) {
+    /// Removes all but the first `kept` of this batch's versions from the index, and evicts the values from `first_row`
+    /// onwards.
+    fn undo_from(&mut self, kept: usize, first_row: i64) {
         let mut index = self.shared.index_mut();
-        let mut leases = self.shared.leases();
-        for step in self.undo.drain(step..).rev() {
-            step.revert(&mut index, &mut leases);
+        for key in self.indexed.drain(kept..).rev() {
+            index.pop(&key);
         }
         (first_row..self.next_row).for_each(|row| self.shared.values.evict(row));
     }
@@ -257,7 +281,8 @@ impl<'w> WriteBatch<'w> {
     /// Runs one request atomically. If the request fails partway through, its changes are undone and the rest of the
     /// batch is kept.
     pub(super) fn run_atomically<T>(&mut self, request: impl FnOnce(&mut Self) -> BatchResult<T>) -> BatchResult<T> {
-        let (step, row, drafted) = (self.undo.len(), self.next_row, self.entry_bytes());
+        let (step, row, drafted) = (self.indexed.len(), self.next_row, self.entry_bytes());
+        let (lease_changes, checksum) = (self.leases.len(), self.checksum);
         self.share = BudgetReservation::default();
         let done = request(self);
         if done.is_err() && row < self.next_row && self.failure.is_none() {
@@ -265,7 +290,8 @@ impl<'w> WriteBatch<'w> {
                 connection.execute("DELETE FROM log WHERE id >= ?1", [row]).map(|_| ())
             })?;
             self.undo_from(step, row);
-            self.next_row = row;
+            self.leases.truncate(lease_changes);
+            (self.next_row, self.checksum) = (row, checksum);
             self.events.clear();
             if let Some(draft) = &mut self.draft {
                 draft.truncate(drafted);
@@ -298,11 +324,14 @@ impl<'w> WriteBatch<'w> {
 
     /// Adds a version of a key, with its row and its watch event.
     fn add_version(&mut self, key: &[u8], value: &Bytes, version: KeyVersion) -> BatchResult<()> {
+        let version = if self.checksum.is_some() { version.with_check(value) } else { version };
         let sub = i64::try_from(self.events.len()).unwrap_or(i64::MAX);
         let kind = if version.is_deletion { RowKind::Deletion } else { RowKind::Put };
         let KeyVersion { revision, created, changes, lease, row: id, .. } = version;
         let row = LogRow { id, revision, sub, kind, created, version: changes, lease, key, value };
-        let previous = self.shared.index().find(key, self.revision);
+        // A key that is being created had no previous version, unless this revision has also deleted it.
+        let is_new = changes == 1 && self.events.is_empty();
+        let previous = if is_new { None } else { self.shared.index().find(key, self.revision) };
         let key = self.insert_row(&row, version)?;
         self.shared.values.insert(version.row, value.clone());
         self.events.push(ChangeEvent { key, version, value: value.clone(), previous });
@@ -315,9 +344,12 @@ impl<'w> WriteBatch<'w> {
         if let Some(draft) = &mut self.draft {
             draft.push_change(&row.change());
         }
+        if let Some(checksum) = &mut self.checksum {
+            checksum.add_row(row);
+        }
         self.next_row += 1;
         let key = self.shared.index_mut().push(row.key, version);
-        self.undo.push(UndoStep::Version(key.clone()));
+        self.indexed.push(key.clone());
         Ok(key)
     }
 
@@ -330,14 +362,32 @@ impl<'w> WriteBatch<'w> {
         let (id, kind) = (self.next_row, RowKind::Bump);
         let row = LogRow { id, revision, sub: 0, kind, created: 0, version: 0, lease: 0, key: b"", value: b"" };
         self.insert_row(&row, KeyVersion::of(&row, 0))?;
+        self.run_in_transaction(|connection| lost_writes::record_bump(connection, revision))?;
         self.revision = revision;
         self.changes.push(Arc::new(ChangeSet { revision, events: Vec::new() }));
         Ok(())
     }
 
+    /// Deletes rows that a compaction has removed from the index.
+    pub(super) fn delete_rows(&mut self, rows: &[i64]) -> BatchResult<()> {
+        let mut checksum = self.checksum;
+        self.run_in_transaction(|connection| {
+            if let Some(checksum) = &mut checksum {
+                store::visit_rows(connection, rows, |row| checksum.remove_row(row))?;
+            }
+            store::delete_rows(connection, rows)
+        })?;
+        self.checksum = checksum;
+        Ok(())
+    }
+
     /// Sets or deletes a key in a bucket other than `key`, and records the change in the journal entry.
     pub(super) fn set_pair(&mut self, pair: EntryPair<'_>) -> BatchResult<()> {
-        let name = pair.bucket.name();
+        let (name, mut checksum) = (pair.bucket.name(), self.checksum);
+        if let Some(checksum) = &mut checksum {
+            self.run_in_transaction(|connection| checksum.replace_pair(connection, name, pair.key, pair.value))?;
+        }
+        self.checksum = checksum;
         self.run_in_transaction(|connection| match pair.value {
             Some(value) => store::set_pair(connection, name, pair.key, value),
             None => store::remove_pair(connection, name, pair.key),
@@ -369,14 +419,11 @@ impl<'w> WriteBatch<'w> {
         if from == to {
             return;
         }
-        let mut leases = self.shared.leases();
         if from != 0 {
-            leases.detach(from, key);
-            self.undo.push(UndoStep::Detached(from, key.clone()));
+            self.leases.push(from, LeaseChange::Detached(key.clone()));
         }
         if to != 0 {
-            leases.attach(to, key.clone());
-            self.undo.push(UndoStep::Attached(to, key.clone()));
+            self.leases.push(to, LeaseChange::Attached(key.clone()));
         }
     }
 }

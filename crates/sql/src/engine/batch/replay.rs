@@ -4,14 +4,13 @@
 //! from the local copy is rejected as malformed.
 
 use bytes::Bytes;
-use quorate_base::clock;
 use quorate_boltdb::{keyspace, schema};
 
-use super::undo::UndoStep;
-use super::{AppliedEffect, BatchResult, SCHEDULED_COMPACTION_KEY, WriteBatch};
+use super::staged_leases::LeaseChange;
+use super::{AppliedEffect, BatchResult, EXPIRY_KEY, SCHEDULED_COMPACTION_KEY, WriteBatch};
 use crate::engine::alarm_store::{self, AlarmId};
 use crate::engine::key_index::KeyVersion;
-use crate::engine::lease_store::Lease;
+use crate::lost_writes::DataVersion;
 use crate::remote::entry::{EntryBucket, EntryPair, EntryReader, MalformedEntry};
 use crate::remote::error::DatabaseError;
 use crate::remote::tables::{JournalEntry, JournalPosition};
@@ -23,7 +22,7 @@ impl WriteBatch<'_> {
         previous: JournalPosition,
         entry: &JournalEntry,
     ) -> BatchResult<()> {
-        self.advance_position(previous, self.revision, entry.position)?;
+        self.advance_position(previous, DataVersion::of(self.revision, &self.auth), entry.position)?;
         let entry = EntryReader::parse(&entry.data).map_err(DatabaseError::from)?;
         let silent = self.silent + entry.silent;
         for pair in entry {
@@ -37,20 +36,13 @@ impl WriteBatch<'_> {
                     continue;
                 }
                 (EntryBucket::Renewal, _) => {
-                    self.shared.leases().renew_even_if_expired(id()?, clock::monotonic());
+                    self.leases.push(id()?, LeaseChange::Renewed);
                     continue;
                 }
                 (EntryBucket::Lease, Some(value)) => {
-                    let lease = Lease::granted(schema::lease_ttl(value).unwrap_or_default(), clock::monotonic());
-                    self.shared.leases().insert(id()?, lease);
-                    self.undo.push(UndoStep::Granted(id()?));
+                    self.leases.push(id()?, LeaseChange::Granted(schema::lease_ttl(value).unwrap_or_default()));
                 }
-                (EntryBucket::Lease, None) => {
-                    let lease = self.shared.leases().remove(id()?);
-                    self.undo.extend(
-                        lease.map(|lease| Ok::<_, DatabaseError>(UndoStep::Revoked(id()?, lease))).transpose()?,
-                    );
-                }
+                (EntryBucket::Lease, None) => self.leases.push(id()?, LeaseChange::Revoked),
                 (EntryBucket::Alarm, value) => {
                     let effect = |AlarmId { member, kind }| AppliedEffect::Alarm(member, kind, value.is_some());
                     self.news.extend(alarm_store::decode_key(key).map(effect));
@@ -58,6 +50,7 @@ impl WriteBatch<'_> {
                 (EntryBucket::Meta, Some(value)) if key == SCHEDULED_COMPACTION_KEY => {
                     self.news.extend(keyspace::compaction(value).ok().map(AppliedEffect::Compaction));
                 }
+                (EntryBucket::Identity, _) if key == EXPIRY_KEY => self.news.push(AppliedEffect::ExpiryAnnounced),
                 (EntryBucket::Identity, Some(value)) => {
                     if let Some(following) = &self.shared.following {
                         following.forwarding.observe(key, value);
@@ -94,6 +87,7 @@ impl WriteBatch<'_> {
             row: self.next_row,
             size: u32::try_from(change.value.len()).unwrap_or(u32::MAX),
             is_deletion: change.record.is_tombstone,
+            value_check: 0,
         };
         self.add_version(change.record.key, &Bytes::copy_from_slice(change.value), version)?;
         let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();

@@ -2,12 +2,14 @@
 //!
 //! The semantics follow etcd's `server/etcdserver/txn/txn.go` and `storage/mvcc/kvstore_txn.go`.
 
+use std::collections::BTreeSet;
+use std::time::Instant;
+
 use bytes::Bytes;
-use quorate_base::clock;
 use quorate_base::random::random_bytes;
 use quorate_boltdb::{keyspace, schema};
 
-use super::undo::UndoStep;
+use super::staged_leases::LeaseChange;
 use super::{AppliedEffect, BatchResult, SCHEDULED_COMPACTION_KEY, WriteBatch};
 use crate::api::proto::request_op::Request;
 use crate::api::proto::response_op::Response;
@@ -19,7 +21,7 @@ use crate::engine::alarm_store::{self, RaisedAlarms};
 use crate::engine::error::EngineError;
 use crate::engine::key_index::KeyVersion;
 use crate::engine::key_range::KeyRange;
-use crate::engine::lease_store::{Lease, MAX_TTL_SECONDS, RenewalOutcome};
+use crate::engine::lease_store::MAX_TTL_SECONDS;
 use crate::engine::range::{self, RangeSelection, check_revision};
 use crate::engine::response_budget::BudgetedResponse;
 use crate::engine::txn_compare::holds;
@@ -38,7 +40,8 @@ impl WriteBatch<'_> {
             return Ok(value);
         }
         let read = store::value(self.connection, version.row)
-            .map_err(|source| self.shared.store.sqlite_error("read", source))?;
+            .and_then(|value| value.map(|value| version.verify(&value).map(|()| value)).transpose())
+            .map_err(|source| self.shared.note_damage(self.shared.store.sqlite_error("read", source)))?;
         Ok(Bytes::from(read.ok_or(EngineError::Compacted)?))
     }
 
@@ -46,8 +49,12 @@ impl WriteBatch<'_> {
         Ok(range::key_value(key.clone(), version, self.read_value(version)?))
     }
 
+    fn lease_ttl(&self, id: i64) -> Option<i64> {
+        self.leases.over(&self.shared.leases()).ttl(id)
+    }
+
     fn has_lease(&self, id: i64) -> bool {
-        self.shared.leases().get(id).is_some()
+        self.lease_ttl(id).is_some()
     }
 
     /// Rejects a write while a `CORRUPT` alarm is active, or while a `NOSPACE` alarm is active and the write
@@ -61,7 +68,7 @@ impl WriteBatch<'_> {
     }
 
     /// Applies a put as its own revision.
-    pub fn put(&mut self, request: &PutRequest) -> BatchResult<PutResponse> {
+    pub fn put(&mut self, request: &PutRequest) -> BatchResult<BudgetedResponse<PutResponse>> {
         self.check_alarms(true)?;
         if request.lease != 0 && !self.has_lease(request.lease) {
             return Err(EngineError::LeaseNotFound);
@@ -69,7 +76,7 @@ impl WriteBatch<'_> {
         let mut answer = self.put_one(request)?;
         self.end_revision();
         answer.header = Some(self.header(self.revision));
-        Ok(answer)
+        Ok(BudgetedResponse { response: answer, permit: std::mem::take(&mut self.share).into_permit() })
     }
 
     /// Applies a put within the current revision.
@@ -87,7 +94,10 @@ impl WriteBatch<'_> {
         };
         let lease = before.filter(|_| request.ignore_lease).map_or(request.lease, |before| before.lease);
         let prev_kv = match before.filter(|_| request.prev_kv) {
-            Some(before) => Some(self.read_key_value(&request.key, &before)?),
+            Some(before) => {
+                self.shared.room.try_reserve(&mut self.share, request.key.len() as u64 + u64::from(before.size))?;
+                Some(self.read_key_value(&request.key, &before)?)
+            }
             None => None,
         };
         let version = KeyVersion {
@@ -98,6 +108,7 @@ impl WriteBatch<'_> {
             row: self.next_row,
             size: u32::try_from(value.len()).unwrap_or(u32::MAX),
             is_deletion: false,
+            value_check: 0,
         };
         self.add_version(&request.key, &value, version)?;
         let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();
@@ -134,7 +145,8 @@ impl WriteBatch<'_> {
 
     fn delete_key(&mut self, key: &Bytes, lease: i64) -> BatchResult<()> {
         let (revision, row) = (self.revision + 1, self.next_row);
-        let deletion = KeyVersion { revision, created: 0, changes: 0, lease: 0, row, size: 0, is_deletion: true };
+        let deletion =
+            KeyVersion { revision, created: 0, changes: 0, lease: 0, row, size: 0, is_deletion: true, value_check: 0 };
         self.add_version(key, &Bytes::new(), deletion)?;
         self.reassign_lease(key, lease, 0);
         Ok(())
@@ -242,9 +254,7 @@ impl WriteBatch<'_> {
         let ttl = ttl.max(self.shared.settings.shortest_lease);
         let (key, value) = schema::lease_pair(id, ttl);
         self.set_pair(EntryPair { bucket: EntryBucket::Lease, key: &key, value: Some(&value) })?;
-        let lease = Lease::granted(ttl, clock::monotonic());
-        self.shared.leases().insert(id, lease);
-        self.undo.push(UndoStep::Granted(id));
+        self.leases.push(id, LeaseChange::Granted(ttl));
         Ok(LeaseGrantResponse { header: Some(self.current_header()), id, ttl, error: String::new() })
     }
 
@@ -263,10 +273,11 @@ impl WriteBatch<'_> {
         if self.shared.alarms.raised().corrupt {
             return Err(EngineError::Corrupt);
         }
-        let lease = self.shared.leases().remove(id);
-        let lease = lease.ok_or(EngineError::LeaseNotFound)?;
-        let keys = lease.keys.clone();
-        self.undo.push(UndoStep::Revoked(id, lease));
+        if !self.has_lease(id) {
+            return Err(EngineError::LeaseNotFound);
+        }
+        let keys: BTreeSet<Bytes> = self.leases.over(&self.shared.leases()).key_sets(id).flatten().cloned().collect();
+        self.leases.push(id, LeaseChange::Revoked);
         self.set_pair(EntryPair { bucket: EntryBucket::Lease, key: &id.to_be_bytes(), value: None })?;
         for key in keys {
             // Skip a key if only an older version of it was attached to this lease.
@@ -278,18 +289,20 @@ impl WriteBatch<'_> {
         Ok(())
     }
 
-    /// Renews a lease through the journal, so that all servers of a shared database renew it.
-    pub(in crate::engine) fn renew(&mut self, id: i64) -> RenewalOutcome {
-        let renewal = self.shared.leases().renew_even_if_expired(id, clock::monotonic());
-        if let (RenewalOutcome::Renewed(_), Some(draft)) = (renewal, &mut self.draft) {
+    /// Renews a lease through the journal, so that all servers of a shared database renew it. Returns its TTL, or
+    /// `None` if it does not exist.
+    pub(in crate::engine) fn renew(&mut self, id: i64) -> Option<i64> {
+        let ttl = self.lease_ttl(id)?;
+        self.leases.push(id, LeaseChange::Renewed);
+        if let Some(draft) = &mut self.draft {
             draft.push(EntryPair { bucket: EntryBucket::Renewal, key: &id.to_be_bytes(), value: None });
         }
-        renewal
+        Some(ttl)
     }
 
-    /// Revokes a lease, unless it was renewed after it was found to have expired.
-    pub fn expire(&mut self, id: i64) -> BatchResult<()> {
-        let is_over = self.shared.leases().is_expired(id, clock::monotonic());
+    /// Revokes a lease that had expired at `due`, unless it has been renewed since.
+    pub fn expire(&mut self, id: i64, due: Instant) -> BatchResult<()> {
+        let is_over = self.leases.over(&self.shared.leases()).is_expired(id, due);
         if is_over { self.revoke(id) } else { Ok(()) }
     }
 

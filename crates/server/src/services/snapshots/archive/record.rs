@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::error::{AppError, ErrorCode, ReportDeduplicator};
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_base::{clock, log_failure};
 use quorate_config::SnapshotConfig;
@@ -41,6 +41,8 @@ const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces `OVERLOAD_TIMEOUT` while catching up, because etcd would have to read the backlog again for a new watch.
 const CATCH_UP_OVERLOAD_TIMEOUT: Duration = Duration::from_secs(15);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// On a shared database, a failed request is logged only once the pause between retries has grown to this.
+const QUIET_RETRY_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// The watch counts as stalled if it delivers nothing between two of these checks, although etcd has moved on.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(15);
@@ -73,6 +75,11 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
             let failure =
                 ended.err().map(|failure| failure.to_report()).filter(|_| is_running(service, &context.child.borrow()));
             match &failure {
+                // After a restore on another server, a shared database's engine restarts without a new process.
+                Some(report)
+                    if report.code == ErrorCode::EtcdRequestFailed
+                        && context.binary.datastore.is_shared()
+                        && pause < QUIET_RETRY_INTERVAL => {}
                 Some(report) if logged.is_new(report) => {
                     log_failure!(warn, report.clone(), "cannot archive changes; retrying");
                 }
