@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda clean
+.PHONY: help run build dist image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -24,10 +24,10 @@ BUILD_TIME := target/test-build-time
 # servers that run at the same time.
 export RUST_TEST_THREADS ?= 16
 # Tests fail instead of being skipped if one of these is missing; tests/README.md lists the names. CI requires
-# every etcd version, Debian's databases, PgBouncer and the browser, and also the programs from conda-forge if
-# micromamba is installed.
+# every etcd version, Debian's databases, PgBouncer, the browser and the robustness checker, and also the programs from
+# conda-forge if micromamba is installed.
 ifdef CI
-export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser$(shell command -v micromamba >/dev/null && echo ,conda)
+export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser,checker$(shell command -v micromamba >/dev/null && echo ,conda)
 endif
 # SOAK and FUZZ are durations in seconds. SAVES and MUTANTS are the numbers of snapshots that `make proof` tests.
 SOAK ?= 1800
@@ -90,7 +90,7 @@ test-quick:
 	echo 'PostgreSQL, MySQL, Kubernetes, the browser and the packages. To run them, which takes an hour: make test ALL=1'; \
 	exit $$status
 
-test-all: setup-test matrix embedded dist-test test-root pypi debian-tools conda
+test-all: setup-test matrix embedded dist-test test-root pypi debian-tools conda checker
 	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/*
 	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
 	$(CARGO_TEST) -- $(addprefix --skip ,$(SOAK_ONLY)) || status=$$?; \
@@ -110,20 +110,23 @@ lint: setup-test ## Check formatting, clippy, rustdoc and dependencies, with war
 	packaging/check-dependencies.sh
 
 # Benchmarks use the release executable without its embedded etcd, because each benchmark chooses its own etcd.
+# `cargo bench` overwrites the release executable, so it is put back afterwards.
 bench: build matrix conda ## Benchmark quorate against plain etcd, etcdctl, kine, zip, age, openssl and rclone
 	packaging/setup.sh bench
 	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	objcopy --remove-section .quorate.etcd target/release/quorate target/release/measured
+	cp target/release/quorate target/release/embedded; trap 'mv target/release/embedded target/release/quorate' EXIT; \
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/measured) $(SAME_BYTES) cargo bench --locked \
 	    --bench launch --bench cluster --bench snapshot --bench restore --bench import --bench s3 --bench datastore --bench shared --bench dashboard \
 	    --bench relay --bench archive
 
-soak: setup-test matrix embedded debian-tools conda ## Inject random faults, run the slow tests and all etcd versions, then repeat tests for SOAK seconds
+soak: setup-test matrix embedded debian-tools conda checker ## Inject random faults, run the slow tests and all etcd versions, then repeat tests for SOAK seconds
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
 	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
 	cargo test --locked --features fault-injection --test it -- --ignored archive:: kit::database:: datastore::branches:: restore::kubernetes::
 	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_SIMULATIONS=40 cargo test --locked --features fault-injection --lib -- --nocapture simulation::
+	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture --test-threads=2 robustness::
 	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
 	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture datastore::soak:: datastore::auth::
 	packaging/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
@@ -209,6 +212,10 @@ conda:
 	packaging/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
 	packaging/conda.sh target/tools/kubernetes kubernetes-server=1.34 kubernetes-client=1.34 || [ $$? = 3 ]
 	packaging/conda.sh target/tools/seaweedfs seaweedfs || [ $$? = 3 ]
+
+# etcd's robustness checker. Without Go, its tests are reported as skipped.
+checker:
+	packaging/build-checker.sh target/tools/checker || [ $$? = 3 ]
 
 clean: ## Remove all build output, but keep ./data
 	cargo clean

@@ -19,6 +19,7 @@ mod quick;
 mod released;
 mod released_paths;
 mod restore;
+mod robustness;
 mod s3;
 mod snapshot;
 mod structure;
