@@ -40,6 +40,8 @@ struct Server {
     name: &'static str,
     access: Access,
     pid: i32,
+    /// The launcher, which archives the changes, if the server has one.
+    launcher: Option<i32>,
 }
 
 /// The throughput in requests per second, and the server's CPU time per request in microseconds.
@@ -55,7 +57,16 @@ fn baseline_executable() -> Option<PathBuf> {
 
 impl Server {
     fn of(name: &'static str, node: &Node) -> Self {
-        Self { name, access: node.access(), pid: node.child_pid().unwrap() }
+        Self { name, access: node.access(), pid: node.child_pid().unwrap(), launcher: Some(node.launcher_pid()) }
+    }
+
+    fn of_kine(name: &'static str, kine: &Kine) -> Self {
+        Self { name, access: kine.access.clone(), pid: kine.process.id().cast_signed(), launcher: None }
+    }
+
+    /// Returns the CPU time of all of the server's processes, in seconds.
+    fn processor_time(&self) -> f64 {
+        processor_time(self.pid) + self.launcher.map_or(0.0, processor_time)
     }
 }
 
@@ -80,7 +91,7 @@ fn main() {
         Kine::start(&format!("sqlite://state.db?_synchronous={sync}&{parameters}"), &sqlite.access())
     });
     for (kine, name) in kines.iter().flatten().zip(["kine, synchronous=FULL", "kine, as it comes"]) {
-        servers.push(Server { name, access: kine.access.clone(), pid: kine.process.id().cast_signed() });
+        servers.push(Server::of_kine(name, kine));
     }
     for server in servers.iter().filter(|_| is_wanted("pages")) {
         pages(server);
@@ -226,10 +237,19 @@ fn shared(etcd: &Etcd, kind: Kind) {
     let access = servers[0].access.clone();
     let kine = Kine::start(&database.endpoint_of_kine(), &access);
     if let Some(kine) = &kine {
-        servers.push(Server { name: "kine", access: kine.access.clone(), pid: kine.process.id().cast_signed() });
+        servers.push(Server::of_kine("kine", kine));
     }
     for (name, clients) in [("create 1 KiB, 1 client", 1), ("create, 64 clients", 64)] {
         compare(&format!("{}: {name}", kind.word()), &servers, |server, run| load(server, run, clients, 100, 0));
+    }
+    let reads =
+        |name: &str| compare(&format!("{}: {name}", kind.word()), &servers, |one, run| load(one, run, 64, 0, 0));
+    reads("read, 64 clients");
+    if kind.is_postgres() {
+        // Each group of linearizable reads then needs a commit.
+        let _standby = database.synchronous_standby(0);
+        reads("read with a synchronous standby, 64 clients");
+        database.require_standby(false);
     }
     for (name, [leader, follower]) in &pairs {
         let took = events(&follower.access(), &leader.access(), 1000, Duration::ZERO);
@@ -329,7 +349,7 @@ fn load_with(
                 }
             });
         }
-        let (before, begun) = (processor_time(server.pid), Instant::now());
+        let (before, begun) = (server.processor_time(), Instant::now());
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..clients {
             let (client, requests) = (connections[number / CLIENTS_PER_CONNECTION].clone(), requests.clone());
@@ -342,7 +362,7 @@ fn load_with(
             assert!(begun.elapsed() < 10 * TIME, "a watcher of {} got {seen} of {created} events", server.name);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (took, cost) = (begun.elapsed().as_secs_f64(), processor_time(server.pid) - before);
+        let (took, cost) = (begun.elapsed().as_secs_f64(), server.processor_time() - before);
         let done = f64::from(u32::try_from(requests.load(Ordering::Relaxed)).unwrap());
         Sample { rate: done / took, cost: cost * 1e6 / done }
     })
