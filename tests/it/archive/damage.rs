@@ -156,6 +156,8 @@ fn a_running_server_notices_a_deleted_segment_and_takes_a_new_base() {
         flush(&node);
         (node.status_json()["archive"]["local"]["gaps"] == 1).then_some(())
     });
+    // The gap is reported before its base has been saved.
+    eventually("the new base", || (get(&node, "@latest", "key").code == Some(0)).then_some(()));
     assert_eq!(value_at(&node, "@latest", "key"), "new");
     node.stop();
 }
