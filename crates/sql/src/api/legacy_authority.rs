@@ -84,7 +84,7 @@ fn replace_authority(frame: &[u8]) -> Option<BytesMut> {
     let flags = *frame.get(4)?;
     let skipped = usize::from(flags & PADDED_FLAG != 0) + if flags & PRIORITY_FLAG == 0 { 0 } else { 5 };
     let mut rest = frame.get(FRAME_HEADER_BYTES + skipped..)?;
-    // The bit patterns are those of RFC 7541, section 6.
+    // RFC 7541 defines these bit patterns in section 6.
     loop {
         let (prefix_bits, is_literal) = match *rest.first()? {
             0x80.. => (7, false),

@@ -55,7 +55,7 @@ impl Engine {
     pub(crate) async fn bump_past_replaced_copy(&self, configured: Option<u64>) -> Result<(), EngineError> {
         let member = self.shared.store.dir();
         let Some(served) = set_aside::served_revision(member) else { return Ok(()) };
-        // After a later compaction, such as that of another bump, no client can resume a watch from the old copy.
+        // No client can resume a watch from the old copy after a later compaction, which every bump includes.
         if self.compact_revision() <= served + 1 {
             let bump = RevisionBump::choose(configured, served.max(self.header().revision), clock::now());
             // Servers that accept no forwarded writes are too old to apply a bump.

@@ -167,12 +167,15 @@ impl WireResult {
 
     /// Checks whether the leader has left the command undone, because it had no memory for the response.
     pub(super) fn is_declined(&self) -> bool {
-        let known = self.refusal.and_then(|index| WIRE_ERRORS.get(index as usize).cloned());
-        matches!(known, Some(EngineError::TooManyRequests))
+        matches!(self.known_error(), Some(EngineError::TooManyRequests))
+    }
+
+    fn known_error(&self) -> Option<EngineError> {
+        WIRE_ERRORS.get(self.refusal? as usize).cloned()
     }
 
     pub(super) fn into_result(self) -> Result<CommandResponse, EngineError> {
-        let known = self.refusal.and_then(|index| WIRE_ERRORS.get(index as usize).cloned());
+        let known = self.known_error();
         self.response.ok_or_else(|| known.unwrap_or(EngineError::FromLeader(self.message)))
     }
 }

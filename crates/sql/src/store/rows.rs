@@ -94,7 +94,7 @@ pub fn value(connection: &Connection, id: i64) -> rusqlite::Result<Option<Vec<u8
     connection.prepare_cached("SELECT value FROM log WHERE id = ?1")?.query_row([id], |row| row.get(0)).optional()
 }
 
-/// Calls `each` for those of the rows `ids` that exist.
+/// Calls `each` for every row whose ID is in `ids`.
 pub fn visit_rows(connection: &Connection, ids: &[i64], mut each: impl FnMut(&LogRow<'_>)) -> rusqlite::Result<()> {
     let marks = vec!["?"; ids.len()].join(",");
     let mut statement = connection.prepare_cached(&format!(
