@@ -498,9 +498,10 @@ impl Node {
     /// Runs `quorate etcdctl` as a user would, asserts that it succeeds, and returns its output.
     #[track_caller]
     pub fn etcdctl(&self, args: &[&str]) -> String {
-        // Raise etcdctl's timeouts, which a busy machine can exceed.
-        let patient = [("ETCDCTL_COMMAND_TIMEOUT", "60s"), ("ETCDCTL_DIAL_TIMEOUT", "20s")];
-        let run = || self.quorate_with(&patient, &[&["etcdctl", "--"], args].concat());
+        // Raise etcdctl's timeouts, which a busy machine can exceed. These must be flags, because most of its commands
+        // start their timer before they read the environment.
+        let patient = ["etcdctl", "--", "--command-timeout=60s", "--dial-timeout=20s"];
+        let run = || self.quorate(&[&patient, args].concat());
         if matches!(args, ["get" | "endpoint", ..] | ["member" | "lease", "list", ..]) {
             // Reads are safe to retry.
             return eventually("etcdctl", || Some(run()).filter(|ran| ran.code == Some(0))).out;
