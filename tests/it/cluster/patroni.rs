@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::join::wait_for_voters;
 use crate::kit::client_urls::{APP_USER, AS_ROOT, ClientUrl, enable_auth};
-use crate::kit::{Cluster, Etcd, Node, Ports, Ran, Timed, eventually, skip, skip_without, try_http_get};
+use crate::kit::{Cluster, Etcd, Node, Ports, Ran, Timed, eventually, eventually_or, skip, skip_without, try_http_get};
 use crate::pages::blocks_of_section;
 
 /// A member of the PostgreSQL cluster.
@@ -28,6 +28,19 @@ impl Member {
     fn state(&self) -> Option<serde_json::Value> {
         let (_, body) = try_http_get(([127, 0, 0, 1], self.ports.peer()).into(), "/patroni")?;
         serde_json::from_str(&body).ok()
+    }
+
+    /// Adds the end of Patroni's log to `what`, because the summary of a test run only shows the failure's message.
+    fn describe(&self, what: &str) -> String {
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        format!("{what}. Patroni's log ends with: {}", lines[lines.len().saturating_sub(15)..].join(" | "))
+    }
+
+    /// Waits without calling the REST API, whose handler connects to PostgreSQL while the bootstrap is starting it.
+    fn wait_for_bootstrap(&self) {
+        let is_done = || fs::read_to_string(&self.log).unwrap().contains("initialized a new cluster");
+        eventually_or(|| self.describe("the bootstrap"), || is_done().then_some(()));
     }
 
     fn is_primary(&self) -> bool {
@@ -85,7 +98,7 @@ restapi: {{listen: '127.0.0.1:{rest}', connect_address: '127.0.0.1:{rest}'}}
 {etcd}
 bootstrap:
   dcs: {{ttl: 130, loop_wait: 2, retry_timeout: 60, synchronous_mode: true}}
-  initdb: [{{encoding: UTF8}}, {{locale: C}}]
+  initdb: [{{encoding: UTF8}}, {{locale: C}}, no-sync]
 postgresql:
   listen: 127.0.0.1:{postgres}
   connect_address: 127.0.0.1:{postgres}
@@ -159,9 +172,9 @@ fn becomes_primary_with_a_password(mut node: Node) {
         .replace("username: patroni", &format!("username: {}", APP_USER.0))
         .replace("SECRET", APP_USER.1);
     let member = start("pg1", &section, dir.path(), &patroni, &bin);
-    eventually("a primary", || member.is_primary().then_some(()));
-    let leader = || node.etcdctl(&[AS_ROOT, "get", "/service/demo/leader", "--print-value-only"]);
-    eventually("the leader key", || (leader() == "pg1\n").then_some(()));
+    member.wait_for_bootstrap();
+    eventually_or(|| member.describe("a primary"), || member.is_primary().then_some(()));
+    assert_eq!(node.etcdctl(&[AS_ROOT, "get", "/service/demo/leader", "--print-value-only"]), "pg1\n");
     // Patroni learns about this change through its watch.
     let config =
         r#"{"ttl": 130, "loop_wait": 2, "retry_timeout": 60, "postgresql": {"parameters": {"work_mem": "7MB"}}}"#;
