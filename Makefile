@@ -214,7 +214,7 @@ conda:
 	packaging/conda.sh target/tools/seaweedfs seaweedfs || [ $$? = 3 ]
 
 # etcd's robustness checker. Without Go, its tests are reported as skipped.
-checker:
+checker: pinned-etcd
 	packaging/build-checker.sh target/tools/checker || [ $$? = 3 ]
 
 clean: ## Remove all build output, but keep ./data
