@@ -24,13 +24,19 @@ const SERVED_REVISION_FILE: &str = "served-revision";
 
 /// Records that clients may have seen `revision` of a history that the database has lost.
 pub(crate) fn record_served_revision(member: &Path, revision: i64) -> Result<(), WriteError> {
-    let text = revision.max(served_revision(member).unwrap_or(0)).to_string();
+    let text = revision.max(served_revision(member)?.unwrap_or(0)).to_string();
     durable::write_file(&member.join(SERVED_REVISION_FILE), text.as_bytes(), durable::PRIVATE_FILE_MODE)
 }
 
 /// Returns the revision from [`record_served_revision`], or `None` if no bump is pending.
-pub(crate) fn served_revision(member: &Path) -> Option<i64> {
-    String::from_utf8(read_small(&member.join(SERVED_REVISION_FILE)).ok()?).ok()?.trim().parse().ok()
+pub(crate) fn served_revision(member: &Path) -> Result<Option<i64>, WriteError> {
+    let path = member.join(SERVED_REVISION_FILE);
+    let revision = match read_small(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        read => read.and_then(|text| String::from_utf8_lossy(&text).trim().parse().map_err(std::io::Error::other)),
+    };
+    // Skipping the bump would give revisions out twice.
+    revision.map(Some).map_err(|source| WriteError { act: "read", path, source })
 }
 
 pub(crate) fn forget_served_revision(member: &Path) -> Result<(), WriteError> {
@@ -87,4 +93,19 @@ pub fn record_verdict(dir: &Path, verdict: CopyVerdict) -> Result<(), WriteError
         &serde_json::to_vec(&verdict).unwrap_or_default(),
         durable::PRIVATE_FILE_MODE,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_served_revision_is_not_taken_for_no_bump() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(served_revision(dir.path()).unwrap(), None);
+        record_served_revision(dir.path(), 7).unwrap();
+        assert_eq!(served_revision(dir.path()).unwrap(), Some(7));
+        std::fs::write(dir.path().join(SERVED_REVISION_FILE), "\0").unwrap();
+        served_revision(dir.path()).unwrap_err();
+    }
 }
