@@ -16,6 +16,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 use quorate_base::error::{diagnostic, verbatim};
+use quorate_base::secret;
 use quorate_config::{kubernetes, options, suggest};
 
 use crate::cli::guess::CommandTip;
@@ -65,7 +66,7 @@ pub(super) fn requests_json(argv: &[OsString]) -> bool {
     is_pair || words().any(|word| matches!(word, "-ojson" | "-o=json" | "--output=json"))
 }
 
-/// Parses `argv` into `T`, and rejects empty values.
+/// Parses `argv` into `T`, and rejects empty values, and secrets in place of file names.
 ///
 /// # Errors
 /// Returns clap's error if the command line is invalid, or if it requests the help or the version.
@@ -75,6 +76,7 @@ pub(super) fn parse<T: CommandFactory + FromArgMatches>(argv: &[OsString]) -> Re
         command.try_get_matches_from_mut(argv).map_err(|error| without_passwords(with_guidance::<T>(error, argv)))?;
     let is_strict = selects_snapshots(&matches);
     reject_empty_values(&mut command, &matches, is_strict)?;
+    reject_secrets(&command, &matches)?;
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
@@ -104,6 +106,28 @@ fn reject_empty_values(command: &mut Command, matches: &ArgMatches, is_strict: b
         Some(argument) => Err(no_value(command, argument)),
         None => Ok(()),
     }
+}
+
+/// Fails if a flag that expects a file was given what looks like the file's secret contents. Later errors would repeat
+/// the value.
+fn reject_secrets(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
+    if let Some((name, matches)) = matches.subcommand()
+        && let Some(command) = command.find_subcommand(name)
+    {
+        reject_secrets(command, matches)?;
+    }
+    for argument in command.get_arguments() {
+        let takes_file = argument
+            .get_value_names()
+            .is_some_and(|names| names.iter().any(|name| ["FILE", "PATH"].contains(&name.as_str())));
+        let Some(long) = argument.get_long().filter(|_| takes_file) else { continue };
+        let Ok(Some(values)) = matches.try_get_raw(argument.get_id().as_str()) else { continue };
+        if values.filter_map(OsStr::to_str).any(|value| secret::is_secret_instead_of_file(long, value)) {
+            let message = format!("--{long} {}\n", secret::NOT_A_FILE_MESSAGE);
+            return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
+        }
+    }
+    Ok(())
 }
 
 /// Checks whether a value is empty. White space counts as empty for an option, but not for a positional argument,
@@ -143,6 +167,12 @@ fn with_guidance<T: CommandFactory>(mut error: clap::Error, argv: &[OsString]) -
     remove_unfair_suggestions(&mut error, &rejected);
     let is_long_flag = error.kind() == ErrorKind::UnknownArgument
         && guess::rejected_argument(&error).is_some_and(|argument| argument.starts_with("--"));
+    if let Some(tip) = of_etcdctl(&rejected).filter(|_| is_long_flag) {
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::Usage);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
+        return error;
+    }
     // A misspelled flag is a better explanation than any guess.
     let is_misspelled = error.get(ContextKind::SuggestedArg).is_some();
     let guessed = if is_misspelled { Vec::new() } else { guess::tips(&help::arrange(T::command()), argv, &error) };
@@ -188,6 +218,21 @@ fn remove_unfair_suggestions(error: &mut clap::Error, rejected: &str) {
 fn format_tip(tip: &CommandTip) -> StyledStr {
     let note = if tip.omits_flags { " (some of your options are omitted)" } else { "" };
     StyledStr::from(format!("{}{note}:{COMMAND_INDENT}{}", tip.advice, tip.command))
+}
+
+/// Returns a tip for a connection flag that exists in etcdctl, but not in quorate.
+fn of_etcdctl(flag: &str) -> Option<&'static str> {
+    Some(match flag {
+        "dial-timeout" | "command-timeout" | "keepalive-time" | "keepalive-timeout" => {
+            "remove this etcdctl flag. quorate has its own timeouts, and `etcd-snapshot-timeout` limits a snapshot"
+        }
+        "insecure-skip-tls-verify" => {
+            "quorate always verifies etcd's certificate. Pass its CA, or the certificate itself, with `--cacert`"
+        }
+        "insecure-transport" => "remove this etcdctl flag, and begin each endpoint with https:// or http://",
+        "discovery-srv" | "discovery-srv-name" | "insecure-discovery" => "list the members with `--endpoints` instead",
+        _ => return None,
+    })
 }
 
 /// Returns a tip for a flag that exists in k3s or RKE2, but not in quorate.
@@ -238,7 +283,11 @@ mod tests {
             };
             let takes_value = |argument: &&Arg| argument.get_action().takes_values() && argument.get_id() != "help";
             // Some subcommands require a name or a target unless another option is given.
-            let target = if command.get_name() == "migrate" { "to" } else { "name" };
+            let target = match command.get_name() {
+                "migrate" => "to",
+                "undelete" => "prefix",
+                _ => "name",
+            };
             let is_needed = |argument: &&Arg| {
                 argument.is_required_set()
                     || ["names", "name", "snapshot", "data_dir_out", target].contains(&argument.get_id().as_str())
@@ -338,7 +387,7 @@ mod tests {
     #[test]
     fn json_errors_have_the_tips_as_their_next_step() {
         for (line, in_message, in_next) in [
-            ("quorate restore", "'restore'", ": quorate etcd snapshot-restore --name=latest; "),
+            ("quorate rollback", "'rollback'", ": quorate restore --undo --dry-run"),
             ("quorate stats", "'stats'", "status"),
             ("quorate member remove", "<NODE>", "--help"),
         ] {

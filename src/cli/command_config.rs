@@ -3,7 +3,7 @@
 use quorate_api::status::ServerStatus;
 use quorate_base::error::{AppError, ErrorCode, repeat_flags};
 use quorate_base::host::HostFacts;
-use quorate_config::{Config, ConfigProblem, LoadedConfig, OptionOrigin, RawOptions, options};
+use quorate_config::{Config, ConfigProblem, LoadedConfig, OptionOrigin, ProblemKind, RawOptions, options};
 use quorate_snapshot::protection::keyring;
 
 use crate::cli::output;
@@ -27,7 +27,8 @@ pub(super) fn load_config(given: &RawOptions, intent: CommandAccess) -> Result<C
 
 /// Returns the configuration from `loaded`, and treats its errors as fatal or as warnings, depending on `intent`.
 pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) -> Result<Config, AppError> {
-    let LoadedConfig { config, tentative, resolved, .. } = loaded;
+    let LoadedConfig { config, tentative, resolved, warnings } = loaded;
+    warn_about_misread_files(&warnings);
     let known = config.as_ref().ok().or(tentative.as_ref());
     if let Some(config) = known {
         repeat_flags(&config.invocation.common, &config.invocation.server_flags());
@@ -52,6 +53,20 @@ pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) ->
         config.data_dir.display()
     ));
     Ok(config)
+}
+
+/// Prints the warnings that explain why a command may use the wrong token or folder. A command may load its
+/// configuration several times, but prints them only once.
+fn warn_about_misread_files(warnings: &[ConfigProblem]) {
+    static PRINTED: std::sync::Once = std::sync::Once::new();
+    let is_about_file = |warning: &&ConfigProblem| {
+        warning.is_about(&options::TOKEN_FILE) || warning.is_about(&options::ETCD_S3_CONFIG_FILE)
+    };
+    let relevant = warnings.iter().filter(|warning| warning.kind == ProblemKind::SuspiciousValue).filter(is_about_file);
+    let text: String = relevant.map(|warning| format!("quorate: warning: {warning}\n")).collect();
+    if !text.is_empty() {
+        PRINTED.call_once(|| output::print_note(&text));
+    }
 }
 
 /// Sets the etcd executable to the one that the running server was given, because a restart would use it. An executable

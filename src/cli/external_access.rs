@@ -2,7 +2,8 @@
 //! etcdctl's environment variables, in that order.
 //!
 //! The variables only select an etcd if there is neither a server nor a configuration. `quorate env` exports the same
-//! variables, and they must not turn a snapshot of the local server into a snapshot without its CAs.
+//! variables, and they must not turn a snapshot of the local server into a snapshot without its CAs. With
+//! `--endpoints`, the variables always supply the credentials.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use quorate_api::client::ControlError;
 use quorate_base::datastore_endpoint::{EtcdUrl, EtcdUrlError};
 use quorate_base::environment;
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::{AppError, ErrorCode, diagnostic};
+use quorate_base::host;
 use quorate_base::secret::Secret;
 use quorate_base::shell::quote;
 use quorate_config::external::{EtcdLogin, ExternalEtcdConfig, PasswordSource};
@@ -21,6 +23,19 @@ use crate::cli::request::block_on;
 use crate::cli::{output, status};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The variables that affect etcdctl's connection, but not quorate's.
+const UNSUPPORTED_VARIABLES: [&str; 9] = [
+    "INSECURE_SKIP_TLS_VERIFY",
+    "INSECURE_DISCOVERY",
+    "DISCOVERY_SRV",
+    "DISCOVERY_SRV_NAME",
+    "AUTH_JWT_TOKEN",
+    "DIAL_TIMEOUT",
+    "COMMAND_TIMEOUT",
+    "KEEPALIVE_TIME",
+    "KEEPALIVE_TIMEOUT",
+];
 
 /// etcdctl's connection flags.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -47,6 +62,9 @@ pub(super) struct EtcdctlFlags {
     /// File that contains the password of --user
     #[arg(long, value_name = "FILE", conflicts_with = "password")]
     password_file: Option<PathBuf>,
+    /// True if etcdctl's variables ask for TLS although there is no CA or certificate.
+    #[arg(skip)]
+    requires_tls: bool,
 }
 
 /// The etcd that a command works on.
@@ -65,9 +83,11 @@ pub(super) enum EtcdTarget {
 #[derive(Debug, thiserror::Error)]
 enum FlagError {
     #[error("--endpoints {0}")]
-    Endpoints(#[from] EtcdUrlError),
+    Endpoints(EtcdUrlError),
     #[error("{0} also requires {1}")]
     Missing(&'static str, &'static str),
+    #[error("ETCDCTL_{0} must be true or false")]
+    NotBoolean(&'static str),
 }
 
 diagnostic!(FlagError => Usage("see the examples: quorate etcd-snapshot save --help"));
@@ -75,6 +95,32 @@ diagnostic!(FlagError => Usage("see the examples: quorate etcd-snapshot save --h
 fn variable(name: &str) -> Option<String> {
     environment::var(&format!("ETCDCTL_{name}")).filter(|value| !value.trim().is_empty()).map(str::to_owned)
 }
+
+/// Parses a boolean variable, with the spellings that Go accepts.
+fn switch(name: &'static str) -> Result<Option<bool>, FlagError> {
+    let parse = |value: String| match value.trim().to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" => Ok(true),
+        "0" | "f" | "false" => Ok(false),
+        _ => Err(FlagError::NotBoolean(name)),
+    };
+    variable(name).map(parse).transpose()
+}
+
+/// Replaces "no server is running" with an explanation, if `ETCDCTL_ENDPOINTS` names an etcd that was not used.
+pub(super) fn with_ignored_endpoints(config: &Config, why: AppError) -> AppError {
+    if why.code() != ErrorCode::NotRunning || variable("ENDPOINTS").is_none() || config.data().server().exists() {
+        return why;
+    }
+    IgnoredEndpoints.into()
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no quorate server is running, and ETCDCTL_ENDPOINTS is ignored, because this machine has a quorate configuration"
+)]
+struct IgnoredEndpoints;
+
+diagnostic!(IgnoredEndpoints => NotRunning("to use that etcd, add: --endpoints \"$ETCDCTL_ENDPOINTS\""));
 
 /// Checks whether this machine has a quorate server or a configuration for one.
 pub(super) fn has_server_or_config(config: &Config, given: &RawOptions) -> bool {
@@ -121,8 +167,8 @@ impl EtcdctlFlags {
     /// Determines the etcd that the command works on.
     pub(super) fn resolve(&self, config: &Config, given: &RawOptions) -> Result<EtcdTarget, AppError> {
         let mut flags = self.clone();
-        if !has_server_or_config(config, given) {
-            flags.fill_from_environment();
+        if self.has_endpoints() || !has_server_or_config(config, given) {
+            flags.fill_from_environment(config)?;
         }
         if flags.has_endpoints() {
             let external = flags.into_config()?;
@@ -132,7 +178,11 @@ impl EtcdctlFlags {
             return Ok(EtcdTarget::Named(external));
         }
         if self.has_credentials() {
-            return Err(FlagError::Missing("a certificate or a user", "--endpoints").into());
+            return Err(FlagError::Missing(
+                "a certificate or a user",
+                "--endpoints, such as --endpoints https://127.0.0.1:2379",
+            )
+            .into());
         }
         if config.external.is_none() && !config.data().external().exists() {
             return Ok(EtcdTarget::Own);
@@ -145,33 +195,60 @@ impl EtcdctlFlags {
     }
 
     /// Takes each setting that has no flag from its variable, and says which variables were used.
-    fn fill_from_environment(&mut self) {
+    fn fill_from_environment(&mut self, config: &Config) -> Result<(), FlagError> {
         let mut used = Vec::new();
         let mut take = |name: &'static str| variable(name).inspect(|_| used.push(format!("ETCDCTL_{name}")));
         if !self.has_endpoints() {
-            let Some(endpoints) = take("ENDPOINTS") else { return };
+            let Some(endpoints) = take("ENDPOINTS") else { return Ok(()) };
             self.endpoints = vec![endpoints];
         }
         for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
-            *file = file.take().or_else(|| take(name).map(|path| path.trim().into()));
+            // `quorate env` exports the local server's certificates, which are of no use for another etcd.
+            if file.is_none()
+                && variable(name).is_some_and(|path| !Path::new(path.trim()).starts_with(&config.data_dir))
+            {
+                *file = take(name).map(|path| path.trim().into());
+            }
         }
         let has_password = self.password_file.is_some() || self.user.as_ref().is_some_and(|user| user.contains(':'));
         self.user = self.user.take().or_else(|| take("USER"));
         if !has_password {
             self.password = self.password.take().or_else(|| take("PASSWORD"));
         }
+        if switch("INSECURE_TRANSPORT")? == Some(false) {
+            self.requires_tls = take("INSECURE_TRANSPORT").is_some();
+        }
+        // etcdctl uses TLS with this variable too. quorate then still verifies the certificate.
+        self.requires_tls |= switch("INSECURE_SKIP_TLS_VERIFY")? == Some(true);
         if !used.is_empty() {
             output::print_note(&format!("quorate: using {} from the environment\n", used.join(", ")));
         }
+        let ignored = UNSUPPORTED_VARIABLES.into_iter().filter(|name| variable(name).is_some());
+        let ignored: Vec<String> = ignored.map(|name| format!("ETCDCTL_{name}")).collect();
+        if !ignored.is_empty() {
+            output::print_note(&format!(
+                "quorate: warning: ignoring {}, which only etcdctl supports\n",
+                ignored.join(", ")
+            ));
+        }
+        Ok(())
     }
 
     fn into_config(self) -> Result<ExternalEtcdConfig, FlagError> {
         let password = self.password.map(|text| PasswordSource::Given(Secret::new(text)));
-        let login = match (self.user, self.password_file.map(PasswordSource::File).or(password)) {
+        let standard_input = || PathBuf::from(host::STANDARD_INPUT);
+        let file = self.password_file.map(|path| if path == Path::new("-") { standard_input() } else { path });
+        let login = match (self.user, file.map(PasswordSource::File).or(password)) {
             (None, None) => None,
             (None, Some(_)) => return Err(FlagError::Missing("a password", "--user")),
             // As in etcdctl, a colon is part of the name if the password is given separately.
             (Some(user), Some(password)) => Some(EtcdLogin { user, password }),
+            (Some(user), None)
+                if !user.contains(':')
+                    && (host::is_inherited_pipe(&standard_input()) || standard_input().is_file()) =>
+            {
+                Some(EtcdLogin { user, password: PasswordSource::File(standard_input()) })
+            }
             (Some(both), None) => {
                 let (user, password) = both
                     .split_once(':')
@@ -184,8 +261,9 @@ impl EtcdctlFlags {
             (None, Some(_)) => return Err(FlagError::Missing("--key", "--cert")),
             _ => {}
         }
+        let is_tls_default = self.requires_tls || self.cacert.is_some() || self.cert.is_some();
         Ok(ExternalEtcdConfig {
-            endpoints: EtcdUrl::parse_list(&self.endpoints.join(","), self.cacert.is_some() || self.cert.is_some())?,
+            endpoints: EtcdUrl::parse_list(&self.endpoints.join(","), is_tls_default).map_err(FlagError::Endpoints)?,
             ca_file: self.cacert,
             cert_file: self.cert,
             key_file: self.key,

@@ -23,7 +23,30 @@ pub(super) fn arrange(command: Command) -> Command {
     });
     // Building gives each subcommand its own copy of the global options, which can then be hidden separately.
     command.build();
-    hide_inapplicable(command, "")
+    with_command_sections(hide_inapplicable(command, ""))
+}
+
+/// Lists the top-level commands in sections, which clap cannot do by itself.
+fn with_command_sections(command: Command) -> Command {
+    const RECOVERY: [&str; 4] = ["backup", "backups", "restore", "undelete"];
+    const TOOLS: [&str; 2] = ["etcd-snapshot", "etcd"];
+    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let section = |heading: &str, has: &dyn Fn(&str) -> bool| {
+        let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set() && has(verb.get_name()));
+        let line = |verb: &Command| {
+            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+            format!("  {literal}{:<15}{literal:#}  {about}\n", verb.get_name())
+        };
+        format!("{header}{heading}:{header:#}\n{}\n", shown.map(line).collect::<String>())
+    };
+    let sections = [
+        section("Back up and recover", &|name| RECOVERY.contains(&name)),
+        section("Run and maintain", &|name| !RECOVERY.contains(&name) && !TOOLS.contains(&name)),
+        section("Snapshot tools, and the commands of RKE2 and RKE1", &|name| TOOLS.contains(&name)),
+    ]
+    .concat();
+    let options = format!("{header}Global options:{header:#}\n{{options}}");
+    command.help_template(format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{sections}{options}{{after-help}}"))
 }
 
 /// Hides the options that do not apply to `command` and its subcommands. `path` is the command without `quorate`, such
@@ -47,10 +70,11 @@ fn applies_to(path: &str, argument: &Arg) -> bool {
     let id = argument.get_id().as_str();
     let scope = options::find(id).map(|spec| spec.scope);
     let saves_snapshots =
-        matches!(path, "server" | "etcd-snapshot" | "etcd-snapshot save" | "etcd" | "etcd snapshot-save");
+        matches!(path, "server" | "backup" | "etcd-snapshot" | "etcd-snapshot save" | "etcd" | "etcd snapshot-save");
     match id {
         // Only these two commands write a log.
         "debug" | "log-format" => matches!(path, "server" | "datastore migrate"),
+        "wait" => path != "backup",
         "config" | "data-dir" => !matches!(path, "explain" | "version" | "completion" | "man"),
         _ if path == "datastore migrate" => {
             scope.is_none() || id.starts_with("datastore-") || matches!(id, "etcd-binary" | "etcd-version")

@@ -139,6 +139,8 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
             "undo-reset",
             "rejoin",
             "new-cluster",
+            "yes",
+            "wait-on-refusal",
             "force",
             "no-pre-restore-snapshot",
             "keep-leases",

@@ -10,9 +10,9 @@ pub(super) const KEYS_HEADING: &str = "Encrypted backups";
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = KEYS_HEADING)]
 pub(super) struct KeyOptions {
-    /// File with the age private key of a recipient
+    /// File with the age private key of a recipient, or - for standard input. Can be repeated
     #[arg(long, alias = "etcd-snapshot-identity-file", value_name = "FILE", global = true, hide_short_help = true)]
-    identity: Option<String>,
+    identity: Vec<String>,
     /// File with the cluster token [default: the configured token, or server/token]
     #[arg(long, value_name = "FILE", global = true, hide_short_help = true)]
     token_file: Option<String>,
@@ -45,21 +45,22 @@ diagnostic!(ServerUsesOwnKeys => Usage(
      authenticate to a remote server, use --etcd-token-file"
 ));
 
-/// A flag, the option that it sets, and its value if it was given.
-type FlagValue = (&'static str, &'static options::OptionSpec, Option<String>);
+/// A flag, the option that it sets, and the values that it was given.
+type FlagValue = (&'static str, &'static options::OptionSpec, Vec<String>);
 
 fn merged_over(flags: impl IntoIterator<Item = FlagValue>, given: &RawOptions) -> RawOptions {
     let mut own = RawOptions::default();
-    for (flag, spec, value) in flags {
-        if let Some(value) = value {
-            own.set(spec, vec![value], OptionOrigin::CommandLine(flag.trim_start_matches('-').to_owned()));
-        }
+    for (flag, spec, values) in flags {
+        own.set(spec, values, OptionOrigin::CommandLine(flag.trim_start_matches('-').to_owned()));
     }
     given.clone().overridden_by(own)
 }
 
 fn refuse_any(flags: impl IntoIterator<Item = FlagValue>) -> Result<(), ServerUsesOwnKeys> {
-    flags.into_iter().find(|(_, _, value)| value.is_some()).map_or(Ok(()), |(flag, ..)| Err(ServerUsesOwnKeys(flag)))
+    flags
+        .into_iter()
+        .find(|(_, _, values)| !values.is_empty())
+        .map_or(Ok(()), |(flag, ..)| Err(ServerUsesOwnKeys(flag)))
 }
 
 impl KeyOptions {
@@ -67,9 +68,9 @@ impl KeyOptions {
         let required = self.require_signature.then(|| "true".to_owned());
         [
             ("--identity", &options::ETCD_SNAPSHOT_IDENTITY_FILE, self.identity.clone()),
-            ("--token-file", &options::TOKEN_FILE, self.token_file.clone()),
-            ("--token", &options::TOKEN, self.token.clone()),
-            ("--require-signature", &options::ETCD_SNAPSHOT_REQUIRE_SIGNATURE, required),
+            ("--token-file", &options::TOKEN_FILE, Vec::from_iter(self.token_file.clone())),
+            ("--token", &options::TOKEN, Vec::from_iter(self.token.clone())),
+            ("--require-signature", &options::ETCD_SNAPSHOT_REQUIRE_SIGNATURE, Vec::from_iter(required)),
         ]
     }
 
@@ -85,8 +86,12 @@ impl KeyOptions {
 impl EncryptionOptions {
     fn flags(&self) -> [FlagValue; 2] {
         [
-            ("--encryption", &options::ETCD_SNAPSHOT_ENCRYPTION, self.encryption.clone()),
-            ("--recipients-file", &options::ETCD_SNAPSHOT_RECIPIENTS_FILE, self.recipients_file.clone()),
+            ("--encryption", &options::ETCD_SNAPSHOT_ENCRYPTION, Vec::from_iter(self.encryption.clone())),
+            (
+                "--recipients-file",
+                &options::ETCD_SNAPSHOT_RECIPIENTS_FILE,
+                Vec::from_iter(self.recipients_file.clone()),
+            ),
         ]
     }
 

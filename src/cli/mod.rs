@@ -29,6 +29,7 @@ mod guess;
 mod help;
 mod help_topics;
 mod interrupt;
+mod key_argument;
 mod key_options;
 mod maintenance;
 mod man_pages;
@@ -39,8 +40,10 @@ mod options;
 mod output;
 mod process;
 mod progress;
+mod recovery_host;
 mod request;
 mod reset;
+mod restore;
 mod rolling;
 mod server;
 mod server_table;
@@ -57,6 +60,7 @@ use std::process::ExitCode;
 
 use arguments::UsageError;
 use clap::{CommandFactory as _, Parser, Subcommand};
+use etcd_snapshot::copy_back::undelete;
 use options::GlobalOptions;
 use quorate_base::datadir::SQL_SERVER_ARGS;
 use quorate_base::error::{AppExitCode, ErrorCode};
@@ -79,14 +83,20 @@ Examples:
   # Check the health of this server and its cluster
   quorate status
 
-  # Save a snapshot
-  quorate etcd-snapshot save --name before-upgrade
+  # Take a snapshot
+  quorate backup --name before-upgrade
 
-  # Restore a running cluster from that snapshot
-  quorate etcd snapshot-restore --name before-upgrade
+  # Bring back deleted keys
+  quorate undelete /users/
 
-  # Preview restoring a stopped server from its newest backup
-  quorate server --cluster-reset --cluster-reset-restore-path=@latest --dry-run
+  # Return the cluster to its state five minutes ago
+  quorate restore --to -5m
+
+  # Recover after most servers were lost
+  quorate restore
+
+  # Recover on a new machine, from the bucket and the token
+  quorate restore s3://backups/prod/ --token-file token
 
   # Check this server for problems
   quorate doctor";
@@ -99,6 +109,10 @@ The exit code is 0 if the server is healthy, 1 if it is degraded or unhealthy, a
 // A variant without a doc comment takes its help from its argument struct. A doc comment here would replace that help.
 #[derive(Debug, Subcommand)]
 enum Verb {
+    Backup(Box<etcd_snapshot::backup::BackupArgs>),
+    Backups(Box<etcd_snapshot::backups::BackupsArgs>),
+    Restore(Box<restore::RestoreArgs>),
+    Undelete(Box<undelete::UndeleteArgs>),
     Server(server::ServerArgs),
     /// Show the health of this server and its cluster
     #[command(long_about = STATUS_DESCRIPTION)]
@@ -107,7 +121,6 @@ enum Verb {
     EtcdSnapshot(Box<etcd_snapshot::EtcdSnapshotArgs>),
     /// Restore a running cluster, or save a snapshot on every server
     Etcd(Box<etcd::EtcdCommandArgs>),
-    Backups(Box<etcd_snapshot::backups::BackupsArgs>),
     /// List and change the members of the cluster
     Member(member::MemberArgs),
     Dashboard(dashboard::DashboardArgs),
@@ -171,6 +184,9 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         Verb::Server(args) => server::run(&global, &args),
         Verb::EtcdSnapshot(args) => etcd_snapshot::run(&global, &args),
         Verb::Etcd(args) => etcd::run(&global, &args),
+        Verb::Backup(args) => etcd_snapshot::backup::run(&global, *args),
+        Verb::Restore(args) => restore::run(&global, &args),
+        Verb::Undelete(args) => undelete::run(&global, &args),
         Verb::Backups(args) => etcd_snapshot::backups::run(&global, &args),
         Verb::Space(args) => space::run(&global, &args),
         Verb::Defrag(args) => defrag::run(&global, &args),

@@ -1,9 +1,8 @@
 //! The flags `--to-time` and `--to-revision`, which select a moment for the restore commands.
 
-use chrono::{DateTime, Local};
-use quorate_base::clock;
 use quorate_base::error::AppError;
-use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment, parse_time};
+use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
+use quorate_snapshot::archive::local_moment;
 
 /// Selects a moment in the archive instead of a snapshot.
 #[derive(Debug, Default, clap::Args)]
@@ -17,10 +16,6 @@ pub(super) struct MomentFlags {
     to_revision: Option<i64>,
 }
 
-pub(super) fn local_now() -> DateTime<Local> {
-    clock::now().into()
-}
-
 impl MomentFlags {
     /// Returns the flag that was given, if any.
     pub(super) fn flag(&self) -> Option<&'static str> {
@@ -30,11 +25,11 @@ impl MomentFlags {
     /// Returns the name of the selected moment or, if neither flag was given, `named`. A moment is spelled out, so that
     /// it means the same after a confirmation prompt and on a server in another time zone.
     pub(super) fn name_or(&self, named: Option<&str>) -> Result<Option<String>, AppError> {
-        let time = self.to_time.as_deref().map(|text| parse_time(text.trim().trim_start_matches('@'), &local_now()));
+        let time = self.to_time.as_deref().map(|text| local_moment::parse_time(text.trim().trim_start_matches('@')));
         let position = time.transpose()?.map(ArchivePosition::Time).or(self.to_revision.map(ArchivePosition::Revision));
         Ok(match (position, named) {
             (Some(position), _) => Some(Moment { position, timeline: None }.to_string()),
-            (None, Some(named)) if is_moment(named) => Some(Moment::parse(named, &local_now())?.to_string()),
+            (None, Some(named)) if is_moment(named) => Some(local_moment::parse(named)?.to_string()),
             (None, named) => named.map(str::to_owned),
         })
     }

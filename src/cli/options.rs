@@ -25,6 +25,8 @@ pub(super) struct CommandLineOptions<G>(RawOptions, PhantomData<G>);
 pub(super) type GlobalOptions = CommandLineOptions<GlobalGroup>;
 /// The options of `quorate server`.
 pub(super) type ServerOptions = CommandLineOptions<ServerGroup>;
+/// The options of `quorate restore`, which needs a server's settings if that server is stopped.
+pub(super) type RestoreOptions = CommandLineOptions<RestoreGroup>;
 /// The S3 options of the snapshot commands.
 pub(super) type S3Options = CommandLineOptions<S3Group>;
 /// The options that direct a command to another server.
@@ -154,6 +156,32 @@ impl OptionGroup for S3Group {
                 None => argument,
             }
         }))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct RestoreGroup;
+
+impl OptionGroup for RestoreGroup {
+    const SCOPES: &'static [OptionScope] = &[OptionScope::Server, OptionScope::Snapshots];
+
+    fn add_to(command: Command) -> Command {
+        const SHOWN: [&str; 3] = ["datastore-endpoint", "node-name", "node-ip"];
+        // `KeyOptions` provides the first four, and the command's own arguments take the place of the others.
+        const OMITTED: [&str; 7] = [
+            "token",
+            "token-file",
+            "etcd-snapshot-identity-file",
+            "etcd-snapshot-require-signature",
+            "new-cluster",
+            "cluster-reset",
+            "cluster-reset-restore-path",
+        ];
+        let shown = |spec: &'static OptionSpec| {
+            argument(spec).help_heading("New machine").hide_short_help(true).hide(!SHOWN.contains(&spec.name))
+        };
+        let server = specs(&[OptionScope::Server]).filter(|spec| !OMITTED.contains(&spec.name));
+        S3Group::add_to(command.args(server.map(shown)))
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::error::{AppError, AppExitCode, diagnostic, system_error};
 use quorate_base::job::JobControl;
 use quorate_base::text::{escape_control, format_bytes};
@@ -13,14 +14,17 @@ use quorate_plan::command::CliInvocation;
 use quorate_plan::rejoin::stopped;
 use quorate_recovery::journal::OperationKind;
 use quorate_recovery::offline;
-use quorate_recovery::options::RecoveryOptions;
+use quorate_recovery::options::{Caller, RecoveryOptions};
 use quorate_recovery::report::{ProgressReporter, RecoveryReport};
 use quorate_server::launcher::signals::{SignalAction, SignalListener};
 use quorate_snapshot::kubernetes;
 
-use crate::cli::output;
+use crate::cli::etcd::restore_driver::absolute_if_path;
+use crate::cli::moment::MomentFlags;
 use crate::cli::process::{runtime, start_log};
 use crate::cli::progress::ProgressDisplay;
+use crate::cli::recovery_host::{self, RecoveryHost};
+use crate::cli::{interrupt, output};
 
 /// A flag that only applies to a reset was given without a reset.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +60,35 @@ pub(super) fn run_and_report(
     runtime.shutdown_background();
     drop(last_lines);
     print_report(&done?, options, config.log_format)
+}
+
+/// Has the running server carry out `request`, waits until it is serving again, and prints the report.
+pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Result<AppExitCode, AppError> {
+    if config.log_format == LogFormat::Json {
+        output::print_failures_as_json();
+    }
+    interrupt::listen();
+    interrupt::set_message("nothing was changed");
+    if let RequestedRecovery::Restore(backup) = &mut request.action {
+        let spelled_out = MomentFlags::default().name_or(Some(backup))?.unwrap_or_default();
+        *backup = absolute_if_path(&spelled_out)?;
+    }
+    let host = RecoveryHost::Server(config.data());
+    // Do not stop etcd for a request that is going to be refused.
+    let mut report = host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
+    if !request.dry_run {
+        report = host.run(&request)?;
+    }
+    // After an undo or a rejoin, the server may have to wait for the other servers.
+    let serves_alone = matches!(request.action, RequestedRecovery::Reset | RequestedRecovery::Restore(_));
+    if !request.dry_run && serves_alone {
+        recovery_host::wait_until_serving(&config.data(), report.size)?;
+    }
+    if request.action == RequestedRecovery::NewCluster {
+        output::print_stderr("The server is starting a new, empty cluster.\n");
+        return Ok(AppExitCode::Done);
+    }
+    print_report(&report, &RecoveryOptions::of_request(&request, Caller::Server), config.log_format)
 }
 
 /// Runs the operation, and cancels it at the first signal. After a second signal, the rollback is left to the next
@@ -102,11 +135,11 @@ fn print_report(
     format: LogFormat,
 ) -> Result<AppExitCode, AppError> {
     let text = if report.is_rejoin {
-        format_rejoin(report, options.dry_run)
+        format_rejoin(report, options)
     } else if options.dry_run {
         format_dry_run(report)
     } else {
-        format_done(report)
+        format_done(report, options.caller)
     };
     if options.dry_run {
         output::print_stdout(&text)?;
@@ -153,12 +186,17 @@ fn revert_command(report: &RecoveryReport) -> String {
 }
 
 /// Formats the report of `--rejoin`.
-fn format_rejoin(report: &RecoveryReport, is_dry_run: bool) -> String {
+fn format_rejoin(report: &RecoveryReport, options: &RecoveryOptions) -> String {
     let nodes = report.serving.join(" and ");
-    let mut lines = vec![if is_dry_run {
+    let mut lines = vec![if options.dry_run {
         format!(
             "Dry run: nothing was changed. This server's data would be retired, and the server would join {nodes} \
              at its next start."
+        )
+    } else if options.caller == Caller::Server {
+        format!(
+            "The server is starting again, and will join {nodes}. To follow it: quorate status{}",
+            report.invocation.common
         )
     } else if report.old.is_none() {
         format!("This server will join {nodes} when you start it: systemctl start quorate-server")
@@ -174,7 +212,7 @@ fn format_rejoin(report: &RecoveryReport, is_dry_run: bool) -> String {
 }
 
 /// Formats the report of a completed operation.
-fn format_done(report: &RecoveryReport) -> String {
+fn format_done(report: &RecoveryReport, caller: Caller) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
     let mut text = String::new();
     let mut line = |words: String| {
@@ -215,15 +253,15 @@ fn format_done(report: &RecoveryReport) -> String {
             report.datastore.endpoint()
         ),
     });
-    let _ = write!(text, "\n{}", format_details(report, act));
-    for paragraph in closing_paragraphs(report, act) {
+    let _ = write!(text, "\n{}", format_details(report, act, caller));
+    for paragraph in closing_paragraphs(report, act, caller) {
         let _ = write!(text, "\n{}", output::format_advice(&paragraph, 0));
     }
     text
 }
 
 /// Formats the details of a completed operation as a labelled table, like the table of a dry run.
-fn format_details(report: &RecoveryReport, act: OperationKind) -> String {
+fn format_details(report: &RecoveryReport, act: OperationKind, caller: Caller) -> String {
     let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, value));
     if let Some(from) = report.from.as_deref().filter(|_| act != OperationKind::Reset) {
@@ -253,7 +291,8 @@ fn format_details(report: &RecoveryReport, act: OperationKind) -> String {
     }
     if report.old.is_some() {
         let etcd = if report.needed_etcd.is_some() { String::new() } else { report.invocation.etcd.clone() };
-        row("to undo", &CliInvocation { etcd, ..report.invocation.clone() }.server("--undo-reset"));
+        let flags = if caller == Caller::Server { "--undo-reset --yes" } else { "--undo-reset" };
+        row("to undo", &CliInvocation { etcd, ..report.invocation.clone() }.server(flags));
     }
     let warning = report.has_kubernetes_keys.then_some(kubernetes::STOP_CONTROLLERS_BEFORE_START);
     for note in report.notes.iter().map(String::as_str).chain(warning) {
@@ -263,13 +302,23 @@ fn format_details(report: &RecoveryReport, act: OperationKind) -> String {
 }
 
 /// Returns the paragraphs that end the report of a completed operation, which say what to do next.
-fn closing_paragraphs(report: &RecoveryReport, act: OperationKind) -> Vec<String> {
+fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Caller) -> Vec<String> {
     // Data from a cluster of several members cannot serve clients without a quorum of them.
     let is_alone = act == OperationKind::Undo && report.members_before > 1 && report.serving.is_empty();
     let has_others = report.members_before > 1 && !report.has_new_cas && !report.datastore.is_shared();
     // In this case, the note on the other servers covers a partition, and the undo command was already printed.
     let is_partition_covered = is_alone && has_others && report.old.is_some();
     let mut paragraphs: Vec<String> = partition_warning(report).filter(|_| !is_partition_covered).into_iter().collect();
+    if caller == Caller::Server {
+        paragraphs.push(if is_alone {
+            let reset = report.invocation.server("--cluster-reset --yes");
+            format!("This data has no quorum without the other servers. To make this server the only member: {reset}")
+        } else {
+            let others = if has_others { " The other servers join it once they are running." } else { "" };
+            format!("Done. The server has started again by itself.{others}")
+        });
+        return paragraphs;
+    }
     if !is_alone {
         let needs = report.needed_etcd.as_ref().map(|etcd| {
             format!("This data needs a different etcd version, so add `etcd-binary: {etcd}` to the configuration. ")

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, repeat_flags, system_error};
+use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
+use quorate_base::datadir::lock;
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, repeat_flags, system_error};
 use quorate_base::host::HostFacts;
 use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions};
 use quorate_etcd::rehearsal;
-use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
+use quorate_recovery::options::{Caller, RecoveryOptions};
 use quorate_server::launcher;
 use quorate_server::launcher::ExitAction;
 use quorate_server::launcher::reload::ConfigReloader;
@@ -20,7 +22,7 @@ use quorate_snapshot::protection::keyring;
 use crate::cli::moment::MomentFlags;
 use crate::cli::options::ServerOptions;
 use crate::cli::request::{block_on, get_json};
-use crate::cli::{output, process, reset};
+use crate::cli::{output, process, recovery_host, reset};
 
 /// How far systemd's start timeout is extended after each check for the network.
 const START_EXTENSION: Duration = Duration::from_secs(30);
@@ -37,13 +39,13 @@ Examples:
   quorate server --cluster-reset --dry-run
   quorate server --cluster-reset --cluster-reset-restore-path=latest";
 
-/// Start etcd and supervise it, or reset or restore a stopped server
+/// Start etcd and supervise it, or reset or restore this server
 ///
 /// The server runs until it receives SIGTERM or SIGINT, and reloads its configuration on SIGHUP. You can also set any
 /// option that is marked with `env:` in the environment or in the configuration file. Pass one-time actions, such as
 /// --cluster-reset, on the command line.
 ///
-/// To restore a cluster that is still running, use `quorate etcd snapshot-restore` instead.
+/// To recover a cluster, prefer `quorate restore`, which chooses the method and shows a plan first.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = format!("{EXAMPLES}\n\nThese are the most common options. To see all of them: quorate server --help"),
@@ -90,6 +92,10 @@ pub(super) struct ServerArgs {
     /// have a quorum, have newer data or have announced a reset
     #[arg(long)]
     force: bool,
+    /// With --cluster-reset, --undo-reset, --rejoin or --new-cluster, let the running server do it. That server stops
+    /// etcd, uses its own configuration, and starts again
+    #[arg(long, short)]
+    yes: bool,
     /// With --cluster-reset, do not take a snapshot of the existing data first
     #[arg(long)]
     no_pre_restore_snapshot: bool,
@@ -156,6 +162,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
     let config = config?;
     repeat_flags(&config.invocation.common, &config.invocation.server_flags());
     let is_reset = config.cluster_reset || args.undo_reset.is_some() || args.rejoin;
+    let is_emergency = is_reset || config.new_cluster;
     if is_reset {
         keyring::configure(&config);
     } else {
@@ -185,33 +192,50 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
     if !is_reset && args.dry_run {
         return check_start(&config);
     }
+    let request = RecoverRequest {
+        action: match (&args.undo_reset, &config.cluster_reset_restore_path) {
+            _ if !is_reset => RequestedRecovery::NewCluster,
+            _ if args.rejoin => RequestedRecovery::Rejoin,
+            (Some(name), _) => RequestedRecovery::Undo((name != LAST_RESET).then(|| name.clone())),
+            (None, Some(backup)) => RequestedRecovery::Restore(backup.clone()),
+            (None, None) => RequestedRecovery::Reset,
+        },
+        dry_run: args.dry_run,
+        skip_hash_check: args.skip_hash_check,
+        allow_empty: args.allow_empty,
+        keep_leases: args.keep_leases,
+        no_pre_restore_snapshot: args.no_pre_restore_snapshot,
+        new_identity: args.new_identity,
+        force: args.force,
+        ..RecoverRequest::default()
+    };
+    if is_emergency && recovery_host::accepts_requests(&config.data()) {
+        if args.yes {
+            let (access, bump_revision) = (recovery_host::backup_access(&config, &given), config.revision_bump());
+            return reset::hand_to_server(&config, RecoverRequest { access, bump_revision, ..request });
+        }
+        // Only the dry run of a restore or an undo can do without the lock.
+        let is_possible =
+            args.dry_run && matches!(request.action, RequestedRecovery::Restore(_) | RequestedRecovery::Undo(_));
+        if !is_possible && let Err(in_use) = lock::take(&config.data()) {
+            let next = "to let the running server do this, add --yes. Alternatively, stop it first (systemctl stop \
+                        quorate-server), or use another --data-dir";
+            if config.log_format == quorate_config::LogFormat::Json {
+                output::print_failures_as_json();
+            }
+            return Err(ErrorReport { next: Some(next.to_owned()), ..ErrorReport::of(&in_use) }.into());
+        }
+    }
     if is_reset {
-        let action = match (&args.undo_reset, &config.cluster_reset_restore_path) {
-            _ if args.rejoin => RecoveryAction::Rejoin,
-            (Some(name), _) => RecoveryAction::Undo { to: (name != LAST_RESET).then(|| name.clone()) },
-            (None, Some(backup)) => RecoveryAction::Restore { backup: backup.clone() },
-            (None, None) => RecoveryAction::Reset,
-        };
-        let options = RecoveryOptions {
-            action,
-            dry_run: args.dry_run,
-            skip_hash: args.skip_hash_check,
-            allow_empty: args.allow_empty,
-            keep_leases: args.keep_leases,
-            no_pre_restore_snapshot: args.no_pre_restore_snapshot,
-            new_identity: args.new_identity,
-            force: args.force,
-            keeps_identity: false,
-        };
-        return reset::run_and_report(&config, &warnings, &options);
+        return reset::run_and_report(&config, &warnings, &RecoveryOptions::of_request(&request, Caller::Command));
     }
     warnings.extend(quorate_config::secrets_in_flags(&given, &resolved));
     let (logging, last_lines) = process::start_log(&config, &warnings)?;
     let runtime = process::runtime()?;
     let reloader = ConfigReloader { given, running: resolved, logging, pending_restart: Vec::new() };
     let ran = runtime.block_on(launcher::run(config, reloader));
-    // Do not wait for threads that are still running.
-    runtime.shutdown_background();
+    // Let a small file be written to the end, but do not wait for a thread that a disk has blocked.
+    runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     drop(last_lines);
     match ran? {
         // `reexec` replaces this process, and only returns if that fails.

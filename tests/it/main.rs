@@ -16,6 +16,7 @@ mod install;
 mod launch;
 mod pages;
 mod quick;
+mod recovery;
 mod released;
 mod released_paths;
 mod restore;

@@ -33,6 +33,7 @@ use crate::members::{
     LeaderTransfer, MemberList, MoveLeaderRequest, PromoteRequest, PromoteResponse, RemoveMemberRequest,
     RemoveMemberResponse,
 };
+use crate::recovery::{AssessRequest, RecoverRequest, RecoveryAssessment, RecoveryReport};
 use crate::restore_all::{
     DecideRequest, FoundSnapshot, LocateRequest, PrepareRequest, PrepareResponse, RestoreOperationRequest,
     RestoreOutcome, RestorePlan, RestoreRequest, RetiredDataResponse, SnapshotHeader, UndoableRestore, VoteRequest,
@@ -121,6 +122,10 @@ pub const EXPORT_RETIRED_DATA: Stream<RestoreOperationRequest, ()> = post("/v1/r
 pub const STOP_FOR_RESTORE: Post<RestoreOperationRequest, VoteResponse> = post("/v1/restore/stop", Server);
 pub const DISCARD_RESTORE: Post<RestoreOperationRequest, ()> = post("/v1/restore/discard", Server);
 pub const VOTE: Post<VoteRequest, VoteResponse> = post("/v1/restore/vote", Server);
+
+// Recovery of one server. These routes are only served on the recovery socket.
+pub const ASSESS_RECOVERY: Stream<AssessRequest, RecoveryAssessment> = post("/v1/recovery/assess", Secrets);
+pub const RECOVER: Stream<RecoverRequest, RecoveryReport> = post("/v1/recovery", Secrets);
 
 // Maintenance and upgrades.
 pub const SPACE: Stream<SpaceRequest, SpaceReport> = post("/v1/space", Operator);

@@ -29,6 +29,7 @@ pub mod history;
 pub mod keys;
 pub mod maintenance;
 pub mod members;
+pub mod recovery;
 pub mod restore_all;
 pub mod retired;
 pub mod rolling;

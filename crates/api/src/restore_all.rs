@@ -13,6 +13,7 @@ use quorate_pki::backup::stream::{AgeHeader, FileKey};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, RestoredEtcdStatus, VoteMessage};
+use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
 use quorate_snapshot::manifest::Manifest;
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,9 @@ pub struct RestorePlan {
     /// A name that refers to exactly this data, whatever is saved later. Pass it to the restore that follows a preview.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact_name: Option<String>,
+    /// Describes the backup. It is `None` for an undo.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<BackupOrigin>,
     pub revision: i64,
     /// The number of keys, including quorate's own keys.
     pub keys: u64,

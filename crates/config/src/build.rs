@@ -140,6 +140,7 @@ pub(super) fn build(
             s3,
             archive: crate::model::ArchiveConfig::default(),
             encryption: encryption::EncryptionConfig::default(),
+            saved: quorate_plan::history::record::SavedSettings::default(),
             is_rke1: resolved.is_scheduled_by_rke1,
             links_plain_names: resolved.has_cluster_yml,
             rules: builder
@@ -150,6 +151,7 @@ pub(super) fn build(
             auto_defrag: builder.switch(&options::ETCD_AUTO_DEFRAG),
             defrag_threshold: builder.parse_single(&options::ETCD_DEFRAG_THRESHOLD, parse_bytes),
         },
+        waits_on_refusal: builder.switch(&options::WAIT_ON_REFUSAL),
         new_cluster: builder.switch(&options::NEW_CLUSTER),
         cluster_reset: builder.switch(&options::CLUSTER_RESET),
         cluster_reset_in: match builder.resolved.origin(&options::CLUSTER_RESET) {
@@ -170,6 +172,7 @@ pub(super) fn build(
     external_options::apply(&mut builder, &mut config, has_data);
     config.snapshot.archive = archive_options::read(&mut builder, &config);
     config.snapshot.encryption = encryption_options::read(&mut builder, &config, reader);
+    config.snapshot.saved = crate::saved_settings::collect(resolved, &config);
     if reader == LoadPurpose::Server {
         checks::check_server_list(&mut builder, &config);
         checks::check_datastore_options(&mut builder, &config);

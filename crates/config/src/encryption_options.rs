@@ -2,11 +2,9 @@
 //!
 //! Any doubt about these options is an error, because the alternative would be a backup that is not protected.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::path::Path;
 
 use quorate_base::compression::Compression;
 use quorate_base::text::escape_control;
@@ -96,20 +94,22 @@ fn read_keys<T>(
     spec: &OptionSpec,
     parse: fn(&str) -> Result<Vec<T>, KeyListError>,
 ) -> Vec<T> {
-    let Some(path) = builder.path(spec) else { return Vec::new() };
-    let origin = builder.resolved.origin(spec);
-    let text = read_key_list(&path, matches!(origin, OptionOrigin::CommandLine(_)));
-    text.and_then(|text| parse(&text).map_err(|error| error.to_string())).unwrap_or_else(|why| {
-        let path = escape_control(&path.display().to_string());
-        builder.problem(origin, format!("cannot use {path} as `{}`: {why}", spec.name));
-        Vec::new()
-    })
+    let (origin, mut keys) = (builder.resolved.origin(spec), Vec::new());
+    for path in builder.paths(spec) {
+        let text = read_key_list(&path, matches!(origin, OptionOrigin::CommandLine(_)));
+        match text.and_then(|text| parse(&text).map_err(|error| error.to_string())) {
+            Ok(parsed) => keys.extend(parsed),
+            Err(why) => {
+                let path = escape_control(&path.display().to_string());
+                builder.problem(origin.clone(), format!("cannot use {path} as `{}`: {why}", spec.name));
+            }
+        }
+    }
+    keys
 }
 
 /// Reads a key list. A pipe is only allowed on the command line, where `--identity <(…)` keeps a key off the disk.
 fn read_key_list(path: &Path, allows_pipe: bool) -> Result<String, String> {
-    // A pipe can be read only once, but a command may load its configuration several times.
-    static PIPED: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
     let read = || {
         let mut bytes = Vec::new();
         let file = File::open(path).and_then(|file| file.take(MAX_KEY_LIST_BYTES + 1).read_to_end(&mut bytes));
@@ -119,10 +119,7 @@ fn read_key_list(path: &Path, allows_pipe: bool) -> Result<String, String> {
     let bytes = if kind.is_file() {
         read()?
     } else if allows_pipe && std::os::unix::fs::FileTypeExt::is_fifo(&kind) {
-        let mut piped = PIPED.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes = piped.get(path).cloned().map_or_else(read, Ok)?;
-        piped.insert(path.to_path_buf(), bytes.clone());
-        bytes
+        quorate_base::host::read_pipe_once(path).map_err(|error| error.to_string())?
     } else {
         return Err("it is not a regular file".to_owned());
     };

@@ -41,8 +41,8 @@ impl PasswordSource {
             Self::File(path) => path,
             Self::Given(password) => return Ok(password.clone()),
         };
-        let text = String::from_utf8(read_small(path)?).map_err(|_| io::Error::other("it is not UTF-8 text"))?;
-        match text.trim_start_matches('\u{feff}').trim() {
+        let text = crate::encoding::decode(&read_small(path)?).map_err(io::Error::other)?;
+        match text.trim() {
             "" => Err(io::Error::other("it is empty")),
             password => Ok(Secret::new(password.to_owned())),
         }

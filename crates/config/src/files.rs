@@ -3,17 +3,14 @@
 //! The configuration file may be a pipe, as in `--config <(…)`. A pipe is read once, with a size limit and a timeout.
 //! An empty pipe is an error, because it means that the writing command failed or that the pipe has already been read.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::os::fd::AsFd as _;
+use std::fs;
+use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::fcntl::OFlag;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::stat::{Mode, makedev};
-use quorate_base::{clock, host};
+use nix::sys::stat::makedev;
+use quorate_base::host;
 
 use crate::encoding::decode;
 use crate::merge::{FileValues, merge_file};
@@ -35,11 +32,12 @@ pub(super) fn main_file(given: &RawOptions) -> PathBuf {
 
 /// Reads and merges the main configuration file, and then its drop-in files in byte order of their names.
 ///
-/// If `draft` is given, its text is used in place of the drop-in file at its path, which does not need to exist.
+/// If `draft` is given, its text is used in place of the file at its path, which does not need to exist.
 pub fn read_files(given: &RawOptions, draft: Option<&DropInDraft>, problems: &mut Vec<ConfigProblem>) -> FileValues {
     let mut values = FileValues::default();
     let base = main_file(given);
-    match read_text(&base) {
+    let is_main = |draft: &&DropInDraft| draft.path == base;
+    match draft.filter(is_main).map_or_else(|| read_text(&base), |draft| Ok(draft.text.clone())) {
         Ok(text) => merge_file(&base, &text, &mut values, problems),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if let Some((_, origin)) = &given.config {
@@ -50,7 +48,7 @@ pub fn read_files(given: &RawOptions, draft: Option<&DropInDraft>, problems: &mu
         Err(error) => problems.push(unreadable_problem(&base, &error)),
     }
     let mut paths = drop_ins(&base, problems);
-    paths.extend(draft.map(|draft| draft.path.clone()));
+    paths.extend(draft.filter(|draft| !is_main(draft)).map(|draft| draft.path.clone()));
     paths.sort_by(|left, right| left.as_os_str().as_encoded_bytes().cmp(right.as_os_str().as_encoded_bytes()));
     paths.dedup();
     for path in paths {
@@ -113,8 +111,6 @@ fn drop_ins(base: &Path, problems: &mut Vec<ConfigProblem>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The maximum number of bytes to read from a pipe.
-const MAX_PIPE_BYTES: usize = 1 << 20;
 /// How long to wait for the writer of a pipe to finish.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -122,7 +118,7 @@ const PIPE_TIMEOUT: Duration = Duration::from_secs(10);
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let found = fs::metadata(path)?;
     if found.file_type().is_fifo() {
-        return read_pipe(path, PIPE_TIMEOUT);
+        return host::read_pipe(path, PIPE_TIMEOUT);
     }
     // /dev/null, which is device 1:3 on Linux, means "no configuration".
     if found.file_type().is_char_device() && found.rdev() == makedev(1, 3) {
@@ -131,39 +127,12 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     host::read_small(path)
 }
 
-fn read_pipe(path: &Path, timeout: Duration) -> io::Result<Vec<u8>> {
-    let deadline = clock::monotonic() + timeout;
-    // Use non-blocking I/O, so that the only wait is in poll, which has a timeout.
-    let mut pipe =
-        File::from(nix::fcntl::open(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())?);
-    let mut bytes = Vec::new();
-    let mut buffer = [0; 16 << 10];
-    loop {
-        let remaining = deadline.saturating_duration_since(clock::monotonic());
-        let millis = u16::try_from(remaining.as_millis()).unwrap_or(u16::MAX);
-        let mut polled = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
-        if remaining.is_zero() || poll(&mut polled, PollTimeout::from(millis))? == 0 {
-            let message = format!("the command that writes to this pipe did not finish within {} s", timeout.as_secs());
-            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
-        }
-        match pipe.read(&mut buffer) {
-            Ok(0) if bytes.is_empty() => {
-                let message = "the pipe is empty: it was already read, or the command that writes to it failed";
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
-            }
-            Ok(0) => return Ok(bytes),
-            Ok(count) => bytes.extend_from_slice(&buffer[..count]),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            Err(error) => return Err(error),
-        }
-        if bytes.len() > MAX_PIPE_BYTES {
-            return Err(io::Error::other("larger than 1 MiB"));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
+    use nix::sys::stat::Mode;
+
     use std::io::Write as _;
 
     use super::*;
@@ -200,7 +169,7 @@ mod tests {
     #[test]
     fn a_pipe_without_a_writer_times_out() {
         let dir = tempfile::tempdir().unwrap();
-        let error = read_pipe(&pipe(&dir), Duration::from_millis(50)).unwrap_err();
+        let error = host::read_pipe(&pipe(&dir), Duration::from_millis(50)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(read(Path::new("/dev/null")).unwrap(), b"");
         assert!(read(Path::new("/dev/zero")).is_err());

@@ -10,12 +10,14 @@ use std::path::PathBuf;
 
 use crate::merge::FileValues;
 use crate::options::{OPTIONS, OptionKind, OptionSpec};
+use crate::problem::ProblemKind;
 use crate::problem::{ConfigProblem, OptionOrigin};
 use crate::raw_options::{RawOptions, ValueSource, check_value, split_values};
 use crate::rke1::{POLICY_OPTION, RETENTION_OPTION, SCHEDULE_OPTION};
 use crate::rke1_nodes::Rke1Node;
 use crate::value_types::parse_switch;
 use crate::{kubernetes, options, rke1, suggest};
+use quorate_base::secret;
 
 /// The effective values of all options, as text, each with its origin. Options that are not set have their default
 /// value.
@@ -204,8 +206,27 @@ impl OptionParser<'_> {
 
     /// Returns the value of a path option as an absolute path. Reports a path that starts with `~` or is not UTF-8.
     pub(super) fn path(&mut self, spec: &OptionSpec) -> Option<PathBuf> {
+        let text = self.resolved.one(spec)?.0.clone();
+        self.parse_path(spec, &text)
+    }
+
+    /// Like [`Self::path`], for an option whose flag can be repeated.
+    pub(super) fn paths(&mut self, spec: &OptionSpec) -> Vec<PathBuf> {
+        let texts = self.list(spec, |text| Some(text.to_owned()));
+        texts.iter().filter_map(|text| self.parse_path(spec, text)).collect()
+    }
+
+    fn parse_path(&mut self, spec: &OptionSpec, text: &str) -> Option<PathBuf> {
         let name = spec.name;
-        let path = self.parse_single(spec, |text| Some(PathBuf::from(text)))?;
+        if secret::is_secret_instead_of_file(name, text) {
+            let message = format!("`{name}` {}", secret::NOT_A_FILE_MESSAGE);
+            let problem = ConfigProblem::new(self.resolved.origin(spec), message).about(spec);
+            self.problems.push(problem.with_kind(ProblemKind::SuspiciousValue));
+            return None;
+        }
+        let is_typed = matches!(self.resolved.origin(spec), OptionOrigin::CommandLine(_));
+        let is_standard_input = text == "-" && is_typed && secret::names_secret_file(name);
+        let path = PathBuf::from(if is_standard_input { quorate_base::host::STANDARD_INPUT } else { text });
         if path.starts_with("~") {
             let message = format!("`{name}` is {}, but quorate does not expand ~; use the full path", path.display());
             self.report_invalid(spec, message);

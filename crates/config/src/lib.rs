@@ -27,7 +27,8 @@
 //! | Report problems and warnings | `problem`, `suggest`, `secret_warnings`, `time_zone` |
 //!
 //! In addition, `print` implements `--print-config`, and `dashboard_file` and `dashboard_password` handle the
-//! dashboard's files. The value of `datastore-endpoint` is parsed by [`quorate_base::datastore_endpoint`].
+//! dashboard's files. [`saved_settings`] selects the options that are stored with the backups. The value of
+//! `datastore-endpoint` is parsed by [`quorate_base::datastore_endpoint`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
@@ -57,6 +58,7 @@ mod raw_options;
 mod rke1;
 mod rke1_nodes;
 pub mod s3;
+pub mod saved_settings;
 mod secret_warnings;
 pub mod server_url;
 mod shared_database;
@@ -79,5 +81,6 @@ pub use quorate_base::datadir::Datastore;
 pub use raw_options::RawOptions;
 pub use s3::S3Config;
 pub use secret_warnings::{secrets_in_flags, token_file_warning};
+pub use time_zone::unknown_time_zone;
 pub use token_file::{TokenFileError, from_reader as read_token, read as read_token_file};
-pub use value_types::EtcdArg;
+pub use value_types::{EtcdArg, parse_switch};

@@ -147,12 +147,18 @@ fn ignored_empty_values(files: &FileValues, resolved: &ResolvedOptions, config: 
     files.ignored_empty.iter().filter(|(spec, _)| resolved.is_set(spec)).map(warning).collect()
 }
 
-/// Warns if the password in the token file is in quotes. The quotes are part of the password, so it would not match an
-/// unquoted password on another server.
+/// Warns if the password in the token file is in quotes or follows `TOKEN=`. That text is part of the password, so it
+/// would not match the password on another server.
 fn quoted_token_warning(config: &Config) -> Option<ConfigProblem> {
     let (path, token) = (config.token_file.clone()?, config.token.as_ref()?);
     let origin = OptionOrigin::File { path, line: 1 };
-    normalize::unquoted(token.reveal()).map(|_| ConfigProblem::new(origin, normalize::QUOTED_VALUE_MESSAGE))
+    let is_assignment = token.reveal().split_once('=').is_some_and(|(name, _)| name.to_lowercase().ends_with("token"));
+    let message = if is_assignment {
+        "the name and the equals sign are part of the token; the file should contain only the token"
+    } else {
+        normalize::unquoted(token.reveal()).map(|_| normalize::QUOTED_VALUE_MESSAGE)?
+    };
+    Some(ConfigProblem::new(origin, message).about(&options::TOKEN_FILE).with_kind(ProblemKind::SuspiciousValue))
 }
 
 fn is_about_object_storage(problem: &ConfigProblem) -> bool {

@@ -86,6 +86,8 @@ pub struct SnapshotConfig {
     pub s3: S3Config,
     pub archive: ArchiveConfig,
     pub encryption: EncryptionConfig,
+    /// The settings that are stored with the backups, for a restore on a new machine.
+    pub saved: quorate_plan::history::record::SavedSettings,
     /// True if the schedule comes from RKE1's `cluster.yml`. The server then also writes RKE1's log messages, because
     /// other programs may wait for them.
     pub is_rke1: bool,
@@ -263,6 +265,8 @@ pub struct Config {
     pub maintenance: MaintenanceConfig,
     /// Whether to start an empty cluster even though the data directory has a record of a cluster whose data is gone.
     pub new_cluster: bool,
+    /// Whether the server stays up, and retries, if it refuses to start.
+    pub waits_on_refusal: bool,
     /// Whether to make this server the only member of a new cluster.
     pub cluster_reset: bool,
     /// The file or environment variable that sets `cluster-reset`, if it was not passed as a flag. Unlike a flag, such

@@ -93,7 +93,8 @@ impl ConfigProblem {
     }
 
     /// Checks whether the problem is attributed to the value of this option.
-    pub(super) fn is_about(&self, spec: &OptionSpec) -> bool {
+    #[must_use]
+    pub fn is_about(&self, spec: &OptionSpec) -> bool {
         self.option == Some(spec.name)
     }
 }

@@ -147,6 +147,15 @@ pub(super) fn split_values(spec: &OptionSpec, text: &str, source: ValueSource) -
     parts.into_iter().map(|part| normalize::normalize_value(spec, part)).collect()
 }
 
+/// Checks for an invalid value that must still not be repeated, because it may contain a secret.
+fn may_contain_secret(spec: &OptionSpec, text: &str) -> bool {
+    match spec.kind {
+        OptionKind::ClientUrl(_) => text.contains('@'),
+        OptionKind::Path => quorate_base::secret::is_secret_instead_of_file(spec.name, text),
+        _ => false,
+    }
+}
+
 /// Returns the `quorate server --print-config` command that uses the same file, variables and flags as `given`. Secrets
 /// are omitted, and so are client flags such as `--etcd-server`, which `quorate server` does not accept.
 pub(super) fn print_config_command(given: &RawOptions) -> String {
@@ -167,8 +176,7 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
         if spec.scope == OptionScope::Client && matches!(origin, OptionOrigin::CommandLine(_)) {
             continue;
         }
-        // A client URL that contains a password is invalid, but must still not be repeated.
-        for text in texts.iter().filter(|text| !(matches!(spec.kind, OptionKind::ClientUrl(_)) && text.contains('@'))) {
+        for text in texts.iter().filter(|text| !may_contain_secret(spec, text)) {
             say(spec.name, text, origin);
         }
     }
@@ -197,7 +205,7 @@ pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
     };
     for spec in OPTIONS.iter().filter(is_repeated) {
         let Some((texts, _)) = given.options.get(spec.name) else { continue };
-        for text in texts {
+        for text in texts.iter().filter(|text| !may_contain_secret(spec, text)) {
             let flag = format!(" --{}={}", spec.name, quote(text));
             if *spec == options::DATA_DIR {
                 invocation.common.push_str(&flag);

@@ -19,6 +19,13 @@ pub(super) fn time_zone_problem(value: Option<&str>) -> Option<ConfigProblem> {
     Some(ConfigProblem::new(OptionOrigin::Environment("TZ".into()), message))
 }
 
+/// Returns the value of `TZ` if it is not a known time zone.
+#[must_use]
+pub fn unknown_time_zone() -> Option<&'static str> {
+    let zone = quorate_base::environment::var("TZ");
+    time_zone_problem(zone).and(zone)
+}
+
 fn is_known_zone(zone: &str, directories: &[&Path]) -> bool {
     let name = zone.strip_prefix(':').unwrap_or(zone);
     let is_utc = ["UTC", "UTC0", "GMT", "Etc/UTC", "Zulu", "localtime"].contains(&name);

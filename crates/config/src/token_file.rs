@@ -46,6 +46,9 @@ pub fn read(path: &Path) -> Result<Secret, TokenFileError> {
         io::ErrorKind::NotFound => TokenFileError::Absent,
         _ => error.into(),
     };
+    if quorate_base::host::is_inherited_pipe(path) {
+        return from_reader(&quorate_base::host::read_pipe_once(path)?[..]);
+    }
     // Check the file type first, because opening a pipe would block.
     if !fs::metadata(path).map_err(explained)?.is_file() {
         return Err(TokenFileError::NotAFile);

@@ -71,7 +71,8 @@ impl OptionKind {
 }
 
 /// Parses a boolean, ignoring case.
-pub(super) fn parse_switch(text: &str) -> Option<bool> {
+#[must_use]
+pub fn parse_switch(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),

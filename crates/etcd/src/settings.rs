@@ -427,6 +427,7 @@ mod tests {
             log_format: LogFormat::Text,
             node_name: "n".into(),
             is_offline: false,
+            waits_on_refusal: false,
             node_ips: vec!["10.0.0.5".parse().unwrap()],
             node_external_ips: vec![],
             bind_address: None,

@@ -27,6 +27,9 @@ pub struct TrustPolicy {
     pub authorities: Vec<CertificateDer<'static>>,
     /// The name for which the certificate must be valid, or `None` for `verify-ca`.
     pub host: Option<String>,
+    /// Trusts a server's certificate that is itself in `authorities`, as etcdctl does. psql only does so if the
+    /// certificate is self-signed.
+    pub pins_any_certificate: bool,
 }
 
 /// Verifies the certificate of a server. Without a `TrustPolicy`, it accepts any certificate, but the server must
@@ -56,7 +59,8 @@ impl ServerCertVerifier for ServerVerifier {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
         let leaf = parse(presented)?;
         let (authorities, sent) = (parse_all(&trust.authorities), parse_all(intermediates));
-        let is_pinned = leaf.subject() == leaf.issuer() && trust.authorities.iter().any(|der| **der == **presented);
+        let may_be_pinned = trust.pins_any_certificate || leaf.subject() == leaf.issuer();
+        let is_pinned = may_be_pinned && trust.authorities.iter().any(|der| **der == **presented);
         if is_pinned {
             check_dates(&leaf, now)?;
         } else if leaf.version() != X509Version::V3 || leaf.is_ca() {
@@ -257,7 +261,11 @@ mod tests {
 
     fn is_accepted(chain: &[&Issued], authority: &Issued, host: &str) -> bool {
         let chain: Vec<_> = chain.iter().map(|issued| issued.der().clone()).collect();
-        let trust = TrustPolicy { authorities: vec![authority.der().clone()], host: Some(host.to_owned()) };
+        let trust = TrustPolicy {
+            authorities: vec![authority.der().clone()],
+            host: Some(host.to_owned()),
+            pins_any_certificate: false,
+        };
         let (name, now) =
             (ServerName::try_from(host).unwrap(), UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000)));
         ServerVerifier::new(Some(trust)).verify_server_cert(&chain[0], &chain[1..], &name, &[], now).is_ok()

@@ -260,7 +260,7 @@ fn split_by_launcher_reachability<'a>(down: &[&'a ObservedServer]) -> (Vec<&'a s
 fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> HealthProblem {
     let (silent, running) = split_by_launcher_reachability(down);
     let (names, in_words) = (listed(&silent), |one, several| singular_or_plural(&silent, one, several));
-    let reset = invocation.while_stopped("--cluster-reset");
+    let reset = invocation.command("restore");
     let (seen, next) = match silent.first().map(|first| on(first, &service("status"))) {
         None => (
             format!("the other servers that respond ({}) have no leader either", listed(&running)),
@@ -586,8 +586,7 @@ mod tests {
     fn on_a_server_that_is_cut_off_the_network_is_checked_before_a_reset() {
         let found = assess(&servers("xvv"), HEARTBEAT, &CliInvocation::default()).remove(0);
         let next = found.next.unwrap();
-        let order =
-            ["on node2: systemctl status quorate-server", "network", "wait", "systemctl stop", "--cluster-reset"];
+        let order = ["on node2: systemctl status quorate-server", "network", "wait", "quorate restore"];
         let places = order.map(|part| next.find(part).unwrap_or_else(|| panic!("{part} in {next}")));
         assert!(places.is_sorted(), "{next}");
     }

@@ -1,9 +1,10 @@
 //! Builds the shell commands that messages suggest. Each command must work on this server exactly as printed.
 
 use quorate_base::shell::quote;
+use serde::{Deserialize, Serialize};
 
 /// The command-line flags that a suggested `quorate` command needs to use the same configuration as this process.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CliInvocation {
     /// The flags for every command, each with a leading space. These are the configuration file and the data directory,
     /// if they were given.
@@ -51,18 +52,21 @@ impl CliInvocation {
     /// Returns the command that restores the snapshot with the given name or path.
     #[must_use]
     pub fn restore(&self, snapshot: &str) -> String {
-        self.server(&restore_flags(snapshot))
+        format!("{} {}", self.recover(), quote(snapshot))
+    }
+
+    /// Returns the command that recovers the newest state. It has all of this server's flags, which it needs if the
+    /// server is stopped.
+    #[must_use]
+    pub fn recover(&self) -> String {
+        format!("quorate restore{}{}", self.common, self.server_flags())
     }
 
     /// Returns a shell line that stops the service, restores `snapshot`, and starts the service again.
     #[must_use]
     pub fn restore_while_stopped(&self, snapshot: &str) -> String {
-        self.while_stopped(&restore_flags(snapshot))
+        self.while_stopped(&format!("--cluster-reset --cluster-reset-restore-path={}", quote(snapshot)))
     }
-}
-
-fn restore_flags(snapshot: &str) -> String {
-    format!("--cluster-reset --cluster-reset-restore-path={}", quote(snapshot))
 }
 
 /// The command that shows the log of the local server.
@@ -105,10 +109,7 @@ mod tests {
         );
         let given = CliInvocation { common: " --config=/c.yaml".into(), server: " --debug=true".into(), ..plain };
         assert_eq!(given.command("space"), "quorate space --config=/c.yaml");
-        assert_eq!(
-            given.restore("it's"),
-            r"quorate server --config=/c.yaml --debug=true --cluster-reset --cluster-reset-restore-path='it'\''s'"
-        );
+        assert_eq!(given.restore("it's"), r"quorate restore --config=/c.yaml --debug=true 'it'\''s'");
     }
 
     #[test]

@@ -78,8 +78,8 @@ impl Diagnostic for ResetRefusal {
             ),
             Self::HasQuorum { is_restore: true, .. } => format!(
                 "start this server normally to get the cluster's data: {start}. To replace the data of the whole \
-                 cluster and lose all later writes, run this while all servers are running: quorate etcd \
-                 snapshot-restore --name SNAPSHOT. Alternatively, stop quorate on all other servers and run this \
+                 cluster and lose all later writes, run this on a server that is serving: quorate \
+                 restore SNAPSHOT. Alternatively, stop quorate on all other servers and run this \
                  command again"
             ),
             Self::Undone { nodes } => format!(

@@ -63,6 +63,12 @@ impl NamePrefix {
         Self("after-upgrade".to_owned())
     }
 
+    /// Returns the base name of snapshots taken after a restore on a new machine.
+    #[must_use]
+    pub fn after_restore() -> Self {
+        Self("after-restore".to_owned())
+    }
+
     /// Returns the base name of snapshots taken after a rotation of the token or the CAs.
     #[must_use]
     pub fn after_rotation() -> Self {

@@ -442,10 +442,7 @@ mod tests {
         }
         let refused = |seen: &StartFacts| plan(seen).unwrap_err();
         let cut = StartFacts { database: Some("/d/db".into()), ..observed(None, DataState::MissingWal) };
-        assert!(
-            refused(&cut).next_step().unwrap().ends_with("-restore-path=/d/db --skip-hash-check"),
-            "without a record"
-        );
+        assert!(refused(&cut).next_step().unwrap().ends_with(" /d/db --skip-hash-check"), "without a record");
         // A server that has served before may only create a new cluster on request, even if its record is gone.
         let wiped = StartFacts { has_served: true, ..observed(None, DataState::Absent) };
         assert!(matches!(refused(&wiped), StartRefusal::HasServed { .. }));
@@ -466,7 +463,7 @@ mod tests {
         let refused = plan(&with(None, DataState::Absent)).unwrap_err();
         assert_eq!(refused.exit(), AppExitCode::Refused);
         let next = refused.next_step().unwrap();
-        assert!(next.contains("quorate server --data-dir=/d --cluster-reset --cluster-reset-restore-path=s-node-7"));
+        assert!(next.contains("quorate restore --data-dir=/d s-node-7"));
         let lost = plan(&with(Some(record("3.5.30")), DataState::Absent)).unwrap_err();
         assert!(lost.next_step().unwrap().contains("s-node-7, taken 12s ago, revision 431"), "{lost:?}");
         let mut requested = with(None, DataState::Absent);

@@ -19,6 +19,7 @@ use crate::build::DroppedLeases;
 use crate::error::ResetError;
 use crate::journal::{OperationKind, RecoveryPaths};
 use crate::operation::{RESERVED_FREE_BYTES, RecoveryOperation};
+use crate::options::Caller;
 use crate::report::RecoveryReport;
 use crate::{authentication, replay, retired};
 
@@ -29,6 +30,10 @@ impl RecoveryOperation<'_> {
         kind: OperationKind,
         snapshot: Option<&Path>,
     ) -> Result<RecoveryReport, AppError> {
+        let is_own_lock = self.options.caller == Caller::Server;
+        if is_own_lock && kind == OperationKind::Reset {
+            return self.outline_reset();
+        }
         if matches!(kind, OperationKind::Reset | OperationKind::Migration) && lock::is_taken(self.data) {
             // Data cannot be checked while etcd is writing to it, so fail with the usual error for a held lock.
             lock::take(self.data)?;
@@ -38,7 +43,7 @@ impl RecoveryOperation<'_> {
             (_, Some(path)) => self.dry_run_restore(path).await?,
             (_, None) => self.dry_run_reset(kind).await?,
         };
-        if lock::is_taken(self.data) {
+        if !is_own_lock && lock::is_taken(self.data) {
             report.notes.push("a server is running on this data directory; stop it first".into());
         }
         Ok(report)
@@ -98,6 +103,23 @@ impl RecoveryOperation<'_> {
             );
         }
         Ok(report)
+    }
+
+    /// Describes a reset without reading the database, because etcd may be writing to it.
+    fn outline_reset(&self) -> Result<RecoveryReport, AppError> {
+        let before = quorate_etcd::cluster::record_file::load(self.data)?;
+        self.check_data(data_state(self.data)?, before.as_ref())?;
+        let (revision, mut notes) = (crate::revision::revision_in_use(self.data), Vec::new());
+        let after = self.revision_bump(OperationKind::Reset, revision, &mut notes)?.apply(revision)?;
+        Ok(RecoveryReport {
+            kind: Some(OperationKind::Reset),
+            old: RecoveryPaths::of(self.data, clock::unix_seconds(clock::now()))?.old,
+            size: quorate_sql::datastore::file_size(self.data),
+            revision: Some((revision, after)),
+            members_before: before.map_or(1, |record| record.member_count()),
+            notes,
+            ..RecoveryReport::default()
+        })
     }
 
     /// Checks the free space, and returns the parts of the report that a reset and a restore share. `after` is the

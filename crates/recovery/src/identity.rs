@@ -281,7 +281,7 @@ pub fn different_cas_warning(data: &DataDir, seal: &SealedCaBundle) -> Option<St
     (theirs.server.key != ours.server.key).then(|| {
         "the snapshot is from a cluster with different CAs. This cluster keeps its own CAs, so clients need \
          certificates from this cluster (see quorate env). To keep the existing client certificates instead, \
-         restore the snapshot on one new server with --cluster-reset --cluster-reset-restore-path=NAME, and join \
+         restore the snapshot on one new server with `quorate restore NAME`, and join \
          the other servers to it"
             .into()
     })

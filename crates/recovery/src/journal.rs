@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use quorate_api::recovery::OperationKind;
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _, WriteError};
 use quorate_base::error::diagnostic;
@@ -21,33 +22,6 @@ use serde::{Deserialize, Serialize};
 
 /// The version of the journal format that this version of quorate writes.
 const JOURNAL_VERSION: u32 = 2;
-
-/// The kind of operation that replaces a server's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum OperationKind {
-    /// Makes this server the only member and keeps its data (`--cluster-reset`).
-    Reset,
-    /// Replaces the data with a snapshot (`--cluster-reset` with `--cluster-reset-restore-path`).
-    Restore,
-    /// Returns to retired data (`--undo-reset`).
-    Undo,
-    /// Moves the data to another datastore (`quorate datastore migrate`).
-    Migration,
-}
-
-impl OperationKind {
-    /// Returns the name of the operation for use in messages.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Reset => "cluster reset",
-            Self::Restore => "restore",
-            Self::Undo => "undo",
-            Self::Migration => "migration",
-        }
-    }
-}
 
 /// The values that etcd must report for newly built data in order to pass the gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,7 +10,6 @@ use quorate_base::error::{AppError, ErrorReport, diagnostic, verbatim};
 use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
-use quorate_plan::snapshot_select::LATEST;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::list::SnapshotStatus;
@@ -127,7 +126,7 @@ pub fn total_loss_hint(config: &Config) -> String {
     format!(
         "If no server has data any more, check the backups: {}. Then restore the newest state on one server: {}",
         config.invocation.command("backups"),
-        config.invocation.restore_while_stopped(if config.snapshot.archive.is_on { "@latest" } else { LATEST })
+        config.invocation.recover()
     )
 }
 

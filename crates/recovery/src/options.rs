@@ -1,5 +1,6 @@
 //! Selects a recovery operation, and lists the options that change what it checks and keeps.
 
+use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_config::Datastore;
 use quorate_sql::kine::KineSource;
 
@@ -67,9 +68,44 @@ pub struct RecoveryOptions {
     pub force: bool,
     /// Keep this server's CAs and token, regardless of what the snapshot contains.
     pub keeps_identity: bool,
+    /// Proceed even if the server has not been started since the last reset or restore.
+    pub ignores_reset_flag: bool,
+    pub caller: Caller,
+}
+
+/// The process that runs an operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Caller {
+    #[default]
+    Command,
+    /// The server that uses the data directory. It holds the lock during a dry run, and stops etcd for a real run.
+    Server,
 }
 
 impl RecoveryOptions {
+    /// Returns the options for `request`, which must not be a request for a new cluster.
+    #[must_use]
+    pub fn of_request(request: &RecoverRequest, caller: Caller) -> Self {
+        Self {
+            action: match &request.action {
+                RequestedRecovery::Reset | RequestedRecovery::NewCluster => RecoveryAction::Reset,
+                RequestedRecovery::Restore(backup) => RecoveryAction::Restore { backup: backup.clone() },
+                RequestedRecovery::Undo(to) => RecoveryAction::Undo { to: to.clone() },
+                RequestedRecovery::Rejoin => RecoveryAction::Rejoin,
+            },
+            dry_run: request.dry_run,
+            skip_hash: request.skip_hash_check,
+            allow_empty: request.allow_empty,
+            keep_leases: request.keep_leases,
+            no_pre_restore_snapshot: request.no_pre_restore_snapshot,
+            new_identity: request.new_identity,
+            force: request.force,
+            keeps_identity: false,
+            ignores_reset_flag: request.is_planned,
+            caller,
+        }
+    }
+
     /// Returns the command-line flags for the options that a suggested restore command must repeat. Each flag has a
     /// leading space.
     #[must_use]

@@ -57,13 +57,14 @@ diagnostic! { ClusterConflict {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "there is no cluster to rejoin, because no reachable server is serving a different version of this cluster. \
-     Nothing was changed, and this server is still stopped"
+     Nothing was changed"
 )]
 struct NothingToJoin(CliInvocation);
 
 diagnostic! { NothingToJoin {
     Self(invocation) => ServerUnreachable(
-        "if `quorate status` no longer reports a conflict, start this server: systemctl start quorate-server. \
+        "if `quorate status` no longer reports a conflict, start this server if it is stopped: \
+         systemctl start quorate-server. \
          Otherwise start the server whose data you want to keep, check that it is reachable, and retry: {}", invocation.server("--rejoin")
     ),
 }}

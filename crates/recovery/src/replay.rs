@@ -39,8 +39,8 @@ pub enum ReplayError {
 }
 
 /// The next step if the WAL cannot be applied. Its entries are lost, but the database is still usable.
-const RESTORE_HINT: &str = "restore the newest backup: quorate server --cluster-reset \
-     --cluster-reset-restore-path=@latest. Alternatively, replace `@latest` with the path of this member's `snap/db` \
+const RESTORE_HINT: &str = "restore the newest backup: quorate restore @latest. \
+    Alternatively, replace `@latest` with the path of this member's `snap/db` \
      file, and add --skip-hash-check. That file contains all but the most recent writes";
 
 diagnostic! { ReplayError [Write, Held] {

@@ -117,6 +117,14 @@ pub fn unescape_key(text: &str) -> Vec<u8> {
     key
 }
 
+/// Converts a key on the command line to bytes. Only text that [`escape_key`] could have printed is unescaped, so a key
+/// that really contains something like `\x2d`, as systemd's unit names do, can still be typed as it is.
+#[must_use]
+pub fn parse_key_argument(text: &str) -> Vec<u8> {
+    let key = unescape_key(text);
+    if escape_key(&key) == text { key } else { text.as_bytes().to_vec() }
+}
+
 /// If `text` starts with `\xNN`, returns that byte and the rest of the text.
 fn parse_escape(text: &[u8]) -> Option<(u8, &[u8])> {
     let (digits, rest) = text.strip_prefix(br"\x")?.split_at_checked(2)?;

@@ -6,13 +6,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chrono::{DateTime, Local};
 use quorate_base::clock;
 use quorate_base::durable::{self, PendingDir};
 use quorate_base::error::AppError;
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
-use quorate_plan::archive::moment::{Moment, is_moment};
+use quorate_plan::archive::moment::is_moment;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
 use quorate_plan::snapshot_select::LATEST;
@@ -122,19 +121,76 @@ pub struct Provenance {
     /// The end of the history that the data is part of.
     pub history_end: Option<ArchivePoint>,
     pub later: LaterSeals,
+    /// Names the timeline, its servers, and who began it.
+    pub timeline: Option<String>,
     /// Names the timeline and its servers, and any newer data that `latest` has passed over.
     pub notes: Vec<String>,
+}
+
+/// The data that a restore brings in, as its plan describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct BackupOrigin {
+    /// A name that refers to this data on this server, whatever is saved later.
+    pub name: String,
+    /// The path or URL of the snapshot, or `None` for a moment.
+    pub location: Option<String>,
+    /// For a moment, its revision, its time and what it was built from.
+    pub moment: Option<String>,
+    pub revision: Option<i64>,
+    /// When the snapshot was taken, or when the moment's revision was written, in RFC 3339 format.
+    pub time: Option<String>,
+    /// The ID of the cluster that the data is from, in hexadecimal.
+    pub cluster_id: Option<String>,
+    /// Names the timeline, its servers, and who began it.
+    pub timeline: Option<String>,
+}
+
+impl BackupOrigin {
+    /// `location` is ignored if `moment` is set.
+    #[must_use]
+    pub fn new(
+        name: String,
+        location: String,
+        moment: Option<String>,
+        manifest: Option<&Manifest>,
+        provenance: &Provenance,
+    ) -> Self {
+        Self {
+            name,
+            location: moment.is_none().then_some(location),
+            moment,
+            revision: provenance.point.as_ref().map(|point| point.revision).or(manifest.map(|found| found.revision)),
+            time: manifest.map(|manifest| manifest.created.clone()),
+            cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
+            timeline: provenance.timeline.clone(),
+        }
+    }
+
+    /// Checks whether `note` only repeats this description.
+    #[must_use]
+    pub fn is_repeated_by(&self, note: &str) -> bool {
+        let origin =
+            self.revision.zip(self.timeline.as_ref()).map(|(revision, timeline)| origin_note(revision, timeline));
+        origin.into_iter().chain(self.moment_note()).any(|repeated| repeated == note)
+    }
+
+    #[must_use]
+    pub fn moment_note(&self) -> Option<String> {
+        self.moment.as_ref().map(|moment| format!("the restored moment is {moment}"))
+    }
+}
+
+fn origin_note(revision: i64, timeline: &str) -> String {
+    format!("the data is revision {revision} of {timeline}")
 }
 
 impl Provenance {
     /// Describes the data at `point`. `is_latest` is true if the operator has asked for the newest snapshot.
     fn of_point(catalog: &Catalog, point: ArchivePoint, is_latest: bool) -> Self {
-        let mut found = Self::default();
-        found.notes.push(format!(
-            "the data is revision {} of {}",
-            point.revision,
-            catalog.describe_timeline(&point.timeline)
-        ));
+        let timeline = catalog.describe_timeline(&point.timeline);
+        let notes = vec![origin_note(point.revision, &timeline)];
+        let mut found = Self { timeline: Some(timeline), notes, ..Self::default() };
         if let Some(history) = catalog.history_with(&point.timeline) {
             let revision = catalog.graph.summary(&history.head).last_revision;
             found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });
@@ -176,7 +232,7 @@ impl SnapshotLocator {
     ) -> Result<ResolvedBackup, AppError> {
         let (shown, mut log) = (escape_control(named.trim()), SearchLog::new(self.notify));
         let data = if is_moment(named) {
-            let moment = Moment::parse(named, &DateTime::<Local>::from(clock::now()))?;
+            let moment = crate::archive::local_moment::parse(named)?;
             let freshness = Box::pin(flush).await;
             let mut reader = Box::new(Box::pin(ArchiveReader::open(self)).await?);
             let point = Box::pin(reader.resolve(&moment, &shown, freshness)).await?;
@@ -231,6 +287,13 @@ impl ResolvedBackup {
             ResolvedData::Snapshot { located: LocatedSnapshot::Remote(there), .. } => there.url(),
             ResolvedData::Moment { point, .. } => point.to_string(),
         }
+    }
+
+    /// Returns a name that refers to this data on this server, whatever is saved later. It is only a path or a URL if
+    /// the operator has given one, because a bare name keeps the checks of the signature that a path would skip.
+    #[must_use]
+    pub fn exact_name(&self) -> String {
+        if self.named.contains('/') { self.location() } else { self.name() }
     }
 
     /// Checks whether the snapshot, or the base of the moment, is encrypted.

@@ -15,7 +15,7 @@ use crate::cli::request::call_server;
 
 /// Returns the key of the snapshot that `request` names, if it is encrypted and the identity file opens it. Without
 /// that key, the servers still try their own keys.
-pub(super) fn unwrap(target: &ControlTarget, request: &RestoreRequest) -> Result<Option<FileKey>, AppError> {
+pub(in crate::cli) fn unwrap(target: &ControlTarget, request: &RestoreRequest) -> Result<Option<FileKey>, AppError> {
     let identities = keyring::settings().identities;
     if identities.is_empty() || request.undo.is_some() || is_moment(&request.snapshot) {
         return Ok(None);

@@ -1,9 +1,10 @@
 //! Implements `quorate etcd`, the RKE1-compatible commands that save or restore a snapshot on all servers at once.
 //! Start at `run`, which translates RKE1's flags and then calls `save` or `restore`.
 
-mod file_key;
+pub(super) mod file_key;
 mod progress;
 mod restore;
+pub(super) mod restore_driver;
 mod save;
 
 use std::path::PathBuf;
@@ -110,9 +111,9 @@ fn rke1_config() -> Option<(PathBuf, OptionOrigin)> {
 
 pub(super) fn run(given: &RawOptions, args: &EtcdCommandArgs) -> Result<AppExitCode, AppError> {
     let mut given = args.rke1.merged_over(args.client.merged_over(&args.s3.merged_over(given)));
-    if let EtcdVerb::SnapshotRestore(restore::SnapshotRestoreArgs { identity: Some(path), .. }) = &args.verb {
+    if let EtcdVerb::SnapshotRestore(restore::SnapshotRestoreArgs { identity, .. }) = &args.verb {
         let origin = OptionOrigin::CommandLine("identity".to_owned());
-        given.set(&options::ETCD_SNAPSHOT_IDENTITY_FILE, vec![path.clone()], origin);
+        given.set(&options::ETCD_SNAPSHOT_IDENTITY_FILE, identity.clone(), origin);
     }
     // A save only needs read access to the configuration, because each server uses its own settings.
     let intent =

@@ -1,33 +1,31 @@
 //! Implements `quorate backups`, which shows the histories in the stores and their newest states, and `backups
 //! abandon`, which settles a split between two of them.
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_config::RawOptions;
-use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::record::KnownRecord;
-use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
-use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::catalog::records::RecordFile;
 use quorate_snapshot::protection::keyring::BackupKeys;
-use serde::Serialize;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::confirm;
-use crate::cli::etcd_snapshot::InvalidDirOption;
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
+use crate::cli::etcd_snapshot::{InvalidDirOption, backups_list};
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
 
-/// Show the newest state that can be restored
+/// Show what can be restored
+///
+/// This shows the newest state, how much of it is in the bucket, the periods that `quorate restore --to` can return to,
+/// and the snapshots.
 ///
 /// A restore or a reset starts a new timeline, which replaces the previous timeline. This command lists the timelines
 /// that nothing has replaced. There are several if clusters share a folder, or if a restored copy has uploaded backups
@@ -36,9 +34,12 @@ use crate::cli::request::block_on;
 #[command(after_help = "\
 Examples:
   quorate backups
-  quorate backups --s3 --s3-bucket backups --token-file token
+  quorate backups s3://backups/prod/ --token-file token
   quorate backups abandon 5f2c9a0e41b7d3c8-1")]
 pub(in crate::cli) struct BackupsArgs {
+    /// A bucket's folder, as in `s3://BUCKET/FOLDER/` [default: this server's backups]
+    #[arg(value_name = "URL")]
+    url: Option<String>,
     /// Snapshot directory [default: the running server's etcd-snapshot-dir, or else the configured value]
     #[arg(long, alias = "etcd-snapshot-dir", value_name = "DIR", global = true, display_order = 100)]
     dir: Option<PathBuf>,
@@ -77,6 +78,12 @@ struct AbandonArgs {
     yes: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the argument must be a bucket's folder, such as s3://backups/prod/, or the subcommand abandon")]
+struct NotABucketUrl;
+
+diagnostic!(NotABucketUrl => Usage("to show this server's backups, run: quorate backups"));
+
 /// The reason why a timeline was not abandoned.
 #[derive(Debug, thiserror::Error)]
 enum AbandonError {
@@ -100,93 +107,26 @@ diagnostic! { AbandonError {
     Self::Unconfirmed => Usage("add --yes"),
 }}
 
-/// One history in JSON output. Fields may be added, but are never renamed.
-#[derive(Debug, Serialize)]
-struct HistoryItem {
-    timeline: Timeline,
-    /// True if `latest` and moments refer to this history.
-    is_selected: bool,
-    servers: Vec<String>,
-    /// The timelines that it has replaced, newest first.
-    replaced: Vec<Timeline>,
-    newest: Option<NewestItem>,
-}
-
-#[derive(Debug, Serialize)]
-struct NewestItem {
-    /// A name that always refers to this state.
-    name: String,
-    revision: i64,
-    time: String,
-}
-
 pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppExitCode, AppError> {
-    let given = args.keys.merged_over(&args.s3.merged_over(given));
+    let mut given = args.keys.merged_over(&args.s3.merged_over(given));
+    if let Some(url) = &args.url {
+        given = crate::cli::restore::with_bucket_url(&given, url).ok_or(NotABucketUrl)?;
+    }
     let config = load_config(&given, if args.verb.is_some() { CommandAccess::Write } else { CommandAccess::Read })?;
     let dir = args.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
     let context = SnapshotContext::load(&config, &given, dir)?;
+    if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {
+        output::print_note("quorate: warning: the bucket is not searched, because etcd-s3 is off; add --s3\n");
+    }
     let catalog = block_on(async {
         context.flush_archive().await;
         context.locator(args.which).catalog().await
     })??;
     match &args.verb {
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
-        None => list(&catalog, args.output)?,
+        None => backups_list::print(&catalog, &block_on(catalog.outline(|_| true))??.windows(), args.output)?,
     }
     catalog.require_all_stores().map(|()| AppExitCode::Done)
-}
-
-fn list(catalog: &Catalog, format: OutputFormat) -> Result<(), AppError> {
-    let is_selected = |history: &History| catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head);
-    let mut histories = catalog.graph.histories();
-    // A running server selects its own timeline even if a copy has claimed to replace it.
-    let own = catalog.choice.chosen().filter(|own| !histories.contains(own) && catalog.newest(own).is_some());
-    histories.extend(own.cloned());
-    histories
-        .sort_by_key(|history| std::cmp::Reverse((is_selected(history), catalog.graph.summary(&history.head).last_ms)));
-    let to_item = |history: &History| HistoryItem {
-        timeline: history.head.clone(),
-        is_selected: is_selected(history),
-        servers: catalog.graph.nodes(history).into_iter().map(str::to_owned).collect(),
-        replaced: history.past.iter().skip(1).cloned().collect(),
-        newest: catalog.newest(history).map(|newest| NewestItem {
-            name: exact_name(&newest),
-            revision: newest.point.revision,
-            time: to_utc(newest.time_ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true),
-        }),
-    };
-    let items: Vec<HistoryItem> = histories.iter().map(to_item).collect();
-    if output::print_structured(&serde_json::json!({ "histories": items }), format)? {
-        return Ok(());
-    }
-    let mut text = String::new();
-    for history in &histories {
-        let label = if is_selected(history) { "selected" } else { "other" };
-        let _ = write!(
-            text,
-            "{}{}",
-            if text.is_empty() { "" } else { "\n" },
-            output::labelled_row(label, &catalog.describe_timeline(&history.head))
-        );
-        if let Some(newest) = catalog.newest(history) {
-            text += &output::labelled_row("newest", &exact_name(&newest));
-            text += &output::labelled_row("written", &zoned_second(newest.time_ms));
-        }
-        let replaced: Vec<String> = history.past.iter().skip(1).map(ToString::to_string).collect();
-        if !replaced.is_empty() {
-            text += &output::labelled_row("replaces", &replaced.join(", "));
-        }
-        text.extend(catalog.rollback_note(history).map(|note| output::labelled_row("note", &note)));
-    }
-    output::print_stdout(&text)?;
-    if histories.is_empty() {
-        output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
-    } else if catalog.choice.candidates().len() > 1 {
-        output::print_note(
-            "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: quorate backups abandon TIMELINE\n",
-        );
-    }
-    Ok(())
 }
 
 /// Returns the timeline that takes the place of `timeline`, which is part of `history`.

@@ -9,12 +9,13 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_snapshot::browse;
 use quorate_snapshot::browse::{BrowseError, KeyDifference, KeyEvent, SnapshotValue, ValueDetail};
-use quorate_snapshot::display::describe_value;
+use quorate_snapshot::display::{describe_value, escape_key, parse_key_argument};
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::verify::VerifyError;
 use serde::Serialize;
 
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext, StoreSelection};
+use crate::cli::key_argument::{KeyArgument, shortened_key};
 use crate::cli::output;
 use crate::cli::output::OutputFormat;
 
@@ -29,8 +30,8 @@ pub(super) struct KeyArgs {
     /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, or a moment such as `@-15m`
     #[arg(value_name = "SNAPSHOT")]
     snapshot: String,
-    /// Key to look up
-    key: String,
+    /// Key to look up. `\xNN` stands for a byte that cannot be typed
+    key: KeyArgument,
     /// Show the key at this revision, if the snapshot still contains that revision
     #[arg(long, value_name = "REVISION")]
     rev: Option<i64>,
@@ -57,7 +58,7 @@ pub(super) struct DiffArgs {
     second: String,
     /// Compare only the keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    prefix: KeyArgument,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
@@ -118,7 +119,7 @@ impl KeyItem {
     }
 }
 
-/// Converts bytes to text for a terminal, with control characters escaped.
+/// Converts a value to text for a terminal, with control characters escaped.
 fn escape_bytes(bytes: &[u8]) -> String {
     escape_control(&String::from_utf8_lossy(bytes))
 }
@@ -160,12 +161,12 @@ diagnostic! { RevisionUnavailable {
 /// Prints the value of one key.
 pub(super) fn get(context: &SnapshotContext, args: &KeyArgs) -> Result<AppExitCode, AppError> {
     let (snapshot, got) = open(context, &args.snapshot, args.rev.is_some())?;
-    let found = got.record_if_corrupt(
-        browse::get(&snapshot, args.key.as_bytes(), args.rev).map_err(browse_error(&snapshot.path)),
-    )?;
-    let missing = || KeyNotFound { snapshot: got.shown.clone(), key: escape_control(&args.key), revision: args.rev };
+    let found = got
+        .record_if_corrupt(browse::get(&snapshot, args.key.bytes(), args.rev).map_err(browse_error(&snapshot.path)))?;
+    let missing =
+        || KeyNotFound { snapshot: got.shown.clone(), key: shortened_key(args.key.bytes()), revision: args.rev };
     let value = found.ok_or_else(missing)?;
-    if output::print_structured(&KeyItem::new(args.key.as_bytes(), &value), args.output)? {
+    if output::print_structured(&KeyItem::new(args.key.bytes(), &value), args.output)? {
         return Ok(AppExitCode::Done);
     }
     let bytes = value.content.value().unwrap_or_default();
@@ -221,7 +222,7 @@ pub(super) fn list(
     let got = context.fetch_with_history(which, named, revision.is_some())?;
     let snapshot = got.open()?;
     let keys = got.record_if_corrupt(
-        browse::list_keys(&snapshot, prefix.as_bytes(), revision, ValueDetail::Length)
+        browse::list_keys(&snapshot, &parse_key_argument(prefix), revision, ValueDetail::Length)
             .map_err(browse_error(&snapshot.path)),
     )?;
     let items: Vec<KeyItem> = keys.iter().map(|(key, value)| KeyItem::new(key, value)).collect();
@@ -234,7 +235,7 @@ pub(super) fn list(
                 value.mod_revision,
                 value.version,
                 format_bytes(value.length),
-                escape_bytes(key)
+                escape_key(key)
             );
         }
         output::print_stdout(&text)?;
@@ -246,15 +247,17 @@ pub(super) fn list(
 pub(super) fn history(context: &SnapshotContext, args: &KeyArgs) -> Result<AppExitCode, AppError> {
     let (snapshot, got) = open(context, &args.snapshot, true)?;
     let events = got.record_if_corrupt(
-        browse::history(&snapshot, args.key.as_bytes(), args.rev).map_err(browse_error(&snapshot.path)),
+        browse::history(&snapshot, args.key.bytes(), args.rev).map_err(browse_error(&snapshot.path)),
     )?;
     if events.is_empty() {
-        return Err(KeyNotFound { snapshot: got.shown, key: escape_control(&args.key), revision: args.rev }.into());
+        return Err(
+            KeyNotFound { snapshot: got.shown, key: shortened_key(args.key.bytes()), revision: args.rev }.into()
+        );
     }
     let items: Vec<serde_json::Value> = events
         .iter()
         .map(|event| match event {
-            KeyEvent::Put(value) => serde_json::json!({ "put": KeyItem::new(args.key.as_bytes(), value) }),
+            KeyEvent::Put(value) => serde_json::json!({ "put": KeyItem::new(args.key.bytes(), value) }),
             KeyEvent::Deleted(revision) => serde_json::json!({ "deleted": { "mod_revision": revision } }),
         })
         .collect();
@@ -283,11 +286,12 @@ pub(super) fn diff(context: &SnapshotContext, args: &DiffArgs) -> Result<AppExit
     let keys = |named: &str| -> Result<_, AppError> {
         let (snapshot, got) = open(context, named, false)?;
         got.record_if_corrupt(
-            browse::list_keys(&snapshot, args.prefix.as_bytes(), None, ValueDetail::Digest)
+            browse::list_keys(&snapshot, args.prefix.bytes(), None, ValueDetail::Digest)
                 .map_err(browse_error(&snapshot.path)),
         )
     };
-    let differences = browse::differences(&keys(&args.first)?, &keys(&args.second)?, &args.prefix);
+    let differences =
+        browse::differences(&keys(&args.first)?, &keys(&args.second)?, &String::from_utf8_lossy(args.prefix.bytes()));
     let items: Vec<serde_json::Value> = differences
         .iter()
         .map(|(key, difference)| {
@@ -308,7 +312,7 @@ pub(super) fn diff(context: &SnapshotContext, args: &DiffArgs) -> Result<AppExit
                 KeyDifference::Removed => '-',
                 KeyDifference::Changed => '~',
             };
-            let _ = writeln!(text, "{sign} {}", escape_bytes(key));
+            let _ = writeln!(text, "{sign} {}", escape_key(key));
         }
         output::print_stdout(&text)?;
         if differences.is_empty() {

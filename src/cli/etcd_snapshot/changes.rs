@@ -6,18 +6,19 @@ use quorate_base::error::{AppError, AppExitCode, with_given_flags};
 use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::index::ArchiveWindow;
-use quorate_plan::archive::moment::{ArchivePosition, Moment, to_utc};
+use quorate_plan::archive::moment::{ArchivePosition, Moment, to_utc, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, ChangedKeys, RevisionChanges};
 use quorate_snapshot::archive::describe::local_time;
 use quorate_snapshot::archive::error::ArchiveError;
+use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
-use quorate_snapshot::archive::undo::UndoSelection;
+use quorate_snapshot::archive::undo::{DeletionUndo, UndoSelection};
 use quorate_snapshot::display::escape_key;
 use serde_json::{Value, json};
 
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
-use crate::cli::moment::local_now;
+use crate::cli::key_argument::{KeyArgument, key_item, shortened_key};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
 
@@ -38,19 +39,15 @@ Examples:
 pub(super) struct ChangesArgs {
     /// Show only the keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    prefix: KeyArgument,
     /// Show only this Kubernetes namespace and its objects
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
     /// Show only deletions
     #[arg(long)]
     deleted: bool,
-    /// Start at this time or revision, such as 2h, 14:03 or 8812043
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
-    since: Option<String>,
-    /// End at this time or revision
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
-    until: Option<String>,
+    #[command(flatten)]
+    period: PeriodFlags,
     /// Show at most this many revisions
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     limit: u32,
@@ -70,17 +67,39 @@ pub(super) struct ChangesArgs {
 impl ChangesArgs {
     fn filter(&self) -> Result<ChangeFilter, AppError> {
         let mut filter = ChangeFilter {
-            prefix: self.prefix.clone().into_bytes(),
+            prefix: self.prefix.bytes().to_vec(),
             namespace: self.namespace.as_ref().map(|name| name.trim().to_ascii_lowercase()),
             only_deletions: self.deleted,
             timeline: self.timeline.clone(),
             limit: self.limit as usize,
             ..ChangeFilter::default()
         };
-        let parse = |text: &Option<String>| text.as_deref().map(|text| Moment::parse(text, &local_now())).transpose();
+        self.period.apply(&mut filter)?;
+        Ok(filter)
+    }
+}
+
+// Limits a search of the archive. A doc comment here would replace the command's help.
+#[derive(Debug, clap::Args)]
+pub(super) struct PeriodFlags {
+    /// Start at this time or revision, such as 2h, 14:03 or 8812043
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    since: Option<String>,
+    /// End at this time or revision
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    until: Option<String>,
+}
+
+impl PeriodFlags {
+    pub(super) const fn is_given(&self) -> bool {
+        self.since.is_some() || self.until.is_some()
+    }
+
+    pub(super) fn apply(&self, filter: &mut ChangeFilter) -> Result<(), AppError> {
+        let parse = |text: &Option<String>| text.as_deref().map(local_moment::parse).transpose();
         for (moment, is_start) in [(parse(&self.since)?, true), (parse(&self.until)?, false)] {
             let Some(Moment { position, timeline }) = moment else { continue };
-            filter.timeline = filter.timeline.or(timeline);
+            filter.timeline = filter.timeline.take().or(timeline);
             match (position, is_start) {
                 (ArchivePosition::Time(ms), true) => filter.times = ms..=*filter.times.end(),
                 (ArchivePosition::Time(ms), false) => filter.times = *filter.times.start()..=ms,
@@ -90,8 +109,32 @@ impl ChangesArgs {
                 (ArchivePosition::Latest, false) => {}
             }
         }
-        Ok(filter)
+        Ok(())
     }
+}
+
+/// Returns warnings about limits that cannot mean what the operator has intended.
+pub(super) async fn period_warnings(reader: &mut ArchiveReader, filter: &ChangeFilter) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if filter.times.start() >= filter.times.end() || filter.revisions.is_empty() {
+        warnings
+            .push("the period is empty, because --since is not before --until. A day alone means its start".to_owned());
+    }
+    let unlimited = ChangeFilter::default().revisions;
+    let limits = [
+        ("--since", filter.revisions.start(), unlimited.start()),
+        ("--until", filter.revisions.end(), unlimited.end()),
+    ];
+    let Ok(history) = reader.select(filter.timeline.as_ref(), SHOWN) else { return warnings };
+    for (flag, &revision, _) in limits.into_iter().filter(|(_, given, unlimited)| given != unlimited) {
+        if reader.timelines_with(&history, revision).await.is_ok_and(|timelines| timelines.is_empty()) {
+            warnings.push(format!(
+                "{flag} {revision} was read as a revision, which is not in the archive{}",
+                unix_time_hint(revision).map(|hint| format!(". {hint}")).unwrap_or_default()
+            ));
+        }
+    }
+    warnings
 }
 
 pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppExitCode, AppError> {
@@ -108,8 +151,11 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
         if args.windows {
             return print_windows(&reader, &reader.catalog.outline(|_| true).await?.windows(), args.output);
         }
+        for warning in period_warnings(&mut reader, &filter).await {
+            output::print_stderr(&format!("quorate: warning: {warning}\n"));
+        }
         let list = reader.changes(&filter).await?;
-        let undo = undo_command(context, &mut reader, &filter, &list).await;
+        let undo = undo_command(context, &mut reader, &filter, &list, args.output).await;
         print_changes(&list, undo, args.output)?;
         warn_about_missing_changes(&reader, &filter, &list);
         if list.damage.is_empty() { Ok(AppExitCode::Done) } else { Err(ArchiveError::Damaged(list.damage).into()) }
@@ -168,13 +214,24 @@ fn change_item(one: &RevisionChanges) -> Value {
         "is_late": one.time.is_late,
     });
     for (kind, ChangedKeys { count, keys, .. }) in &one.changes {
-        let key = |key: &Vec<u8>| {
-            std::str::from_utf8(key)
-                .map_or_else(|_| json!({ "key_hex": hex::encode(key) }), |key| json!({ "key": key }))
-        };
-        item[kind.word()] = json!({ "count": count, "keys": keys.iter().map(key).collect::<Vec<_>>() });
+        item[kind.word()] = json!({ "count": count, "keys": keys.iter().map(|key| key_item(key)).collect::<Vec<_>>() });
     }
     item
+}
+
+/// Returns the arguments of `quorate undelete` that select keys, quoted for a shell. They must come last.
+pub(super) fn selection_arguments(prefix: &[u8], namespace: Option<&str>) -> String {
+    match (namespace, prefix) {
+        (Some(name), _) => format!("--namespace={}", quote(name)),
+        (None, []) => "--all".to_owned(),
+        (None, [b'-', ..]) => format!("-- {}", quote(&escape_key(prefix))),
+        (None, _) => quote(&escape_key(prefix)),
+    }
+}
+
+/// Returns the flags that select exactly `deletion`, each with a leading space.
+pub(super) fn exact_limits(timeline: &Timeline, deletion: &DeletionUndo) -> String {
+    format!(" --since={} --until={}:{timeline}", deletion.first_revision, deletion.last_revision)
 }
 
 /// Returns the command that previews undoing the newest deletion, if the keys can still be restored.
@@ -183,23 +240,25 @@ async fn undo_command(
     reader: &mut ArchiveReader,
     filter: &ChangeFilter,
     list: &ChangeList,
+    format: OutputFormat,
 ) -> Option<String> {
     let (timeline, undo) = list.undo.as_ref()?;
     let revision = undo.first_revision - 1;
     reader.timelines_with(&reader.select(Some(timeline), SHOWN).ok()?, revision).await.ok()?.first()?;
-    let is_unique = match reader.select(None, SHOWN) {
-        Ok(own) => reader.timelines_with(&own, revision).await.ok()? == [timeline.clone()],
-        Err(_) => false,
+    let keys = match &undo.keys {
+        UndoSelection::Keys(_) if filter.namespace.is_some() => selection_arguments(&[], filter.namespace.as_deref()),
+        UndoSelection::Keys(deleted) => selection_arguments(&deleted.prefix, None),
+        UndoSelection::Namespace(name) => selection_arguments(&[], Some(name)),
     };
-    let moment =
-        Moment { position: ArchivePosition::Revision(revision), timeline: (!is_unique).then(|| timeline.clone()) };
-    let keys = match &filter.namespace.clone().map_or_else(|| undo.keys.clone(), UndoSelection::Namespace) {
-        UndoSelection::Prefix(prefix) if prefix.is_empty() => "--all".to_owned(),
-        UndoSelection::Prefix(prefix) => format!("--prefix={}", quote(prefix)),
-        UndoSelection::Namespace(name) => format!("--namespace={}", quote(name)),
-    };
-    let command = with_given_flags(&format!("quorate etcd-snapshot copy-back {moment}"));
-    Some(format!("{command}{} {keys} --dry-run", context.s3_flags))
+    // A script that runs the command without `--dry-run` has no terminal to answer on.
+    let yes = if format == OutputFormat::Table { "" } else { " --yes" };
+    let command =
+        format!("{}{}{}{yes}", with_given_flags("quorate undelete"), context.store_flags, exact_limits(timeline, undo));
+    Some(if keys.starts_with("-- ") {
+        format!("{command} --dry-run {keys}")
+    } else {
+        format!("{command} {keys} --dry-run")
+    })
 }
 
 fn print_changes(list: &ChangeList, undo: Option<String>, format: OutputFormat) -> Result<(), AppError> {
@@ -210,8 +269,8 @@ fn print_changes(list: &ChangeList, undo: Option<String>, format: OutputFormat) 
             let (time, mark) = (local_time(one.time.ms), if one.time.is_late { '*' } else { ' ' });
             for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
                 let keys = match count {
-                    1 => escape_key(first),
-                    _ => format!("{count} keys, from {} to {}", escape_key(first), escape_key(last)),
+                    1 => shortened_key(first),
+                    _ => format!("{count} keys, from {} to {}", shortened_key(first), shortened_key(last)),
                 };
                 let _ = writeln!(text, "{time}{mark} {:>10}  {} {keys}", one.point.revision, kind.word());
             }
@@ -263,7 +322,13 @@ fn warn_about_missing_changes(reader: &ArchiveReader, filter: &ChangeFilter, lis
     }
     let starts = index.segments.iter().map(|segment| segment.name.first_ms);
     let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);
-    if !list.has_more && list.is_at_start && from_ms < start_ms && (from_ms > 0 || list.revisions.is_empty()) {
+    let has_period = filter.times.start() < filter.times.end();
+    if has_period
+        && !list.has_more
+        && list.is_at_start
+        && from_ms < start_ms
+        && (from_ms > 0 || list.revisions.is_empty())
+    {
         output::print_note(&format!("quorate: the archive only goes back to {}\n", local_time(start_ms)));
     }
 }

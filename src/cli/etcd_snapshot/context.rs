@@ -47,7 +47,7 @@ use crate::cli::request::block_on;
 use crate::cli::{interrupt, output, status as server_status};
 
 /// The timeout for requests to the local server.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::cli) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The name of the option for the S3 access key.
 const ACCESS_KEY_OPTION: &str = "etcd-s3-access-key";
@@ -56,33 +56,35 @@ const DOWNLOAD_DIR_LABEL: &str = "quorate-download";
 
 /// Selects the stores. By default, these are the local directory and, if uploads are enabled, the bucket.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub(super) struct StoreSelection {
+pub(in crate::cli) struct StoreSelection {
     /// Use only local snapshots. If --s3 is also given, use both locations
     #[arg(long)]
-    pub(super) local: bool,
+    pub(in crate::cli) local: bool,
 }
 
 /// The snapshot stores and the configuration that an `etcd-snapshot` subcommand works with.
-pub(super) struct SnapshotContext {
-    pub(super) stores: SnapshotStores,
+pub(in crate::cli) struct SnapshotContext {
+    pub(in crate::cli) stores: SnapshotStores,
     /// The configuration. If it does not set an etcd executable, this has the running server's executable, which may
     /// have been set on the server's command line.
-    pub(super) config: Config,
+    pub(in crate::cli) config: Config,
     /// True if the S3 access key comes from this command's environment.
     has_key_of_environment: bool,
     /// How new backups are protected, according to the running server or else the configuration.
-    pub(super) encryption: EncryptionStatus,
-    /// The S3 flags on the command line, for suggested commands.
-    pub(super) s3_flags: String,
+    pub(in crate::cli) encryption: EncryptionStatus,
+    /// The S3 flags and `--dir`, for suggested commands other than `etcd-snapshot`.
+    pub(in crate::cli) store_flags: String,
+    /// True if a running server is recording the archive of changes.
+    pub(in crate::cli) is_archiving: bool,
 }
 
 /// A snapshot that is available as a local file. If the file is temporary, it is deleted when this value is dropped.
-pub(super) struct DownloadedSnapshot {
-    pub(super) path: PathBuf,
+pub(in crate::cli) struct DownloadedSnapshot {
+    pub(in crate::cli) path: PathBuf,
     /// The path or URL to show in messages.
-    pub(super) shown: String,
+    pub(in crate::cli) shown: String,
     /// The manifest, if the snapshot was downloaded or replayed.
-    pub(super) manifest: Option<Manifest>,
+    pub(in crate::cli) manifest: Option<Manifest>,
     source: SnapshotSource,
     _dir: Option<ScratchDir>,
 }
@@ -100,7 +102,7 @@ struct FetchRequest<'a> {
 impl DownloadedSnapshot {
     /// Returns the result of reading this snapshot unchanged. If it shows that the snapshot is corrupt, records that
     /// first.
-    pub(super) fn record_if_corrupt<T>(&self, result: Result<T, impl Into<AppError>>) -> Result<T, AppError> {
+    pub(in crate::cli) fn record_if_corrupt<T>(&self, result: Result<T, impl Into<AppError>>) -> Result<T, AppError> {
         match result {
             Ok(value) => Ok(value),
             Err(failure) => block_on(self.source.checked(Err(failure.into())))?,
@@ -108,7 +110,7 @@ impl DownloadedSnapshot {
     }
 
     /// Opens the file, and records the snapshot as corrupt if that reveals damage.
-    pub(super) fn open(&self) -> Result<SnapshotFile, AppError> {
+    pub(in crate::cli) fn open(&self) -> Result<SnapshotFile, AppError> {
         self.record_if_corrupt(file::open(&self.path))
     }
 }
@@ -137,7 +139,7 @@ pub(in crate::cli) fn cli_overrides(given: &RawOptions) -> BTreeMap<String, Stri
 }
 
 /// Returns the S3 flags on the command line for a suggested command, each with a leading space. Keys are left out.
-pub(super) fn s3_flags(given: &RawOptions) -> String {
+pub(in crate::cli) fn s3_flags(given: &RawOptions) -> String {
     let is_repeated = |name: &str| {
         s3::is_ours(name)
             && ![ACCESS_KEY_OPTION, options::ETCD_S3_ONLY.name, options::ETCD_S3_RETENTION.name].contains(&name)
@@ -150,7 +152,7 @@ pub(super) fn s3_flags(given: &RawOptions) -> String {
 }
 
 /// Creates a temporary directory next to `near`, or in the system's temporary directory. An interrupt removes it.
-pub(super) fn temporary_dir(near: Option<&Path>) -> Result<PendingDir, AppError> {
+pub(in crate::cli) fn temporary_dir(near: Option<&Path>) -> Result<PendingDir, AppError> {
     let usual = || {
         let temporary = std::env::temp_dir();
         let _ = durable::sweep_named(&temporary, DOWNLOAD_DIR_LABEL);
@@ -176,7 +178,7 @@ impl SnapshotContext {
     /// Builds the context from the running server's settings, because its command line and environment may differ from
     /// this command's. Uses the configuration if no server is running. This command's own options take precedence in
     /// both cases.
-    pub(super) fn load(config: &Config, given: &RawOptions, dir: Option<PathBuf>) -> Result<Self, AppError> {
+    pub(in crate::cli) fn load(config: &Config, given: &RawOptions, dir: Option<PathBuf>) -> Result<Self, AppError> {
         let data = DataDir::new(&config.data_dir);
         let said = cli_overrides(given);
         let mut provider = None;
@@ -200,6 +202,8 @@ impl SnapshotContext {
         // If the server runs an embedded etcd, a drill can choose among all embedded versions.
         let is_embedded = |path: &PathBuf| path.starts_with(data.unpacked()) || path.starts_with("/proc/self");
         let etcd = etcd.filter(|path| !is_embedded(path) || quorate_etcd::embedded::versions().is_empty());
+        let is_archiving = running.as_ref().is_some_and(|status| status.archive.is_some());
+        let dir_flag = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
         let has_quorum = running.as_ref().is_some_and(|status| status.member.is_some());
         let (usual, node, configured) = if let Some(status) = running {
             let s3 = match block_on(server_settings(&data, &said))? {
@@ -234,16 +238,17 @@ impl SnapshotContext {
         };
         let mut config = config.clone();
         config.etcd.binary = config.etcd.binary.or(etcd);
-        Ok(Self { stores, config, has_key_of_environment, encryption, s3_flags: s3_flags(given) })
+        let store_flags = dir_flag + &s3_flags(given);
+        Ok(Self { stores, config, has_key_of_environment, encryption, store_flags, is_archiving })
     }
 
     /// Checks whether the S3 access key comes from this command's environment.
-    pub(super) fn has_key_from_environment(&self) -> bool {
+    pub(in crate::cli) fn has_key_from_environment(&self) -> bool {
         self.has_key_of_environment
     }
 
     /// Returns a locator that searches the selected stores for a snapshot, and prints notes about its choice.
-    pub(super) fn locator(&self, which: StoreSelection) -> SnapshotLocator {
+    pub(in crate::cli) fn locator(&self, which: StoreSelection) -> SnapshotLocator {
         let notify: fn(SearchNotice<'_>) = |notice| match notice {
             SearchNotice::Unseen(failure) => output::print_stderr(&format!(
                 "quorate: warning: cannot search object storage; using the snapshot on this node\n{}\n",
@@ -263,24 +268,24 @@ impl SnapshotContext {
     }
 
     /// Resolves an `s3://` URL to its store and snapshot name. Returns `None` if `named` is not such a URL.
-    pub(super) async fn resolve_s3_url(&self, named: &str) -> Result<Option<(S3Store, String)>, AppError> {
+    pub(in crate::cli) async fn resolve_s3_url(&self, named: &str) -> Result<Option<(S3Store, String)>, AppError> {
         self.stores.at(named).await
     }
 
     /// Finds a snapshot by name, path or `s3://` URL, and returns it as a local file. A snapshot in S3 is downloaded to
     /// a temporary directory next to `near`, or in the system's temporary directory. If `named` is an etcd data
     /// directory, it is exported to a temporary database file.
-    pub(super) fn fetch(&self, named: &str, near: Option<&Path>) -> Result<DownloadedSnapshot, AppError> {
+    pub(in crate::cli) fn fetch(&self, named: &str, near: Option<&Path>) -> Result<DownloadedSnapshot, AppError> {
         self.fetch_from(StoreSelection::default(), named, near)
     }
 
     /// Like `fetch`, but also prints where the data comes from, and any newer data that `latest` has passed over.
-    pub(super) fn fetch_for_restore(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
+    pub(in crate::cli) fn fetch_for_restore(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
         self.fetch_as(named, &FetchRequest { near: Some(near), is_restore: true, ..FetchRequest::default() })
     }
 
     /// Like `fetch`, but searches only the stores that `which` selects.
-    pub(super) fn fetch_from(
+    pub(in crate::cli) fn fetch_from(
         &self,
         which: StoreSelection,
         named: &str,
@@ -331,7 +336,7 @@ impl SnapshotContext {
     }
 
     /// Like `fetch_from`, but a moment also has the earlier versions of its keys if `needs_history` is true.
-    pub(super) fn fetch_with_history(
+    pub(in crate::cli) fn fetch_with_history(
         &self,
         which: StoreSelection,
         named: &str,
@@ -342,7 +347,7 @@ impl SnapshotContext {
     }
 
     /// Asks the running server, if there is one, to write its pending changes to the archive.
-    pub(super) async fn flush_archive(&self) -> ArchiveFreshness {
+    pub(in crate::cli) async fn flush_archive(&self) -> ArchiveFreshness {
         let target = ControlTarget::Local(self.stores.data.clone());
         let flushed = target.stream(endpoints::FLUSH_ARCHIVE, &(), 3 * FLUSH_TIMEOUT, |_, _, _| {});
         match flushed.await.ok().and_then(|response| response.is_current) {
@@ -381,14 +386,14 @@ impl SnapshotContext {
     }
 
     /// Checks whether the S3 settings and credentials come from a running server.
-    pub(super) fn uses_server_settings(&self) -> bool {
+    pub(in crate::cli) fn uses_server_settings(&self) -> bool {
         self.stores.provider.is_some()
     }
 }
 
 /// A subcommand or option that cannot be combined with `--etcd-server`.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RemoteUsageError {
+pub(in crate::cli) enum RemoteUsageError {
     #[error("--etcd-server only works with save, ls, delete, prune, hold and release")]
     Verb,
     #[error("--dir refers to a local directory, so it cannot be combined with --etcd-server")]
@@ -402,7 +407,7 @@ diagnostic!(RemoteUsageError => Usage("run this command directly on that server"
 /// An AWS credentials provider that gets credentials from the local server, and requests new credentials when they
 /// expire.
 #[derive(Clone, Debug)]
-pub(super) struct ServerCredentials {
+pub(in crate::cli) struct ServerCredentials {
     data: DataDir,
     /// The S3 options from the command line, by name.
     said: RedactedOptions,
@@ -424,7 +429,7 @@ impl std::fmt::Debug for RedactedOptions {
 struct NoCredentials(String);
 
 impl ServerCredentials {
-    pub(super) fn new(data: &DataDir, said: &BTreeMap<String, String>) -> Self {
+    pub(in crate::cli) fn new(data: &DataDir, said: &BTreeMap<String, String>) -> Self {
         Self { data: data.clone(), said: RedactedOptions(said.clone()) }
     }
 

@@ -79,7 +79,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
     }
     let own = match context.config.external {
         Some(_) => format!("quorate etcd-snapshot restore {path} --members-out ./restored"),
-        None => format!("quorate etcd snapshot-restore --name {path}"),
+        None => format!("quorate restore {path}"),
     };
     output::print_note(&format!(
         "The file is not encrypted. Restore it with the tool that manages your etcd:\n  \

@@ -2,11 +2,13 @@
 //! module determines the stores and credentials that the subcommands use.
 
 pub(super) mod all_nodes;
+pub(super) mod backup;
 pub(super) mod backups;
+mod backups_list;
 mod browse;
 mod changes;
 pub(super) mod context;
-mod copy_back;
+pub(super) mod copy_back;
 mod delete;
 mod export;
 mod item;
@@ -19,7 +21,7 @@ mod output_dir;
 mod prune;
 mod restore;
 mod restore_build;
-mod restore_members;
+pub(super) mod restore_members;
 mod retention_args;
 mod s3_check;
 mod save;
@@ -38,7 +40,7 @@ use quorate_config::{Config, RawOptions};
 use quorate_plan::check_row::CheckRow;
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
-use crate::cli::external_access::EtcdTarget;
+use crate::cli::external_access::{EtcdTarget, with_ignored_endpoints};
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::{ClientOptions, S3Options};
 use crate::cli::{interrupt, output, request};
@@ -46,6 +48,15 @@ use crate::cli::{interrupt, output, request};
 /// `quorate etcd-snapshot`.
 #[derive(Debug, clap::Args)]
 pub(super) struct EtcdSnapshotArgs {
+    #[command(flatten)]
+    stores: StoreOptions,
+    #[command(subcommand)]
+    verb: SnapshotVerb,
+}
+
+// The options that select the stores, the keys and the server. A doc comment here would replace the command's help.
+#[derive(Debug, clap::Args)]
+struct StoreOptions {
     /// Snapshot directory [default: the running server's etcd-snapshot-dir, or else the configured value]
     #[arg(long, alias = "etcd-snapshot-dir", value_name = "DIR", global = true, display_order = 100)]
     dir: Option<PathBuf>,
@@ -58,8 +69,6 @@ pub(super) struct EtcdSnapshotArgs {
     client: ClientOptions,
     #[command(flatten)]
     s3: S3Options,
-    #[command(subcommand)]
-    verb: SnapshotVerb,
 }
 
 #[derive(Debug, Subcommand)]
@@ -130,7 +139,7 @@ pub(super) fn s3_findings(config: &Config, given: &RawOptions) -> Result<Vec<Che
 }
 
 pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExitCode, AppError> {
-    let mut given = args.keys.merged_over(&args.client.merged_over(&args.s3.merged_over(given)));
+    let mut given = args.stores.keys.merged_over(&args.stores.client.merged_over(&args.stores.s3.merged_over(given)));
     if let SnapshotVerb::Save(save) = &args.verb {
         given = save.encryption.merged_over(&given);
     }
@@ -139,11 +148,11 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
         if matches!(args.verb, SnapshotVerb::Save(_)) { CommandAccess::Read } else { args.verb.command_access() };
     let config = load_config(&given, intent)?;
     interrupt::listen();
-    if args.quiet {
+    if args.stores.quiet {
         output::set_quiet();
     }
     // Resolve `--dir` against the command's working directory, not the server's.
-    let dir = args.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
+    let dir = args.stores.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
     let mut repeated = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
     if matches!(args.verb, SnapshotVerb::Save(_)) {
         repeated += &context::s3_flags(&given);
@@ -167,12 +176,12 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
         return done;
     }
     let context = || SnapshotContext::load(&config, &given, dir.clone());
-    let keys = &args.keys;
+    let keys = &args.stores.keys;
     match &args.verb {
         SnapshotVerb::Save(args) => {
             keys.refuse_for_server()?;
             let saved = save::run(&request::local_target(&config), &given, dir, args);
-            saved.map_err(|why| or_config_error(&given, why))
+            saved.map_err(|why| with_ignored_endpoints(&config, or_config_error(&given, why)))
         }
         SnapshotVerb::Ls(args) => ls::run(&context()?, args),
         SnapshotVerb::Keys(args) => self::keys::run(&context()?, args),
@@ -216,10 +225,10 @@ fn run_on_server(
             | SnapshotVerb::Release(_)
             | SnapshotVerb::Prune(_)
     );
-    if is_asked && args.dir.is_some() {
+    if is_asked && args.stores.dir.is_some() {
         return Some(Err(RemoteUsageError::Dir.into()));
     }
-    if is_asked && let Err(refusal) = args.keys.refuse_for_server() {
+    if is_asked && let Err(refusal) = args.stores.keys.refuse_for_server() {
         return Some(Err(refusal.into()));
     }
     match &args.verb {
@@ -229,7 +238,7 @@ fn run_on_server(
         SnapshotVerb::Hold(args) => Some(delete::hold_on_server(target, given, args, true)),
         SnapshotVerb::Release(args) => Some(delete::hold_on_server(target, given, args, false)),
         SnapshotVerb::Prune(args) => Some(prune::run_on_server(target, given, args)),
-        _ if args.client.has(&ETCD_SERVER) => Some(Err(RemoteUsageError::Verb.into())),
+        _ if args.stores.client.has(&ETCD_SERVER) => Some(Err(RemoteUsageError::Verb.into())),
         _ => None,
     }
 }

@@ -239,6 +239,9 @@ impl OneShotBackup<'_> {
         for item in pruned.items.iter().filter(|item| item.outcome() == PruneAction::Drop) {
             output::print_note(&format!("quorate: pruned {}\n", escape_control(&item.location)));
         }
+        for note in &pruned.notes {
+            output::print_note(&format!("quorate: warning: {}\n", escape_control(note)));
+        }
         pruned.failed.map_or(Ok(()), Err)
     }
 }

@@ -26,10 +26,8 @@ use crate::cli::output;
 /// higher revision, so that no member or client can continue with old data.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-To restore a running cluster instead:
-  quorate etcd snapshot-restore --name SNAPSHOT
-To restore a stopped server instead:
-  quorate server --cluster-reset --cluster-reset-restore-path=SNAPSHOT
+To restore this server or its cluster instead:
+  quorate restore SNAPSHOT
 
 Examples:
   quorate etcd-snapshot restore latest --members-out ./restored
@@ -91,6 +89,7 @@ impl RestoreDataDirArgs {
             skip_hash: self.skip_hash_check,
             allow_empty: self.allow_empty,
             keeps_leases: self.keep_leases,
+            prints_steps: true,
         })
     }
 
@@ -159,7 +158,9 @@ fn parse_membership(args: &RestoreDataDirArgs) -> Result<InitialMembership, Rest
 
 pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Result<AppExitCode, AppError> {
     let named = args.moment.name_or(args.snapshot.as_deref())?.unwrap_or_default();
-    let Some(out) = &args.data_dir_out else { return restore_members::run(context, args.for_all_members(&named)?) };
+    let Some(out) = &args.data_dir_out else {
+        return restore_members::run(context, args.for_all_members(&named)?).map(|_| AppExitCode::Done);
+    };
     let membership = parse_membership(args)?;
     let builder = DataDirBuilder::open(context, &named, out, args.skip_hash_check)?;
     let target = builder.target_version(args.target_version)?;
@@ -203,8 +204,7 @@ mod tests {
         cli.build();
         let restore = cli.find_subcommand_mut("etcd-snapshot").unwrap().find_subcommand_mut("restore").unwrap();
         for help in [restore.render_help().to_string(), restore.render_long_help().to_string()] {
-            assert!(help.contains("  quorate etcd snapshot-restore --name "), "{help}");
-            assert!(help.contains("  quorate server --cluster-reset --cluster-reset-restore-path="), "{help}");
+            assert!(help.contains("quorate restore"), "{help}");
         }
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use quorate_base::datadir::Datastore;
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
-use quorate_base::error::{AppError, AppExitCode, diagnostic, system_error};
+use quorate_base::error::{AppError, diagnostic, system_error};
 use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, random};
@@ -28,10 +28,11 @@ use crate::cli::output;
 const STEPS_FILE: &str = "STEPS.txt";
 
 /// A member's name and its peer URLs, as [`InitialMembership::new`] takes them.
-pub(super) type MemberUrls = (String, Vec<String>);
+pub(in crate::cli) type MemberUrls = (String, Vec<String>);
 
 /// The arguments of `restore --members-out`.
-pub(super) struct MembersRestore<'a> {
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
+pub(in crate::cli) struct MembersRestore<'a> {
     pub snapshot: &'a str,
     pub out: &'a Path,
     /// The members from `--initial-cluster`, if it was given.
@@ -41,6 +42,15 @@ pub(super) struct MembersRestore<'a> {
     pub skip_hash: bool,
     pub allow_empty: bool,
     pub keeps_leases: bool,
+    /// Whether to print the steps, in addition to writing them to a file.
+    pub prints_steps: bool,
+}
+
+/// The data directories that have been built.
+pub(in crate::cli) struct BuiltMembers {
+    pub members: Vec<String>,
+    pub keys: u64,
+    pub revision: i64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +92,7 @@ fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListErro
     }
 }
 
-pub(super) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -> Result<AppExitCode, AppError> {
+pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -> Result<BuiltMembers, AppError> {
     let builder = DataDirBuilder::open(context, args.snapshot, args.out, args.skip_hash)?;
     let (got, snapshot) = (&builder.source, &builder.snapshot);
     let manifest = got.manifest.clone().or_else(|| list::at(&got.path)?.manifest);
@@ -124,8 +134,8 @@ pub(super) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -> Result
     );
     durable::write_file(&draft.proc_path().join(STEPS_FILE), text.as_bytes(), PRIVATE_FILE_MODE)?;
     let entries: Vec<&str> = names.iter().map(String::as_str).chain([STEPS_FILE]).collect();
-    builder.publish(draft, &entries, &built, &text)?;
+    builder.publish(draft, &entries, &built, if args.prints_steps { &text } else { "" })?;
     let saved = escape_control(&out.join(STEPS_FILE).display().to_string());
     output::print_note(&format!("quorate: these steps are also in {saved}\n"));
-    Ok(AppExitCode::Done)
+    Ok(BuiltMembers { members: names, keys: built.inspection.keys, revision: built.inspection.revision })
 }

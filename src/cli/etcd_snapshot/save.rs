@@ -66,7 +66,7 @@ pub(super) struct SaveArgs {
     labels: Vec<(String, String)>,
     /// Wait if another snapshot is being taken, instead of failing
     #[arg(long)]
-    wait: bool,
+    pub(super) wait: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,

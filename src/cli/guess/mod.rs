@@ -8,6 +8,7 @@ mod rules;
 mod typed_line;
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
@@ -68,8 +69,8 @@ fn corrected(root: &Command, line: &TypedLine<'_>) -> Option<CommandTip> {
 /// Returns the hints for mistaken restores that are recognised by their flags, with the words that may name a snapshot.
 fn special_hints<'a>(line: &'a TypedLine<'_>) -> Option<(&'static [Hint], &'a [String])> {
     let hints = match line.path.join(" ").as_str() {
-        "" if line.has_flag("undo") && line.words.first().is_some_and(|word| word == "restore") => rules::UNDO,
         "etcd-snapshot restore" if !line.has_flag("data-dir-out") => rules::RESTORE_WITHOUT_DIRECTORY,
+        "restore" if line.flags.iter().any(is_name_flag) => rules::RESTORE,
         "server" if line.has_flag("restore") => rules::RESTORE,
         "server" if line.has_flag("cluster-reset") && !line.words.is_empty() => rules::RESET_WITH_SNAPSHOT,
         _ => return None,
@@ -109,7 +110,15 @@ fn filled_in(root: &Command, line: &TypedLine<'_>, hint: &Hint, name: Option<&st
     if hint.is_verbatim {
         return Some(CommandTip { advice: hint.advice, command: hint.command.to_owned(), omits_flags: false });
     }
-    let words = hint.command.split(' ').skip(1).filter_map(|word| with_name(word, name)).collect();
+    let mut words: Vec<String> = hint.command.split(' ').skip(1).filter_map(|word| with_name(word, name)).collect();
+    // etcdctl's `snapshot save` takes a path. Only a snapshot without a server can be saved to any directory.
+    let has_endpoints = line.has_flag("endpoints") || line.has_flag("endpoint");
+    if let Some(path) = name.map(Path::new).filter(|_| has_endpoints && hint.command.ends_with("save --name={}")) {
+        let dir = path.parent().and_then(Path::to_str).filter(|dir| !dir.is_empty()).unwrap_or(".");
+        words.retain(|word| flag_name(word) != "--name");
+        words.push(format!("--dir={dir}"));
+        words.extend(with_name("--name={}", path.file_stem().and_then(|stem| stem.to_str())));
+    }
     let uses_name = hint.command.contains('{');
     let flags: Vec<&TypedFlag> = line.flags.iter().filter(|flag| !(uses_name && is_name_flag(flag))).collect();
     assemble(root, line, hint.advice, words, &flags)
@@ -177,8 +186,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, help};
 
-    const RUNNING: &str = "quorate etcd snapshot-restore --name=latest";
-    const STOPPED: &str = "quorate server --cluster-reset --cluster-reset-restore-path=latest";
+    const RESTORE: &str = "quorate restore latest";
     const OTHER_ETCD: &str = "quorate etcd-snapshot restore latest --data-dir-out=NEW-DIR";
 
     /// Returns the tips for `line`, which must be invalid. `~` stands for a space inside an argument.
@@ -200,18 +208,11 @@ mod tests {
     #[test]
     fn guessed_commands_lead_to_the_real_commands() {
         assert_suggestions(&[
-            ("restore", &[RUNNING, STOPPED]),
-            ("restore latest", &[RUNNING, STOPPED]),
-            ("restore --name latest", &[RUNNING, STOPPED]),
-            ("restore --force latest", &[RUNNING, STOPPED]),
-            ("server --restore latest", &[RUNNING, STOPPED]),
-            ("server --cluster-reset latest", &[STOPPED]),
-            ("etcd snapshot-restore latest", &[RUNNING]),
-            ("etcd-snapshot restore latest", &[RUNNING, STOPPED, OTHER_ETCD]),
-            ("snapshot restore latest", &[RUNNING, STOPPED, OTHER_ETCD]),
-            ("help restore", &["quorate etcd snapshot-restore --help", "quorate server --help"]),
-            ("backup", &["quorate etcd-snapshot save", "quorate etcd snapshot-save"]),
-            ("backup list", &["quorate etcd-snapshot ls"]),
+            ("restore --name latest", &[RESTORE]),
+            ("server --restore latest", &[RESTORE]),
+            ("etcd-snapshot restore latest", &[RESTORE, OTHER_ETCD]),
+            ("snapshot restore latest", &[RESTORE, OTHER_ETCD]),
+            ("backup list", &["quorate backups"]),
             ("etcd-snapshot save mybackup", &["quorate etcd-snapshot save --name=mybackup"]),
             ("snapshot save /tmp/backup.db", &["quorate etcd-snapshot save"]),
             ("snapshots", &["quorate etcd-snapshot ls", "quorate etcd-snapshot save"]),
@@ -223,7 +224,7 @@ mod tests {
             ("cert check", &["quorate certificate check"]),
             ("certificate renew", &["quorate certificate check", "quorate certificate rotate --help"]),
             ("verify old", &["quorate etcd-snapshot verify old", "quorate etcd-snapshot verify --all"]),
-            ("rollback", &["quorate etcd snapshot-restore --undo --dry-run", "quorate server --undo-reset --dry-run"]),
+            ("rollback", &["quorate undelete PREFIX --dry-run", "quorate restore --undo --dry-run"]),
             ("get foo", &["quorate etcdctl get foo"]),
             (
                 "member add node4",
@@ -237,6 +238,10 @@ mod tests {
     #[test]
     fn flags_of_other_tools_are_translated() {
         assert_suggestions(&[
+            (
+                "etcd-snapshot save --endpoints https://a:2379 --cacert ca.crt /backup/etcd.db",
+                &["quorate etcd-snapshot save --endpoints=https://a:2379 --cacert=ca.crt --dir=/backup --name=etcd"],
+            ),
             ("status --json", &["quorate status --output=json"]),
             ("--json status", &["quorate status --output=json"]),
             ("member list -w json", &["quorate member list --output=json"]),
@@ -273,16 +278,11 @@ mod tests {
             ("etcd snapshot-restore $(id) --dry-run", &["quorate etcd snapshot-restore --dry-run --name='$(id)'"]),
             ("etcd snapshot-restore --name two words", &["quorate etcd snapshot-restore --name=NAME"]),
             ("up -c other.yml", &["systemctl reload quorate-server", "quorate server --config=other.yml"]),
-            (
-                "restore --s3 -c a.yaml old",
-                &[
-                    "quorate etcd snapshot-restore --s3 --config=a.yaml --name=old",
-                    "quorate server --etcd-s3 --config=a.yaml --cluster-reset --cluster-reset-restore-path=old",
-                ],
-            ),
+            ("server --restore old -c a.yaml", &["quorate restore --config=a.yaml old"]),
         ]);
         let root = help::arrange(Cli::command());
-        let omits_flags: Vec<bool> = tips_for(&root, "restore --yes").iter().map(|tip| tip.omits_flags).collect();
+        let omits_flags: Vec<bool> =
+            tips_for(&root, "snapshot restore latest --yes").iter().map(|tip| tip.omits_flags).collect();
         assert_eq!(omits_flags, [false, true]);
     }
 
@@ -295,10 +295,10 @@ mod tests {
             "server --on-event notify~hunter2 --dashboard true",
             "status --server https://a:9345 --token hunter2",
             "status --server https://me:hunter2@a:9345",
-            "restore --password hunter2",
-            "restore --secret-key hunter2",
-            "restore https://bucket/name?signature=hunter2",
-            "restore K10abc::server:hunter2",
+            "snapshot restore --password hunter2",
+            "snapshot restore --secret-key hunter2",
+            "snapshot restore https://bucket/name?signature=hunter2",
+            "snapshot restore K10abc::server:hunter2",
             "etcd-snapshot save --s3-secret-key= hunter2",
             "put key hunter2",
             "ctl put key hunter2",

@@ -32,9 +32,12 @@ pub(super) struct GuessRule {
     pub(super) hints: &'static [Hint],
 }
 
+const RESTORE_NAMED: Hint = hint("to restore a backup", "quorate restore {@latest}");
 const RESTORE_RUNNING: Hint = hint("to restore a running cluster", "quorate etcd snapshot-restore --name={latest}");
 const RESTORE_STOPPED: Hint =
     hint("to restore a stopped server", "quorate server --cluster-reset --cluster-reset-restore-path={latest}");
+const BACKUP: Hint = hint("to take a snapshot", "quorate backup --name={}");
+const LIST_BACKUPS: Hint = hint("to show what can be restored", "quorate backups");
 const SAVE: Hint = hint("to save a snapshot on this server", "quorate etcd-snapshot save --name={}");
 const SAVE_ALL: Hint = hint("to save a snapshot on every server", "quorate etcd snapshot-save --name={}");
 const LIST_SNAPSHOTS: Hint = hint("to list the snapshots", "quorate etcd-snapshot ls");
@@ -48,21 +51,20 @@ const RELOAD: Hint = verbatim("to apply changes to the configuration", "systemct
 const SHOW_TOKEN: Hint = hint("to print the token that servers use to join", "quorate token show");
 const CHECK_UPGRADE: Hint = hint("to check that etcd can be upgraded", "quorate upgrade-check --to={}");
 
-pub(super) const RESTORE: &[Hint] = &[RESTORE_RUNNING, RESTORE_STOPPED];
+pub(super) const RESTORE: &[Hint] = &[RESTORE_NAMED];
 /// For `quorate server --cluster-reset NAME`.
 pub(super) const RESET_WITH_SNAPSHOT: &[Hint] = &[RESTORE_STOPPED];
 /// For `quorate etcd-snapshot restore` without `--data-dir-out`.
 pub(super) const RESTORE_WITHOUT_DIRECTORY: &[Hint] = &[
-    RESTORE_RUNNING,
-    RESTORE_STOPPED,
+    RESTORE_NAMED,
     hint(
         "to build a data directory for an etcd that quorate does not manage",
         "quorate etcd-snapshot restore {latest} --data-dir-out=NEW-DIR",
     ),
 ];
-pub(super) const UNDO: &[Hint] = &[
-    hint("to preview undoing the restore of a running cluster", "quorate etcd snapshot-restore --undo --dry-run"),
-    hint("to preview undoing a reset or restore on a stopped server", "quorate server --undo-reset --dry-run"),
+const UNDO: &[Hint] = &[
+    hint("to preview bringing back deleted keys", "quorate undelete {PREFIX} --dry-run"),
+    hint("to preview undoing the last restore or reset", "quorate restore --undo --dry-run"),
 ];
 
 pub(super) const RULES: &[GuessRule] = &[
@@ -113,8 +115,9 @@ pub(super) const RULES: &[GuessRule] = &[
     },
     GuessRule { phrases: &["ls", "list"], hints: &[LIST_SNAPSHOTS, LIST_MEMBERS] },
     // Snapshots.
+    GuessRule { phrases: &["backup ls", "backup list"], hints: &[LIST_BACKUPS] },
     GuessRule { phrases: &["etcd-snapshot"], hints: &[LIST_SNAPSHOTS, SAVE] },
-    GuessRule { phrases: &["backup", "backup create", "backup save", "backup now", "save"], hints: &[SAVE, SAVE_ALL] },
+    GuessRule { phrases: &["backup", "backup create", "backup save", "backup now", "save"], hints: &[BACKUP] },
     GuessRule {
         phrases: &["etcd-snapshot save", "etcd-snapshot create", "etcd-snapshot take", "etcd-snapshot backup"],
         hints: &[SAVE],
@@ -130,10 +133,7 @@ pub(super) const RULES: &[GuessRule] = &[
         ],
         hints: &[SAVE_ALL],
     },
-    GuessRule {
-        phrases: &["backup ls", "backup list", "etcd snapshot ls", "etcd snapshot list", "etcd snapshot-list"],
-        hints: &[LIST_SNAPSHOTS],
-    },
+    GuessRule { phrases: &["etcd snapshot ls", "etcd snapshot list", "etcd snapshot-list"], hints: &[LIST_SNAPSHOTS] },
     GuessRule {
         phrases: &["verify", "etcd-snapshot check"],
         hints: &[hint("to verify one snapshot", "quorate etcd-snapshot verify {latest}"), VERIFY_ALL],
@@ -151,7 +151,8 @@ pub(super) const RULES: &[GuessRule] = &[
         hints: &[hint("to see how to delete snapshots", "quorate etcd-snapshot delete --help")],
     },
     // Recovery.
-    GuessRule { phrases: &["restore", "recover", "backup restore", "server restore"], hints: RESTORE },
+    GuessRule { phrases: &["backup restore", "server restore"], hints: RESTORE },
+    GuessRule { phrases: &["recover"], hints: &[hint("to preview a recovery", "quorate restore --dry-run")] },
     GuessRule {
         phrases: &[
             "etcd snapshot-restore",

@@ -54,6 +54,7 @@ const SENSITIVE_ARGUMENTS: &[&str] = &[
     "on-event",
     "etcd-snapshot-on-failure",
     "client-certificates",
+    "password",
 ];
 
 /// A flag as the user typed it.
@@ -99,6 +100,9 @@ impl TypedFlag {
         }
         // etcdctl's endpoints are client URLs, so their value would not work for `--etcd-server`.
         if matches!(self.name.as_str(), "endpoint" | "endpoints") {
+            if find_flag(command, "endpoints").is_some() {
+                return self.value.as_ref().map(|urls| format!("--endpoints={urls}"));
+            }
             let remote = find_flag(command, "etcd-server").filter(|argument| !argument.is_hide_set());
             return remote.map(|_| "--etcd-server=https://HOST:9345".to_owned());
         }
@@ -108,6 +112,7 @@ impl TypedFlag {
         match &self.value {
             Some(_) if !argument.get_action().takes_values() => None,
             Some(_) if is_sensitive(argument) => Some(format!("--{long}={HIDDEN}")),
+            Some(login) if long == "user" && login.contains(':') => Some(format!("--{long}={HIDDEN}")),
             Some(value) => Some(format!("--{long}={value}")),
             None if argument.get_num_args().is_some_and(|range| range.min_values() > 0) => None,
             None => Some(format!("--{long}")),
@@ -209,7 +214,9 @@ fn is_sensitive(argument: &Arg) -> bool {
 /// Returns [`HIDDEN`] for a word that looks like a token, a URL with a password or a presigned URL, or that contains
 /// control characters. Any other word is returned unchanged.
 fn masked(word: &str) -> String {
-    let is_unsafe =
-        word.starts_with("K10") || (word.contains(':') && word.contains(['@', '?'])) || word.chars().any(is_control);
+    let is_unsafe = word.starts_with("K10")
+        || quorate_base::secret::is_secret_instead_of_file("", word)
+        || (word.contains(':') && word.contains(['@', '?']))
+        || word.chars().any(is_control);
     if is_unsafe { HIDDEN.to_owned() } else { word.to_owned() }
 }

@@ -74,7 +74,7 @@ fn founders_that_lost_their_disks_refuse_to_start_empty() {
     cluster.nodes_mut().iter_mut().for_each(lose_disk);
 
     for refused in cluster.all(Node::run_server) {
-        refused.fails(ErrorCode::SnapshotsExist, &["restore-path=@latest", "--new-cluster"]);
+        refused.fails(ErrorCode::SnapshotsExist, &[" @latest", "--new-cluster"]);
     }
     restore(&cluster[1], "@latest").succeeds();
     cluster.start_ready();
@@ -112,13 +112,12 @@ fn members_that_all_lost_their_data_are_told_how_to_restore() {
     cluster.stop();
     for node in cluster.nodes_mut() {
         delete_dir(node.server_dir().join("db"));
-        assert!(node.quorate(&["doctor"]).out.contains("restore-path=@latest"));
+        let checked = node.quorate(&["doctor"]).out;
+        assert!(checked.contains("quorate restore"), "{checked}");
         node.start();
     }
-    cluster[0].wait_event("join-waiting", &["restore-path=@latest", "systemctl stop"]);
-    cluster[0].stop();
-    restore(&cluster[0], "@latest").succeeds();
-    cluster[0].start();
+    cluster[0].wait_event("join-waiting", &["quorate restore"]);
+    cluster[0].quorate(&["restore", "--yes"]).succeeds();
     cluster.nodes_mut().iter_mut().for_each(|node| node.wait_ready());
     assert_eq!(cluster.all(|node| live_value(node, "key")), ["precious"; 3]);
 
@@ -131,7 +130,10 @@ fn members_that_all_lost_their_data_are_told_how_to_restore() {
         node.args.push(format!("--token={}", token.trim()));
         node.start();
     }
-    cluster[0].wait_event("founders-waiting", &["no data either", "restore-path=@latest", "systemctl stop"]);
+    cluster[0].wait_event("founders-waiting", &["no data either", "quorate restore"]);
+    cluster[0].quorate(&["restore", "--yes"]).succeeds();
+    cluster.nodes_mut().iter_mut().for_each(|node| node.wait_ready());
+    assert_eq!(cluster.all(|node| live_value(node, "key")), ["precious"; 3]);
     cluster.stop();
 }
 
@@ -154,7 +156,7 @@ fn a_reset_of_a_stale_server_reports_the_newer_backups() {
     let newest = histories(&cluster[2])[0]["newest"]["name"].as_str().unwrap().to_owned();
 
     let planned = cluster[2].run_server_with(&["--cluster-reset", "--dry-run"]);
-    assert!(planned.succeeds().contains(&format!("restore-path={newest}")), "{planned:#?}");
+    assert!(planned.succeeds().contains(&format!(" {newest}")), "{planned:#?}");
     let reset = cluster[2].run_server_with(&["--cluster-reset"]);
     reset.succeeds();
     assert!(reset.err.contains(&newest), "{reset:#?}");
@@ -191,7 +193,7 @@ fn the_advice_after_data_loss_names_the_newest_data() {
     put(&node, "key", "only archived");
     node.stop();
     delete_dir(node.etcd_dir());
-    node.run_server().fails(ErrorCode::DataLost, &["restore-path=@latest"]);
+    node.run_server().fails(ErrorCode::DataLost, &[" @latest"]);
     restore(&node, "latest").fails(ErrorCode::SnapshotNotFound, &["@latest"]);
     restore(&node, "@latest").succeeds();
     node.start_ready();
@@ -203,8 +205,8 @@ fn the_advice_after_data_loss_names_the_newest_data() {
     let current = timeline(&node);
     node.stop();
     delete_dir(node.etcd_dir());
-    node.run_server().fails(ErrorCode::DataLost, &["restore-path=@latest"]);
-    assert!(node.quorate(&["doctor"]).out.contains("restore-path=@latest"));
+    node.run_server().fails(ErrorCode::DataLost, &[" @latest"]);
+    assert!(node.quorate(&["doctor"]).out.contains(" @latest"));
     let planned = node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest", "--dry-run"]);
     let plan = planned.succeeds().split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(plan.contains("1 revision after") && plan.contains("@latest") && plan.contains(&current), "{plan}");

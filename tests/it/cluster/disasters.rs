@@ -51,6 +51,9 @@ pub fn run(cluster: &mut Cluster, commands: &[(usize, &str)]) {
             ["systemctl", "start", "quorate-server"] => node.start(),
             ["systemctl", "stop", "quorate-server"] => node.stop(),
             ["quorate", "server", args @ ..] => drop(node.run_server_with(args).succeeds()),
+            ["quorate", args @ ..] if args[0] == "restore" => {
+                crate::recovery::restore(node, &args[1..]).succeeds();
+            }
             ["quorate", args @ ..] => {
                 if node.is_started() {
                     node.wait_ready();

@@ -42,8 +42,10 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
     // First the others and the network, then the reset.
     let (before, line) = next.split_once("permanently lost: ").unwrap();
     assert!(before.contains("on node2: systemctl status quorate-server") && before.contains("network"), "{next}");
-    assert!(line.starts_with("systemctl stop quorate-server && quorate server "), "{line}");
-    cluster[0].follow(ErrorCode::NoQuorum, "--cluster-reset");
+    assert!(line.starts_with("quorate restore"), "{line}");
+    // Without a terminal, the command shows its plan and names the flags that confirm it.
+    cluster[0].type_hint(line)[0].fails(ErrorCode::Usage, &["--yes --exclude node2 --exclude node3"]);
+    cluster[0].type_hint(&format!("{line} --yes --exclude node2 --exclude node3"))[0].succeeds();
     assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster[1].start();
     eventually("the first server to join", || {

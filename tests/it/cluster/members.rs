@@ -269,7 +269,7 @@ fn members_are_listed_with_their_roles_and_what_may_fail() {
     // Of two, one that is gone takes the quorum with it.
     others[0].kill();
     eventually("the quorum to be lost", || (list(&node)["size"]["has_quorum"] == false).then_some(()));
-    node.quorate(&["member", "remove", "second"]).fails(ErrorCode::QuorumLost, &["--cluster-reset"]);
+    node.quorate(&["member", "remove", "second"]).fails(ErrorCode::QuorumLost, &["quorate restore"]);
     node.signal(Signal::SIGTERM);
     assert_eq!(node.wait_end().code(), Some(0));
 }

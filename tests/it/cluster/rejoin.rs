@@ -286,11 +286,9 @@ fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
     delete_dir(cluster[1].server_dir().join("db"));
     cluster[0].start();
     cluster[1].start();
-    let line = cluster[1].wait_event("join-waiting", &["--cluster-reset"]);
+    let line = cluster[1].wait_event("join-waiting", &["quorate restore"]);
     assert!(line.contains("next="), "{line}");
-    cluster[0].stop();
-    cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
-    cluster[0].start_ready();
+    cluster[0].quorate(&["restore", "--yes", "--exclude=node2"]).succeeds();
     cluster[1].wait_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
     assert_eq!(get(&cluster[1], "a"), "1");
@@ -314,7 +312,7 @@ fn a_server_is_not_reset_while_the_others_have_a_quorum() {
     let restore = format!("--cluster-reset-restore-path={}", snapshot.display());
     for more in [&[][..], &["--dry-run"]] {
         let ran = cluster[0].run_server_with(&[&["--cluster-reset", &restore], more].concat());
-        ran.fails(ErrorCode::ClusterHasQuorum, &["snapshot-restore"]);
+        ran.fails(ErrorCode::ClusterHasQuorum, &["quorate restore"]);
     }
     let is_data = |(_, path): &&(std::time::SystemTime, std::path::PathBuf)| path.starts_with(cluster[0].etcd_dir());
     assert_eq!(
@@ -578,10 +576,8 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
         let found = status["problems"].as_array()?.iter().find(|found| found["code"] == "no-quorum")?;
         found["message"].as_str()?.contains("have not started etcd").then(|| found["next"].to_string())
     });
-    assert!(next.contains("--cluster-reset"), "{next}");
-    cluster[0].stop();
-    cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
-    cluster[0].start_ready();
+    assert!(next.contains("quorate restore"), "{next}");
+    cluster[0].quorate(&["restore", "--yes", "--exclude=node2,node3"]).succeeds();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     for node in cluster.nodes() {
         let keys = node.etcdctl(&["get", "--prefix", "", "--keys-only"]);
@@ -603,7 +599,7 @@ fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
     cluster[1].stop();
     cluster[0].stop();
     cluster[1].start();
-    cluster[1].hint(ErrorCode::NoQuorum, "--cluster-reset");
+    cluster[1].hint(ErrorCode::NoQuorum, "quorate restore");
     assert!(cluster[1].status_json()["snapshots"].to_string().contains("known-node2-"));
     let mut filler = fs::File::create(disk.path.join("filler")).unwrap();
     std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();

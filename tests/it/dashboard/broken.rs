@@ -89,9 +89,7 @@ fn restore_works_with_a_server_down_and_without_quorum() {
     assert_eq!(servers.matches("unreachable").count(), 2, "{servers}");
     browser.wait("#cluster", &id);
     let commands = browser.script("return [...document.querySelectorAll('.command code')].map((it) => it.textContent)");
-    let is_reset = |command: &str| {
-        command.starts_with("systemctl stop") && command.ends_with("--cluster-reset && systemctl start quorate-server")
-    };
+    let is_reset = |command: &str| command.starts_with("quorate restore");
     assert!(commands.as_array().unwrap().iter().any(|command| is_reset(command.as_str().unwrap())), "{commands}");
     browser.click(".command .copy");
     browser.wait(".command .copy", "Copied");

@@ -179,7 +179,7 @@ fn a_damaged_database_is_said_and_a_snapshot_brings_it_back() {
             matches!(refused.error_code(), Some(ErrorCode::DatabaseDamaged | ErrorCode::DatastoreUnfit)),
             "{refused:?}"
         );
-        assert!(refused.err.contains("--cluster-reset-restore-path"), "{refused:?}");
+        assert!(refused.err.contains("quorate restore"), "{refused:?}");
     }
     restore(&node, "latest");
     node.start_ready();

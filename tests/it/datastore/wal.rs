@@ -11,7 +11,7 @@ use quorate_base::error::ErrorCode;
 use super::{member, migrate, node, restore, save};
 use crate::kit::{self, Node, TOKEN, Timed};
 
-const WAYS_OUT: [&str; 2] = ["--cluster-reset-restore-path=@latest", " --cluster-reset. "];
+const WAYS_OUT: [&str; 2] = [" @latest", " --cluster-reset. "];
 
 /// Kills the launcher and its child at once.
 pub fn crash(node: &mut Node) {

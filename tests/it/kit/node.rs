@@ -275,8 +275,13 @@ impl Node {
 
     /// Returns a `quorate datastore migrate` command with `args` and with the options and variables of the server.
     pub fn migrate_command(&self, args: &[&str]) -> Command {
+        self.with_server_flags(&[&["datastore", "migrate"], args].concat())
+    }
+
+    /// Returns a command with the server's flags and environment.
+    pub fn with_server_flags(&self, args: &[&str]) -> Command {
         let mut command = self.bare_command();
-        command.args(["datastore", "migrate"]).args(args).args(self.server_command().get_args().skip(1));
+        command.args(args).args(self.server_command().get_args().skip(1));
         command.envs(self.environment());
         command
     }

@@ -19,11 +19,9 @@ fn guesses_print_the_intended_command_and_run_nothing() {
     let data_dir = dir.path().join("data");
     let flag = format!("--data-dir={}", data_dir.display());
     for (line, expected) in [
-        ("restore latest", format!("quorate etcd snapshot-restore {flag} --name=latest\n")),
-        ("restore", format!("quorate server {flag} --cluster-reset --cluster-reset-restore-path=latest\n")),
-        ("etcd-snapshot restore latest", format!("quorate etcd snapshot-restore {flag} --name=latest\n")),
+        ("etcd-snapshot restore latest", format!("quorate restore {flag} latest\n")),
         ("etcd snapshot-restore latest", format!("quorate etcd snapshot-restore {flag} --name=latest\n")),
-        ("backup", format!("quorate etcd-snapshot save {flag}\n")),
+        ("backup list", format!("quorate backups {flag}\n")),
         ("etcd-snapshot save mybackup", format!("quorate etcd-snapshot save {flag} --name=mybackup\n")),
         ("snapshots", format!("quorate etcd-snapshot ls {flag}\n")),
         ("start", format!("quorate server {flag}\n")),
@@ -46,16 +44,16 @@ fn guesses_print_the_intended_command_and_run_nothing() {
 #[test]
 fn json_error_has_the_tip_as_its_next_step() {
     let _timed = Timed::start();
-    let ran = run("backup -o json");
+    let ran = run("save -o json");
     ran.fails(ErrorCode::Usage, &[]);
     let error: serde_json::Value = serde_json::from_str(&ran.err).unwrap();
-    assert!(error["next"].as_str().unwrap().contains(": quorate etcd-snapshot save --output=json"), "{error}");
+    assert!(error["next"].as_str().unwrap().contains(": quorate backup --output=json"), "{error}");
 }
 
 #[test]
 fn help_pages_show_only_what_applies() {
     let _timed = Timed::start();
-    assert!(run("-h").succeeds().contains("quorate etcd snapshot-restore --name"));
+    assert!(run("-h").succeeds().contains("quorate restore --to"));
     let short = run("server -h");
     assert!(short.succeeds().lines().count() < 60 && short.out.contains("quorate server --help"), "{}", short.out);
     for line in ["server --help", "help server"] {

@@ -114,9 +114,11 @@ fn what_fills_the_disk_of_the_data_is_found() {
 fn the_disk_of_the_snapshots_is_made_usable_again() {
     let _timed = Timed::start();
     let node = node();
-    let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=260m,mode=700") else { return };
+    let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=262m,mode=700") else { return };
     let mut node = node.config(&format!("etcd-snapshot-dir: {}\n", disk.path.display()));
     node.start_ready();
+    // The disk is low with two snapshots of about 4 MiB, so the base must be taken before the writes.
+    node.wait_event("archive-base-saved", &[]);
     assert!(write_history(&node, "a", 30));
     disk.remount("ro");
     for _ in 0..3 {
@@ -252,5 +254,5 @@ fn online_restore_without_a_server_names_the_offline_restore() {
     node.quorate(&["etcd-snapshot", "save", "--name", "saved"]).succeeds();
     node.stop();
     let ran = node.quorate(&["etcd", "snapshot-restore", "--yes", "--name", "saved"]);
-    ran.fails(ErrorCode::NotRunning, &["--cluster-reset --cluster-reset-restore-path=saved", "my data"]);
+    ran.fails(ErrorCode::NotRunning, &["quorate restore", " saved", "my data"]);
 }

@@ -6,7 +6,7 @@ use crate::kit::{Etcd, Node, Timed, etcds_on};
 
 /// Every task that `launcher::assemble` starts, except for the three that most servers do not have: `reaper`,
 /// `copy-progress` and `relay`.
-const TASKS: [&str; 27] = [
+const TASKS: [&str; 28] = [
     "supervisor",
     "control",
     "schedule",
@@ -16,6 +16,7 @@ const TASKS: [&str; 27] = [
     "archive",
     "after-rotation",
     "after-upgrade",
+    "after-restore",
     "timelines",
     "maintenance",
     "bootstrap",

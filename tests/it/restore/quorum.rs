@@ -83,7 +83,7 @@ fn members_that_are_alive_do_not_notice_the_reset_of_another() {
 fn a_reset_of_a_server_that_runs_or_has_no_data_is_refused() {
     let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
-    node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::NoEtcdData, &["--cluster-reset-restore-path=PATH"]);
+    node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::NoEtcdData, &["quorate restore", " PATH"]);
     node.start_ready();
     node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::DataDirInUse, &["systemctl stop quorate-server"]);
     node.etcdctl(&["put", "a", "1"]);

@@ -181,7 +181,7 @@ fn a_restore_over_lost_data_promises_nothing_that_it_does_not_have() {
     node.stop();
     delete_dir(node.etcd_dir().join("member"));
     // A start, a reset, and a start after the record of the cluster is gone, too: each names the same command.
-    let command = format!("--cluster-reset --cluster-reset-restore-path={name}");
+    let command = format!(" {name}");
     node.run_server().fails(ErrorCode::DataLost, &[revision.as_str(), &command, "--new-cluster"]);
     node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::NoEtcdData, &[revision.as_str(), &command]);
     std::fs::remove_file(node.server_dir().join("cluster.json")).unwrap();

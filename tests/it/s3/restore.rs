@@ -219,10 +219,7 @@ fn a_server_without_data_refuses_to_start_if_the_bucket_has_its_snapshots() {
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     delete_dir(&node.data_dir);
-    node.run_server().fails(
-        ErrorCode::SnapshotsExist,
-        &[&format!("--cluster-reset-restore-path={name}"), "s3://backups/prod/", "--new-cluster"],
-    );
+    node.run_server().fails(ErrorCode::SnapshotsExist, &[&format!(" {name}"), "s3://backups/prod/", "--new-cluster"]);
     // Snapshots of another server in the same bucket are no obstacle.
     let mut other = Node::new(&Etcd::usual()).config(&store.config()).arg("--node-name=other");
     other.start_ready();

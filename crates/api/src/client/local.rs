@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::client::download::{FileResponse, FileStream};
 use crate::client::error::RemoteError;
 use crate::client::exchange::{HttpResponse, MAX_RESPONSE_BYTES, RequestHead};
-use crate::client::socket::connect_short;
+use crate::client::socket::{LocalSocket, connect_short};
 use crate::client::{download, exchange};
 use crate::endpoint::Post;
 
@@ -91,7 +91,7 @@ impl ControlError {
 /// Sends `GET path` to the launcher that runs on `data`, and returns the body if the status is 200.
 pub(super) async fn get(data: &DataDir, path: &str, timeout: Duration) -> Result<Bytes, ControlError> {
     let root = data.root().to_path_buf();
-    let stream = connect(data).await?;
+    let stream = connect(data, path).await?;
     let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
     let HttpResponse { status, body } = request(stream, path, timeout).await.map_err(no_answer)?;
     if status == StatusCode::OK { Ok(body) } else { Err(error_from_response(status, &body)) }
@@ -123,7 +123,7 @@ pub(super) async fn post(
 ) -> Result<(), ControlError> {
     let root = data.root().to_path_buf();
     let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
-    let (mut sender, connection) = http_handshake(connect(data).await?).await.map_err(no_answer)?;
+    let (mut sender, connection) = http_handshake(connect(data, path).await?).await.map_err(no_answer)?;
     let driven = tokio::spawn(connection);
     let exchanged =
         exchange::request_lines(&mut sender, RequestHead::post("localhost", path), body, stall, &mut line).await;
@@ -155,7 +155,7 @@ pub async fn call<R: Serialize, T: DeserializeOwned>(
 pub(super) async fn file(data: &DataDir, path: &str, body: Vec<u8>) -> Result<FileStream, ControlError> {
     let root = data.root().to_path_buf();
     let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
-    let (mut sender, connection) = http_handshake(connect(data).await?).await.map_err(no_answer)?;
+    let (mut sender, connection) = http_handshake(connect(data, path).await?).await.map_err(no_answer)?;
     tokio::spawn(connection);
     let asked =
         exchange::send(&mut sender, RequestHead::post("localhost", path), body, download::RESPONSE_TIMEOUT).await;
@@ -174,9 +174,9 @@ where
     http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)
 }
 
-async fn connect(data: &DataDir) -> Result<tokio::net::UnixStream, ControlError> {
+async fn connect(data: &DataDir, path: &str) -> Result<tokio::net::UnixStream, ControlError> {
     let root = data.root().to_path_buf();
-    connect_short(&data.server()).await.map_err(|error| match error.kind() {
+    connect_short(&data.server(), LocalSocket::serving(path)).await.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ControlError::NotRunning(root),
         io::ErrorKind::PermissionDenied => ControlError::NotAllowed(root),
         _ => ControlError::NoAnswer { path: root, source: error },

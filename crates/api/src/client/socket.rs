@@ -32,14 +32,47 @@ diagnostic! { SocketError {
     Self::Bind { .. } => ListenFailed,
 }}
 
-fn proc_fd_socket_path(dir: &File) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(DataDir::SOCKET_NAME)
+/// The Unix sockets of a server, which are both in its `server` directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalSocket {
+    /// Serves the control API, while the server is supervising etcd.
+    Control,
+    /// Serves the `/v1/recovery` routes, even while the server is waiting to start.
+    Recovery,
+}
+
+impl LocalSocket {
+    /// Returns the socket that serves the route with this path.
+    pub(super) fn serving(path: &str) -> Self {
+        if path.starts_with(crate::endpoints::RECOVER.path) { Self::Recovery } else { Self::Control }
+    }
+
+    const fn file_name(self) -> &'static str {
+        match self {
+            Self::Control => DataDir::SOCKET_NAME,
+            Self::Recovery => "recovery.sock",
+        }
+    }
+
+    #[must_use]
+    pub fn path(self, data: &DataDir) -> PathBuf {
+        data.server().join(self.file_name())
+    }
+
+    fn short_path(self, dir: &File) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(self.file_name())
+    }
 }
 
 /// Binds the control socket with mode 0600. The caller must hold the lock on the data directory, so any existing socket
 /// of this user is stale and is removed.
 pub fn bind(data: &DataDir) -> Result<UnixListener, SocketError> {
-    let path = data.socket();
+    bind_socket(data, LocalSocket::Control)
+}
+
+/// Like [`bind`], for either socket.
+pub fn bind_socket(data: &DataDir, socket: LocalSocket) -> Result<UnixListener, SocketError> {
+    let path = socket.path(data);
     let failed = |source| SocketError::Bind { path: path.clone(), source };
     match fs::symlink_metadata(&path) {
         Ok(found) if found.file_type().is_socket() && found.uid() == nix::unistd::geteuid().as_raw() => {
@@ -52,15 +85,15 @@ pub fn bind(data: &DataDir) -> Result<UnixListener, SocketError> {
     let dir = File::open(data.server()).map_err(failed)?;
     // Set the umask first, so that there is no moment at which another user could connect.
     let before = umask(Mode::from_bits_truncate(0o177));
-    let listener = UnixListener::bind(proc_fd_socket_path(&dir));
+    let listener = UnixListener::bind(socket.short_path(&dir));
     umask(before);
     let listener = listener.map_err(failed)?;
     durable::set_mode(&path, PRIVATE_FILE_MODE).map_err(|error| failed(error.source))?;
     Ok(listener)
 }
 
-/// Connects to the control socket in `server_dir`.
-pub(super) async fn connect_short(server_dir: &Path) -> io::Result<UnixStream> {
+/// Connects to `socket` in `server_dir`.
+pub(super) async fn connect_short(server_dir: &Path, socket: LocalSocket) -> io::Result<UnixStream> {
     let dir = File::open(server_dir)?;
-    UnixStream::connect(proc_fd_socket_path(&dir)).await
+    UnixStream::connect(socket.short_path(&dir)).await
 }

@@ -93,6 +93,12 @@ impl DataDir {
         self.server().join(Self::SOCKET_NAME)
     }
 
+    /// Returns `server/snapshot-due`, which makes the next start take and upload a snapshot.
+    #[must_use]
+    pub fn snapshot_due(&self) -> PathBuf {
+        self.server().join("snapshot-due")
+    }
+
     /// The file name of [`Self::socket`].
     pub const SOCKET_NAME: &str = "quorate.sock";
 

@@ -25,6 +25,8 @@ pub enum EtcdUrlError {
     Scheme,
     #[error("must not contain a user or password; set them separately")]
     Login,
+    #[error("must have an IPv6 address in brackets, such as https://[::1]:2379")]
+    Brackets,
     #[error("must list at most {MAX_URLS} URLs")]
     TooMany,
 }
@@ -32,7 +34,7 @@ pub enum EtcdUrlError {
 impl EtcdUrl {
     /// Parses one URL. If it has no scheme, it uses TLS if `is_tls_default` is set.
     pub fn parse(text: &str, is_tls_default: bool) -> Result<Self, EtcdUrlError> {
-        let text = text.trim().to_ascii_lowercase();
+        let text = text.trim().trim_matches(['"', '\'']).to_ascii_lowercase();
         let (is_tls, address) = match text.split_once("://") {
             Some(("https", address)) => (true, address),
             Some(("http", address)) => (false, address),
@@ -43,6 +45,9 @@ impl EtcdUrl {
             return Err(EtcdUrlError::Login);
         }
         let address = address.strip_suffix('/').unwrap_or(address);
+        if address.contains("::") && !address.contains('[') || address.parse::<Ipv6Addr>().is_ok() {
+            return Err(EtcdUrlError::Brackets);
+        }
         let (host, port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
             Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or(EtcdUrlError::Form)?),
             None => (address, DEFAULT_PORT),
@@ -102,7 +107,8 @@ mod tests {
             ("https://a:1, HTTP://B:2/ ,\r\n", Ok("https://a:1 http://b:2")),
             ("10.0.0.1:2379,10.0.0.1", Ok("https://10.0.0.1:2379")),
             ("[::1]:12379,http://[::1]", Ok("https://[::1]:12379 http://[::1]:2379")),
-            ("::1", Err(EtcdUrlError::Form)),
+            ("::1", Err(EtcdUrlError::Brackets)),
+            ("\"https://a:1\"", Ok("https://a:1")),
             ("https://a:2379/v3", Err(EtcdUrlError::Form)),
             ("https://a:1 https://b:2", Err(EtcdUrlError::Form)),
             (" , ", Err(EtcdUrlError::Form)),

@@ -87,7 +87,8 @@ impl DirHandle {
     /// Fails if the path cannot be opened, is not a directory, or could have been redirected by another user.
     pub fn open_untrusted(path: &Path) -> Result<Self, DirError> {
         let root = Self::open(Path::new("/"))?;
-        Self::from_file(resolve_links(&root.file, path, path)?, path.to_path_buf())
+        let absolute = std::path::absolute(path).on("resolve", path)?;
+        Self::from_file(resolve_links(&root.file, &absolute, path)?, path.to_path_buf())
     }
 
     pub(super) fn into_file(self) -> File {

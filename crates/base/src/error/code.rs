@@ -178,7 +178,8 @@ codes! {
     // The data directory and server startup.
     DataDirInUse "data-dir-in-use" InUse
         "Another quorate process has locked this data directory.",
-        "Stop that process first, for example with `systemctl stop quorate-server`, or use another `--data-dir`.";
+        "Stop that process first, for example with `systemctl stop quorate-server`, or use another `--data-dir`. To let \
+        a running server carry out `--cluster-reset`, `--undo-reset`, `--rejoin` or `--new-cluster`, add `--yes`.";
     EtcdDataInUse "etcd-data-in-use" InUse
         "Another process, such as an etcd instance that quorate did not start, is using the data in this data \
         directory.",
@@ -235,7 +236,7 @@ codes! {
         create an empty cluster with `--new-cluster`.";
     DataIncomplete "data-incomplete" Refused
         "etcd's data directory contains a database, but no write-ahead log that etcd can start from.",
-        "Restore the newest backup with `quorate server --cluster-reset --cluster-reset-restore-path=@latest`. To \
+        "Restore the newest backup with `quorate restore @latest`. To \
         restore the remaining database file instead, replace `@latest` with the path of that file, and add \
         `--skip-hash-check`. To create an empty cluster, use `--new-cluster`, which moves the data to `etcd-old-…`.";
     DataUnreadable "data-unreadable" Failed
@@ -335,8 +336,8 @@ codes! {
     SqliteWalMismatch "sqlite-wal-mismatch" Refused
         "The SQLite write-ahead log, `state.db-wal`, is missing or damaged, or does not belong to `state.db`. The \
         server refuses to start, because it would lose acknowledged writes and reuse their revisions.",
-        "If you still have the correct `state.db-wal`, put it back. Otherwise, restore a snapshot with `quorate server \
-        --cluster-reset --cluster-reset-restore-path=@latest`, or accept the remaining older data with `quorate server \
+        "If you still have the correct `state.db-wal`, put it back. Otherwise, restore a snapshot with \
+        `quorate restore @latest`, or accept the remaining older data with `quorate server \
         --cluster-reset`. Both commands bump the revision. For details, see docs/datastore-sqlite.md.";
     DatastoreUnfit "datastore-unfit" Refused
         "This type of datastore does not support the operation, or this particular database is unsuitable. For \
@@ -356,6 +357,9 @@ codes! {
     ImportSourceInUse "import-source-in-use" Refused
         "Another program has the kine database open, or wrote to it during the import. Its later writes would be lost.",
         "Stop k3s on all servers, and run the import again.";
+    ImportSourceSuspect "import-source-suspect" Refused
+        "The SQLite file to import is damaged, or k3s has replaced it with its embedded etcd.",
+        "Import an intact backup, or restore a snapshot of k3s's etcd. `--force` imports the file anyway.";
     ImportTargetNotEmpty "import-target-not-empty" Refused
         "This server already has keys, which an import from kine would replace.",
         "To replace them, add `--replace`. You can return to the previous data with `quorate server --undo-reset`.";
@@ -418,7 +422,7 @@ codes! {
         "Specify the member by its ID, which `quorate member list` shows.";
     QuorumLost "quorum-lost" Refused
         "The membership cannot be changed, because too few voting members are reachable to form a quorum.",
-        "Start the servers that are down. If they are permanently gone, run `quorate server --cluster-reset` on a \
+        "Start the servers that are down. If they are permanently gone, run `quorate restore` on a \
         remaining server.";
     QuorumWouldBeLost "quorum-would-be-lost" Refused
         "Removing this member would make the cluster lose quorum, because too few of the remaining voting members are \
@@ -447,7 +451,7 @@ codes! {
     NewerDataElsewhere "newer-data-elsewhere" Refused
         "Another server or the shared database has newer data than this server, so a reset on this server could lose \
         acknowledged writes.",
-        "Run `quorate server --cluster-reset` on the server named in the message, then start this server. If the \
+        "Run `quorate restore` on the server named in the message, then start this server. If the \
         shared database has the newer data, run `quorate server --rejoin` on this server instead. To reset this \
         server anyway and lose the newer writes, add `--force`.";
     ResetElsewhere "reset-elsewhere" Refused
@@ -765,6 +769,11 @@ codes! {
     NoEtcdData "no-etcd-data" NotFound
         "There is no etcd data to reset.",
         "Check that the data disk is mounted, or restore a snapshot.";
+    RestoreNotNeeded "restore-not-needed" Refused
+        "`quorate restore` without an argument recovers the newest state, and the cluster already has that state. This \
+        code also means that `--new-cluster --yes` was sent to a server that has data.",
+        "Start the server if it is stopped. To go back in time, run `quorate restore --to TIME`. To bring back deleted \
+        keys, run `quorate undelete PREFIX`.";
     NoEarlierData "no-earlier-data" NotFound
         "The reset or restore cannot be undone, because the previous data is not available.",
         "Restore a snapshot instead. Run `quorate etcd-snapshot ls` to list the snapshots.";
@@ -798,7 +807,7 @@ codes! {
         "Move that file out of the way, and start the server again.";
     WalMissing "wal-missing" Refused
         "The member's data has no write-ahead log.",
-        "Restore the newest backup with `quorate server --cluster-reset --cluster-reset-restore-path=@latest`. To \
+        "Restore the newest backup with `quorate restore @latest`. To \
         restore the database file without its log instead, replace `@latest` with the path of `member/snap/db`, and \
         add `--skip-hash-check`.";
     IsolatedEtcdFailed "isolated-etcd-failed" Failed
@@ -1026,7 +1035,7 @@ codes! {
         "Compare the members with `quorate etcdctl endpoint hashkv --cluster`. If a majority has the same hash, \
         quorate automatically replaces the data of the member that differs. Otherwise, remove the member with the \
         wrong data. If you do not know which member that is, save a snapshot on each server, compare the snapshots, \
-        and restore the correct snapshot on all servers with `quorate etcd snapshot-restore`.";
+        and restore the correct snapshot on all servers with `quorate restore NAME`.";
     AlarmOther "alarm-other" Failed
         "A member has raised an alarm that this version of quorate does not recognize.",
         "Run `quorate etcdctl alarm list`, and look up the alarm in the documentation for your etcd version.";
@@ -1079,7 +1088,7 @@ codes! {
         "Too few voting members are reachable from this server to form a quorum, so it cannot serve requests. If this \
         server is only cut off from the network, the other servers may still be serving clients.",
         "Start the servers that are down. If this server is cut off, fix the network. The server then recovers \
-        automatically. Run `quorate server --cluster-reset` on this server only if half or more of the servers are \
+        automatically. Run `quorate restore` on this server only if half or more of the servers are \
         permanently gone. For details, see docs/disaster-recovery.md.";
     NoFailureTolerated "no-failure-tolerated" Failed
         "The cluster is serving clients, but will lose quorum if one more voting member fails.",

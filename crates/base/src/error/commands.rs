@@ -66,7 +66,7 @@ pub fn with_given_flags(step: &str) -> String {
 struct GivenFlags<'a> {
     /// For every command.
     common: &'a str,
-    /// For `quorate server`.
+    /// For `quorate server` and `quorate restore`.
     server: &'a str,
     /// For `quorate etcd-snapshot`.
     dir: &'a str,
@@ -106,7 +106,10 @@ impl GivenFlags<'_> {
     fn missing_flags(self, verb: &str, arguments: &str) -> String {
         let has_common = (!self.common.is_empty() && arguments.contains(self.common)) || selects_server(arguments);
         let common = if has_common { "" } else { self.common };
-        let more = if verb == "quorate server" && !has_common && !arguments.starts_with(self.server) {
+        let more = if matches!(verb, "quorate server" | "quorate restore")
+            && !has_common
+            && !arguments.starts_with(self.server)
+        {
             self.server
         } else if verb.starts_with("quorate etcd-snapshot ") && !arguments.contains(" --dir=") {
             self.dir

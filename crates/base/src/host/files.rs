@@ -14,9 +14,13 @@ use serde::de::DeserializeOwned;
 /// The maximum size of a small file, such as a configuration file, a certificate or a key.
 const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
 
-/// Reads a regular file of at most 1 MiB, such as a configuration file. Follows symbolic links.
+/// Reads a regular file of at most 1 MiB, such as a configuration file. Follows symbolic links. A pipe that was
+/// inherited from the shell counts as a file.
 pub fn read_small(path: &Path) -> std::io::Result<Vec<u8>> {
     use std::io::Read as _;
+    if super::is_inherited_pipe(path) {
+        return super::read_pipe_once(path);
+    }
     let mut bytes = Vec::new();
     open_file(path)?.take(MAX_SMALL_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_SMALL_FILE_BYTES {

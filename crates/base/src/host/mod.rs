@@ -14,6 +14,7 @@ pub mod files;
 mod filesystem;
 mod network;
 mod oom;
+mod pipes;
 mod process;
 mod users;
 
@@ -24,6 +25,7 @@ pub use files::{lock_holder, open_file, open_regular, read_small, read_versioned
 pub use filesystem::{FileSystemKind, file_system, is_mount_point, is_noexec, network_file_system};
 pub use network::{ReservedPorts, listener_on, loopback_for};
 pub use oom::OomKillCounter;
+pub use pipes::{STANDARD_INPUT, is_inherited_pipe, read_pipe, read_pipe_once};
 pub use process::{
     ProcessIdentity, describe_process, identify_process, is_launcher_or_child, parent_pid, process_arguments,
     program_name,

@@ -66,6 +66,14 @@ pub const ETCD_TOKEN_FILE: OptionSpec = client(spec(
      quorate reads server/token in the local data directory.",
 ));
 
+pub const WAIT_ON_REFUSAL: OptionSpec = spec(
+    "wait-on-refusal",
+    OptionKind::Switch,
+    "false",
+    "If the server refuses to start, keep it running instead of exiting. It then shows the reason in its status, accepts \
+     quorate restore, and tries again every ten seconds. This is meant for containers.",
+);
+
 // Options for one-time operations: a new cluster, a reset or a restore.
 
 pub const NEW_CLUSTER: OptionSpec = spec(
@@ -787,6 +795,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     ETCD_S3_STORAGE_CLASS,
     ETCD_S3_ONLY,
     ETCD_S3_CONFIG_FILE,
+    WAIT_ON_REFUSAL,
     NEW_CLUSTER,
     CLUSTER_RESET,
     CLUSTER_RESET_RESTORE_PATH,

@@ -102,6 +102,11 @@ impl S3Config {
         let config = Self::from_texts(texts);
         let is_asked = config.is_on && matches!(resolved.origin(&options::ETCD_S3), OptionOrigin::CommandLine(_));
         let config = Self { is_asked, ..config };
+        let file = config.texts.get(options::ETCD_S3_CONFIG_FILE.name).filter(|_| config.is_on);
+        if let Some(Err(error)) = file.map(|path| settings::check_shell_syntax(Path::new(path.reveal()))) {
+            let problem = ConfigProblem::new(resolved.origin(&options::ETCD_S3_CONFIG_FILE), error.to_string());
+            problems.push(problem.about(&options::ETCD_S3_CONFIG_FILE).with_kind(ProblemKind::SuspiciousValue));
+        }
         // Incomplete options are accepted while S3 is disabled. They are also accepted for commands, because the
         // running server may have more options from its own command line or environment. The complete set is validated
         // when it is used.
@@ -147,7 +152,11 @@ impl S3Config {
                 config_error(ENABLE_OPTION, format!("there is no option {}", quorate_base::text::escape_control(name)))
             })?;
             spec.kind.check(text).map_err(|wants| config_error(spec.name, wants))?;
-            texts.insert(spec.name, Secret::new(text.clone()));
+            let previous = texts.insert(spec.name, Secret::new(text.clone()));
+            // The configured file has already been checked.
+            if *spec == options::ETCD_S3_CONFIG_FILE && previous.is_none_or(|previous| previous.reveal() != text) {
+                settings::check_shell_syntax(Path::new(text))?;
+            }
         }
         Ok(Self { is_asked: self.is_asked, ..Self::from_texts(texts) })
     }

@@ -111,14 +111,66 @@ pub(super) fn read_settings(path: &Path) -> Result<BTreeMap<&'static str, Secret
     let shown = path.display();
     let bytes = read_private(OPTION, path)?;
     let text = encoding::decode(&bytes).map_err(|why| config_error(OPTION, format!("{shown}: {why}")))?;
-    let is_setting = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let is_env = text.lines().find(is_setting).is_some_and(|line| {
-        let name = line.split_once('=').map(|(name, _)| name.trim().trim_start_matches("export "));
-        name.is_some_and(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
-    });
-    let entries = if is_env { env_entries(&text) } else { yaml_entries(&text) };
+    if text.lines().find(is_setting).is_some_and(|line| line.trim().starts_with('[') && line.trim().ends_with(']')) {
+        let what = "this is an AWS credentials file. Set AWS_SHARED_CREDENTIALS_FILE to its path instead, or copy the keys to \
+                    AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=… lines";
+        return Err(config_error(OPTION, format!("{shown}: {what}")));
+    }
+    let entries = if is_env_file(&text) { env_entries(&text) } else { yaml_entries(&text) };
     let found = entries.and_then(validate_entries);
     found.map_err(|(line, what)| config_error(OPTION, format!("{shown}:{line}: {what}")))
+}
+
+fn is_setting(line: &&str) -> bool {
+    !line.trim().is_empty() && !line.trim_start().starts_with('#')
+}
+
+fn is_env_file(text: &str) -> bool {
+    text.lines().find(is_setting).is_some_and(|line| {
+        let name = line.split_once('=').map(|(name, _)| name.trim().trim_start_matches("export "));
+        name.is_some_and(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
+    })
+}
+
+/// Fails if a shell would read a line of `etcd-s3-config-file` differently. [`read_settings`] takes such a value
+/// literally, because existing servers have stored their backups under it.
+pub(super) fn check_shell_syntax(path: &Path) -> Result<(), S3ConfigError> {
+    let text = host::read_small(path).ok().and_then(|bytes| encoding::decode(&bytes).ok());
+    let Some(text) = text.filter(|text| is_env_file(text)) else { return Ok(()) };
+    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| is_setting(line)) {
+        let Some((name, value)) = line.split_once('=') else { continue };
+        let spec = option_for_name(name.trim().trim_start_matches("export ")).and_then(options::find);
+        if let Some(what) = shell_syntax_in(value, spec.is_some_and(|spec| spec.secret)) {
+            let path = path.display();
+            let message = format!(
+                "{path}:{number}: {what} is part of the value, because no shell reads this file. Remove it, or put \
+                 the whole value in single quotes to keep it"
+            );
+            return Err(config_error(options::ETCD_S3_CONFIG_FILE.name, message));
+        }
+    }
+    Ok(())
+}
+
+/// Describes the shell syntax in a value. A secret may contain `$` and other punctuation by chance.
+fn shell_syntax_in(value: &str, is_secret: bool) -> Option<&'static str> {
+    let inside = |quote| value.trim().strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote));
+    if inside('\'').is_some() {
+        return None;
+    }
+    let text = inside('"').unwrap_or(value.trim());
+    let expands = if is_secret {
+        text.starts_with(['$', '`']) || text.contains("${") || text.contains("$(")
+    } else {
+        text.contains(['$', '`'])
+    };
+    if inside('"').is_none() && (value.contains(" #") || value.contains("\t#")) {
+        Some("the comment")
+    } else if expands {
+        Some("the variable or command")
+    } else {
+        (!is_secret && (text.ends_with(';') || text.contains(['"', '\'']))).then_some("the quote or semicolon")
+    }
 }
 
 /// Validates `(line, name, value)` entries, and returns their values by option name. On failure, returns the line and
@@ -374,5 +426,17 @@ mod tests {
             let error = read(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn shell_syntax_is_recognised_unless_it_is_quoted() {
+        for value in ["prod # main site", "\"prod\" # site", "'a' # it's", " # none", "$CLUSTER", "\"a/${B}\"", "prod;"]
+        {
+            assert!(shell_syntax_in(value, false).is_some(), "{value}");
+        }
+        for value in ["prod", "a#b", "'prod # main site'", "\"prod # main site\"", "'$CLUSTER'", ""] {
+            assert_eq!(shell_syntax_in(value, false), None, "{value}");
+        }
+        assert!(shell_syntax_in("ab$cd'e;", true).is_none() && shell_syntax_in("$SECRET", true).is_some());
     }
 }

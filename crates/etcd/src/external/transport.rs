@@ -75,7 +75,11 @@ impl TlsFiles {
 
     fn client_config(self, host: &str, protocol: &[u8]) -> Result<ClientConfig, rustls::Error> {
         let authorities = self.authorities.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
-        let verifier = ServerVerifier::new(Some(TrustPolicy { authorities, host: Some(host.to_owned()) }));
+        let verifier = ServerVerifier::new(Some(TrustPolicy {
+            authorities,
+            host: Some(host.to_owned()),
+            pins_any_certificate: true,
+        }));
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match self.identity {

@@ -53,6 +53,12 @@ impl BackupRecipient {
         recipient.to_age().map(|_| recipient)
     }
 
+    /// Returns the key and its label as a line of a recipients file.
+    #[must_use]
+    pub fn to_line(&self) -> String {
+        if self.label.is_empty() { self.text.clone() } else { format!("{} # {}", self.text, self.label) }
+    }
+
     #[must_use]
     pub fn is_post_quantum(&self) -> bool {
         self.text.starts_with("age1pq1")
@@ -92,7 +98,8 @@ impl BackupIdentity {
     }
 
     /// Returns the key as a line of an identity file.
-    pub(super) fn reveal(&self) -> &str {
+    #[must_use]
+    pub fn reveal(&self) -> &str {
         self.text.reveal()
     }
 
@@ -119,6 +126,8 @@ pub enum KeyListError {
     Unsupported(usize),
     #[error("line {0} is not a valid age key. Check that it was copied completely, and that it is not a cluster token")]
     Malformed(usize),
+    #[error("line {0} has several keys. Put each key on its own line")]
+    Several(usize),
     #[error("it mixes post-quantum keys (age1pq1…) with other keys, which age does not allow in one file")]
     Mixed,
 }
@@ -137,6 +146,10 @@ impl KeyLine<'_> {
     }
 
     fn error(&self) -> KeyListError {
+        let words = self.key.split([',', ';', ' ', '\t']).map(str::to_ascii_lowercase);
+        if words.filter(|word| word.starts_with("age1") || word.starts_with("age-secret-key-")).count() > 1 {
+            return KeyListError::Several(self.number);
+        }
         let is_plugin = self.starts_with("age1") && !self.starts_with("age1pq1") && self.key.rfind('1') > Some(3);
         if is_plugin || ["ssh-", "-----BEGIN", "AGE-PLUGIN-"].iter().any(|prefix| self.starts_with(prefix)) {
             return KeyListError::Unsupported(self.number);
@@ -184,13 +197,15 @@ pub fn parse_recipients(text: &str) -> Result<Vec<BackupRecipient>, KeyListError
     Ok(all)
 }
 
-/// Parses an identity file, as `age-keygen` writes it.
+/// Parses an identity file, as `age-keygen` writes it. Plugin keys are skipped if there is another key.
 pub fn parse_identities(text: &str) -> Result<Vec<BackupIdentity>, KeyListError> {
     let parse = |line: KeyLine<'_>| {
         let error = || if line.starts_with("age1") { KeyListError::PublicKey(line.number) } else { line.error() };
         BackupIdentity::parse(line.key).ok_or_else(error)
     };
-    key_lines(text)?.into_iter().map(parse).collect()
+    let (plugins, native): (Vec<_>, Vec<_>) =
+        key_lines(text)?.into_iter().partition(|line| line.starts_with("AGE-PLUGIN-"));
+    if native.is_empty() { plugins } else { native }.into_iter().map(parse).collect()
 }
 
 #[cfg(test)]

@@ -38,6 +38,8 @@ pub struct Moment {
 pub enum ParseMomentError {
     #[error("`{0}` is neither a time nor a revision")]
     Form(String),
+    #[error("`{0}` is not a time")]
+    NotATime(String),
     #[error("`{text}` is ambiguous, because the clocks go back at that time: it is either {earlier} or {later}")]
     Ambiguous { text: String, earlier: String, later: String },
     #[error("`{0}` does not exist in the local time zone, because the clocks go forward at that time")]
@@ -48,6 +50,10 @@ pub enum ParseMomentError {
 
 diagnostic! { ParseMomentError {
     Self::Form(_) => Usage("use a form such as '2026-03-02 14:03:00', 14:03, -15m, 2026-03-02T13:03:00Z or 8812043"),
+    Self::NotATime(text) => Usage(
+        "{}use a form such as '2026-03-02 14:03:00', 14:03, -15m or 2026-03-02T13:03:00Z",
+        text.parse().ok().and_then(unix_time_hint).map(|hint| format!("{hint}. Otherwise, ")).unwrap_or_default()
+    ),
     Self::Ambiguous { .. } => Usage("use one of these two times"),
     Self::Skipped(_) => Usage("add the offset from UTC, as in 2026-03-29T02:30:00+01:00"),
     Self::Future { .. } => Usage("check the time zone, or add the day, as in 'yesterday 23:58'. For the newest archived change, use @latest"),
@@ -86,7 +92,10 @@ impl Moment {
                 return Ok(Self { position: ArchivePosition::Time(parse_time(time, now)?), timeline: Some(timeline) });
             }
         }
-        let position = parse_exact(&lower).map_or_else(|| parse_time(text, now).map(ArchivePosition::Time), Ok)?;
+        let position = match parse_exact(&lower).map_or_else(|| parse_time(text, now).map(ArchivePosition::Time), Ok) {
+            Err(ParseMomentError::NotATime(text)) => return Err(ParseMomentError::Form(text)),
+            position => position?,
+        };
         Ok(Self { position, timeline: None })
     }
 }
@@ -109,6 +118,17 @@ pub fn to_utc(ms: u64) -> DateTime<Utc> {
     i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default()
 }
 
+/// Says how to write the time, if `number` looks like a Unix time in seconds or milliseconds. A number always means a
+/// revision.
+#[must_use]
+pub fn unix_time_hint(number: i64) -> Option<String> {
+    // The years 2015 to 2099.
+    const SECONDS: std::ops::Range<i64> = 1_420_070_400..4_102_444_800;
+    let seconds = [number, number / 1000].into_iter().find(|seconds| SECONDS.contains(seconds))?;
+    let time = DateTime::from_timestamp(seconds, 0)?.to_rfc3339_opts(SecondsFormat::Secs, true);
+    Some(format!("For the Unix time {number}, write {time}"))
+}
+
 fn parse_exact(text: &str) -> Option<ArchivePosition> {
     if text == "latest" {
         return Some(ArchivePosition::Latest);
@@ -124,7 +144,10 @@ pub fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, Par
     let lower = text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
     let ms = match parse_age(&lower) {
         Some(seconds) => now.timestamp_millis().saturating_sub(seconds.saturating_mul(1000)),
-        None => match parse_date_time(&lower, now).ok_or_else(|| ParseMomentError::Form(shown()))? {
+        None => match parse_from_tool(&lower)
+            .or_else(|| parse_date_time(&lower, now))
+            .ok_or_else(|| ParseMomentError::NotATime(shown()))?
+        {
             MappedLocalTime::Single(time) => time.timestamp_millis(),
             MappedLocalTime::Ambiguous(one, other) => {
                 let [earlier, later] = [one.min(other), one.max(other)].map(|time| time.to_rfc3339());
@@ -146,10 +169,44 @@ fn parse_age(text: &str) -> Option<i64> {
         return Some(0);
     }
     let mut short = text.trim_start_matches('-').trim_end_matches("ago").replace(' ', "");
-    for (word, unit) in [("second", "s"), ("sec", "s"), ("minute", "m"), ("min", "m"), ("hour", "h"), ("day", "d")] {
+    for (word, unit) in
+        [("second", "s"), ("sec", "s"), ("minute", "m"), ("min", "m"), ("hour", "h"), ("day", "d"), ("week", "w")]
+    {
         short = short.replace(&format!("{word}s"), unit).replace(word, unit);
     }
     i64::try_from(duration::parse(&short)?).ok()
+}
+
+/// Parses a time with an offset as Go, `date` and S3 print it. `text` is in lower case, with single spaces.
+fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>> {
+    const FORMATS: [&str; 8] = [
+        "%Y-%m-%d %H:%M:%S%.f %z",
+        "%Y-%m-%dt%H:%M:%S%.f%:z",
+        "%Y%m%dt%H%M%S%z",
+        "%a %d %b %Y %H:%M:%S %z",
+        "%a %d %b %Y %I:%M:%S %p %z",
+        "%a %b %d %H:%M:%S %z %Y",
+        "%a %b %d %I:%M:%S %p %z %Y",
+        "%d %b %Y %H:%M:%S %z",
+    ];
+    // Go repeats the offset as the name of the zone, and may add a reading of its monotonic clock.
+    let mut words: Vec<&str> = text.split(' ').filter(|word| !word.starts_with("m=")).collect();
+    if let [date, _, offset, _] = words[..]
+        && date.contains('-')
+        && offset.len() == 5
+        && offset.starts_with(['+', '-'])
+    {
+        words.pop();
+    }
+    let word = |word: &&str| match *word {
+        "utc" | "gmt" => "+0000".to_owned(),
+        word if word.ends_with(',') => word.trim_end_matches(',').to_owned(),
+        word => word.strip_suffix('z').map_or_else(|| word.replace(',', "."), |time| format!("{time}+0000")),
+    };
+    let text = words.iter().map(word).collect::<Vec<_>>().join(" ");
+    let parsed = FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok());
+    // A year with fewer digits could also be a day or a month.
+    parsed.filter(|time| chrono::Datelike::year(time) >= 1000).map(MappedLocalTime::Single)
 }
 
 /// Parses an optional date, an optional time of day and an optional zone. `text` is in lower case.
@@ -251,5 +308,30 @@ mod tests {
                 prop_assert_eq!(parse(&formatted), Ok(formatted));
             }
         }
+    }
+
+    #[test]
+    fn times_from_other_tools_are_accepted() {
+        let now = to_utc(1_800_000_000_000);
+        for text in [
+            "2026-03-02 13:03:00 +0000 UTC",
+            "2026-03-02 14:03:00.000000001 +0100 CET m=+12.345",
+            "Mon, 02 Mar 2026 14:03:00 +0100",
+            "Mon, 02 Mar 2026 13:03:00 GMT",
+            "Mon Mar  2 13:03:00 UTC 2026",
+            "Mon Mar  2 01:03:00 PM UTC 2026",
+            "Mon 02 Mar 2026 01:03:00 PM UTC",
+            "2026-03-02T14:03:00,000000001+01:00",
+            "20260302T130300Z",
+        ] {
+            assert_eq!(parse_time(text, &now), Ok(1_772_456_580_000), "{text}");
+        }
+        assert_eq!(parse_time("1 week ago", &now), Ok(1_800_000_000_000 - 604_800_000));
+        // The name of a zone is ambiguous, and the weekday must be right.
+        for text in ["Mon Mar  2 13:03:00 CST 2026", "Tue Mar  2 13:03:00 UTC 2026", "1772456580"] {
+            assert_eq!(parse_time(text, &now), Err(ParseMomentError::NotATime(text.to_owned())));
+        }
+        assert!(unix_time_hint(1_772_456_580_000).unwrap().ends_with("2026-03-02T13:03:00Z"));
+        assert_eq!(unix_time_hint(8_812_043), None);
     }
 }

@@ -1,7 +1,7 @@
 //! A timeline record, which states where a timeline came from and what it replaces. Records are never changed or
 //! pruned. A timeline can have any number of them, and readers combine them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,8 @@ pub enum RecordReason {
     Outlived,
     /// An operator has given up another timeline in favour of this timeline.
     Abandoned,
+    /// The record only carries a server's settings, and says nothing about the history.
+    Configured,
     /// A server has left another timeline for this timeline, for example after an undo or a rejoin. A reason from a
     /// newer version of quorate is read as this reason.
     #[default]
@@ -55,6 +57,20 @@ pub struct TimelineRecord {
     /// The IDs of the claims on this timeline that it has survived.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outlived: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<SavedSettings>,
+}
+
+/// The part of a server's configuration that a restore on a new machine needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SavedSettings {
+    /// The values of each option, by name.
+    pub options: BTreeMap<String, Vec<String>>,
+    /// The lines of `etcd-snapshot-recipients-file`, which are public keys.
+    pub recipients: Vec<String>,
+    /// The names of the other options that are set.
+    pub omitted: Vec<String>,
 }
 
 impl TimelineRecord {
@@ -62,7 +78,8 @@ impl TimelineRecord {
     #[must_use]
     pub fn new(timeline: Timeline, reason: RecordReason, node: &str, time_ms: u64) -> Self {
         let node = node.to_owned();
-        Self { timeline, reason, node, time_ms, parent: None, replaces: Vec::new(), outlived: BTreeSet::new() }
+        let (replaces, outlived) = (Vec::new(), BTreeSet::new());
+        Self { timeline, reason, node, time_ms, parent: None, replaces, outlived, settings: None }
     }
 }
 

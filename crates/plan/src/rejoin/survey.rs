@@ -102,7 +102,8 @@ impl SurveyAnswer {
     }
 
     /// If the responder has a later incarnation than `own`, returns its record of how the incarnation of `own` ended.
-    pub(crate) fn end_record_of(&self, own: &LocalMemberState) -> Option<&Incarnation> {
+    #[must_use]
+    pub fn end_record_of(&self, own: &LocalMemberState) -> Option<&Incarnation> {
         find_end_record(self.history(), own.history())
     }
 

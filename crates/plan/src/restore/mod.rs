@@ -6,9 +6,12 @@
 //! - `identity` chooses the CAs that the restored cluster uses.
 //! - `interruption` decides whether an interrupted operation is finished or rolled back.
 //! - `retired` describes replaced data, and chooses which of it to delete.
+//!
+//! [`method`] comes before all of this, and chooses what `quorate restore` does.
 
 mod identity;
 mod interruption;
+pub mod method;
 mod retired;
 
 use quorate_base::error::diagnostic;

@@ -15,9 +15,9 @@ use aws_lc_rs::digest;
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
-use quorate_base::text::escape_control;
 use quorate_snapshot::browse;
 use quorate_snapshot::browse::BrowseError;
+use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 
 use self::namespaces::{CACHE_SYNC_INTERVAL, SelectedKeys};
@@ -105,7 +105,7 @@ impl KeysToWrite {
                 KeyWriteOutcome::Written => self.count_as_written(key, summary),
                 KeyWriteOutcome::Exists => summary.existing += 1,
                 KeyWriteOutcome::Unknown => summary.unknown += 1,
-                KeyWriteOutcome::TooLarge => summary.too_large.push(escape_control(&String::from_utf8_lossy(key))),
+                KeyWriteOutcome::TooLarge => summary.too_large.push(escape_key(key)),
             });
             progress(sent, all);
             failure = written.err();

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use quorate_base::shell::quote;
 use quorate_plan::command::CliInvocation;
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::describe::exact_name;
@@ -36,12 +35,8 @@ pub(super) async fn newer_backup_note(
         return catalog.bucket_failure.as_ref().map(|failure| unchecked(&failure.message));
     };
     let name = exact_name(&newest);
-    let remedy = if is_dry_run {
-        format!("restore that state instead: {}", invocation.restore(&name))
-    } else {
-        let restore = invocation.command(&format!("etcd snapshot-restore --name {}", quote(&name)));
-        format!("start this server, and restore that state before clients write: {restore}")
-    };
+    let when = if is_dry_run { "instead" } else { "before clients write" };
+    let remedy = format!("restore that state {when}: {}", invocation.restore(&name));
     Some(format!(
         "the backups have newer data than this server. Its data ends at revision {revision}, but they end with {name} \
          at {}. To keep those writes, {remedy}",

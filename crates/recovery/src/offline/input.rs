@@ -7,7 +7,9 @@ use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
-use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir};
+use quorate_snapshot::fetch::{
+    BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
+};
 use quorate_snapshot::protection::keyring::BackupKeys;
 use quorate_snapshot::store::source::SnapshotSource;
 
@@ -68,6 +70,7 @@ impl RestoredBackup {
             (FetchStep::Replay, Some(_)) if data.db().is_dir() => ScratchDir::temporary(&data.db(), REPLAY_DIR_LABEL),
             (FetchStep::Replay, _) => ScratchDir::temporary(&std::env::temp_dir(), REPLAY_DIR_LABEL),
         };
+        let exact_name = self.resolved.exact_name();
         let options = FetchOptions { job: operation.control.clone(), ..FetchOptions::default() };
         let notify = &mut |step: FetchStep, done, all| progress(step.label(), done, all);
         let FetchedBackup { path, manifest, shown, summary, notes, source, scratch: _scratch } =
@@ -77,6 +80,7 @@ impl RestoredBackup {
                 }
                 fetched => fetched?,
             };
+        let origin = BackupOrigin::new(exact_name, shown.clone(), summary, manifest.as_ref(), &self.provenance);
         operation.provenance = self.provenance;
         if let Some(manifest) = manifest {
             operation.seal = BackupKeys::load().seal_of(&manifest);
@@ -93,10 +97,8 @@ impl RestoredBackup {
         if expected.is_some() && matches!(source, SnapshotSource::Download { .. }) {
             let _ = durable::remove_dir_all(&data.downloads());
         }
-        report
-            .notes
-            .splice(0..0, summary.map(|summary| format!("the restored moment is {summary}")).into_iter().chain(notes));
+        report.notes.splice(0..0, origin.moment_note().into_iter().chain(notes));
         let is_file = matches!(source, SnapshotSource::File { .. });
-        Ok(RecoveryReport { from: Some(if is_file { path } else { shown.into() }), ..report })
+        Ok(RecoveryReport { from: Some(if is_file { path } else { shown.into() }), origin: Some(origin), ..report })
     }
 }

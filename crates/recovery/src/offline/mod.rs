@@ -3,14 +3,19 @@
 //!
 //! Start with [`run`]. It locks the data directory, so the caller must not hold that lock. It neither prints nor
 //! handles signals, which lets both the command line and a server call it. `input` finds the snapshot, `peers`
-//! coordinates with the other servers, and `crate::operation` changes the data.
+//! coordinates with the other servers, and `crate::operation` changes the data. [`assess`] collects the facts from
+//! which `quorate restore` chooses one of these operations.
 
+mod access;
+mod assess;
 mod backups;
 mod input;
 mod kine_import;
 mod peers;
 
+pub use assess::{assess, describe_newest};
 use quorate_api::external::ExternalRefusal;
+use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::{DataDir, datastore_of};
 use quorate_base::error::{AppError, ErrorCode, diagnostic, system_error};
 use quorate_base::job::JobControl;
@@ -31,12 +36,13 @@ use crate::data_lock::lock_data;
 use crate::database_cas::DatabaseCas;
 use crate::isolated_etcd::IsolatedProgram;
 use crate::journal::OperationKind;
+use crate::offline::access::LentAccess;
 use crate::offline::backups::newer_backup_note;
 use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
 use crate::offline::peers::{NotifiedPeers, PeerCheck};
 use crate::operation::RecoveryOperation;
-use crate::options::{RecoveryAction, RecoveryOptions};
+use crate::options::{Caller, RecoveryAction, RecoveryOptions};
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
@@ -68,6 +74,32 @@ pub async fn run(
         tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control, &progress))
     });
     done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
+}
+
+/// Like [`run`], for a request that a command has built.
+pub async fn run_request(
+    config: &Config,
+    request: &RecoverRequest,
+    caller: Caller,
+    control: &JobControl,
+    progress: ProgressReporter,
+) -> Result<RecoveryReport, AppError> {
+    let mut access = LentAccess::new(config, &request.access)?;
+    if let Some(bump) = request.bump_revision {
+        (access.config.cluster_reset_bump_revision, access.config.bumps_by_clock) = (bump, false);
+    }
+    // This only affects the next start.
+    if request.action == RequestedRecovery::NewCluster {
+        return Ok(RecoveryReport::default());
+    }
+    let options = RecoveryOptions::of_request(request, caller);
+    let report = run(&access.config, &options, control, progress.clone()).await?;
+    if !request.resets_after_undo || request.dry_run || !report.serving.is_empty() {
+        return Ok(report);
+    }
+    let reset = RecoveryOptions { action: RecoveryAction::Reset, no_pre_restore_snapshot: true, ..options };
+    let after = run(&access.config, &reset, control, progress).await?;
+    Ok(RecoveryReport { from: report.from, old: report.old, ..after })
 }
 
 async fn run_operation(
@@ -164,8 +196,15 @@ async fn run_operation(
 
 /// Retires this server's data, so that it takes the cluster's data at its next start.
 async fn run_rejoin(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<RecoveryReport, AppError> {
-    let _lock = lock_data(config, data, binary::stop_timeout()).await?;
-    ca_recovery::recover(config, data).await?;
+    // A server already holds the lock during a dry run, and has its CAs if they can be recovered.
+    let needs_lock = !options.dry_run || options.caller == Caller::Command;
+    let _lock = if needs_lock { Some(lock_data(config, data, binary::stop_timeout()).await?) } else { None };
+    if needs_lock {
+        ca_recovery::recover(config, data).await?;
+    }
+    if !needs_lock && binary::datastore(config, data).is_shared() {
+        return Ok(RecoveryReport { is_rejoin: true, ..RecoveryReport::default() });
+    }
     let report = if binary::datastore(config, data).is_shared() {
         swap::resume(data)?;
         shared_database::check_ownership(&mut DatabaseInspector::open(config, data).await?, options).await?;

@@ -27,7 +27,7 @@ use quorate_plan::reset_check;
 use quorate_plan::reset_check::{AnnounceRequest, ResetRefusal};
 
 use crate::journal::OperationKind;
-use crate::options::{RecoveryAction, RecoveryOptions};
+use crate::options::{Caller, RecoveryAction, RecoveryOptions};
 use crate::survey;
 use crate::survey::ClusterSurvey;
 
@@ -47,26 +47,38 @@ diagnostic! { AnnouncementNotRecorded {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for the other servers to elect a leader, if enough of them are running to form a quorum.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries the servers in the `server` option, using the token. Returns the nodes that are serving a cluster, and the
-/// hosts that did not respond. Both lists are empty if no token is configured. This check stops a new server, which has
-/// no cluster record, from creating a second cluster.
-async fn query_configured_servers(config: &Config) -> (Vec<String>, Vec<String>) {
-    let Some(token) = &config.token else { return (Vec::new(), Vec::new()) };
+/// What a server in the `server` option says to a new server, which has no cluster record and only has the token.
+enum ConfiguredServer {
+    /// This node has a quorum.
+    Serving(String),
+    /// This node is running etcd on its data, but has no quorum.
+    Surviving(String),
+    /// This host does not respond.
+    Silent(String),
+}
+
+/// Queries the servers in the `server` option, unless no token is configured. This check stops a new server from
+/// creating a second cluster.
+async fn query_configured_servers(config: &Config) -> Vec<ConfiguredServer> {
+    let Some(token) = &config.token else { return Vec::new() };
     let credentials = &ControlCredentials::Token(token.clone());
     let asked = config.servers.iter().filter(|url| !config.is_own(url)).map(|url| async move {
         let answer = async {
             let mut connection = RemoteConnection::open(url, credentials).await?;
-            connection.get(endpoints::CLUSTER).await
+            match connection.get(endpoints::CLUSTER).await {
+                Ok(info) => Ok(ConfiguredServer::Serving(info.node)),
+                Err(error) => match connection.get(endpoints::POLLED_STATUS).await {
+                    Ok(status) => Ok(ConfiguredServer::Surviving(status.node)),
+                    Err(_) => Err(error),
+                },
+            }
         };
-        match answer.await {
-            Ok(info) => (Some(info.node), None),
-            Err(error) => (None, error.is_temporary().then(|| url.host.clone())),
-        }
+        let answer: Result<_, RemoteError> = answer.await;
+        answer.map_or_else(|error| error.is_temporary().then(|| ConfiguredServer::Silent(url.host.clone())), Some)
     });
-    let (serving, silent): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
-    (serving.into_iter().flatten().collect(), silent.into_iter().flatten().collect())
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Returns the command line that repeats this operation with `--force`.
@@ -87,7 +99,8 @@ fn forced_command(config: &Config, options: &RecoveryOptions) -> String {
         RecoveryAction::Undo { to: None } => "--undo-reset".to_owned(),
         RecoveryAction::Rejoin => "--rejoin".to_owned(),
     };
-    config.invocation.server(&format!("{act}{} --force", options.flags()))
+    let yes = if options.caller == Caller::Server { " --yes" } else { "" };
+    config.invocation.server(&format!("{act}{} --force{yes}", options.flags()))
 }
 
 /// The result of asking the other servers whether a reset or restore may go ahead.
@@ -99,6 +112,12 @@ pub(super) struct PeerCheck {
     urls: Vec<ServerUrl>,
     /// The nodes of this cluster that did not respond.
     pub(super) silent: Vec<String>,
+    /// For a server without a cluster record, the configured servers that have a quorum.
+    configured_serving: Vec<String>,
+    /// For a server without a cluster record, the configured servers that have data but no quorum.
+    survivors: Vec<String>,
+    /// The error from a server of this cluster that has newer CAs, and therefore rejects this server.
+    newer_cas: Option<RemoteError>,
 }
 
 impl PeerCheck {
@@ -117,14 +136,38 @@ impl PeerCheck {
             return Ok(Self::default());
         }
         let force = options.force;
+        let mut peers = Self::survey(config, data, !force).await?;
+        // An undo counts as a restore, because it also replaces the data.
+        let (is_restore, again) = (kind != OperationKind::Reset, forced_command(config, options));
+        if !peers.configured_serving.is_empty() && !force {
+            return Err(ResetRefusal::HasQuorum { nodes: peers.configured_serving, is_restore, again }.into());
+        }
+        if let Some(newer) = peers.newer_cas.take().filter(|_| !force) {
+            return Err(newer.into());
+        }
+        match reset_check::check(&peers.own, &peers.answers, is_restore, &again) {
+            Err(refusal) if !force => return Err(refusal.into()),
+            Err(refusal) => {
+                tracing::warn!(because = %refusal, "continuing despite the other servers, because --force was given");
+            }
+            Ok(()) => {}
+        }
+        Ok(peers)
+    }
+
+    /// Collects the other servers' responses. If `is_patient` is set, it waits for slow servers and for an election.
+    pub(super) async fn survey(config: &Config, data: &DataDir, is_patient: bool) -> Result<Self, AppError> {
         let record = record_file::load(data)?.filter(ClusterRecord::was_healthy);
         let Some(record) = record else {
-            let (nodes, silent) = query_configured_servers(config).await;
-            if !nodes.is_empty() && !force {
-                let (is_restore, again) = (kind != OperationKind::Reset, forced_command(config, options));
-                return Err(ResetRefusal::HasQuorum { nodes, is_restore, again }.into());
+            let mut peers = Self::default();
+            for server in query_configured_servers(config).await {
+                match server {
+                    ConfiguredServer::Serving(node) => peers.configured_serving.push(node),
+                    ConfiguredServer::Surviving(node) => peers.survivors.push(node),
+                    ConfiguredServer::Silent(host) => peers.silent.push(host),
+                }
             }
-            return Ok(Self { silent, ..Self::default() });
+            return Ok(peers);
         };
         let (servers, former) = (survey::other_servers(config, Some(&record)), survey::former_servers(&record));
         if servers.is_empty() && former.is_empty() {
@@ -142,28 +185,43 @@ impl PeerCheck {
             // just been stopped.
             let is_electing = reset_check::may_get_quorum(&own, &survey.answers(), record.member_count());
             let is_undecided = is_electing || survey.is_incomplete;
-            if force || !is_undecided || begun.elapsed() >= ELECTION_TIMEOUT {
+            if !is_patient || !is_undecided || begun.elapsed() >= ELECTION_TIMEOUT {
                 break survey;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        if let Some(newer) = survey.newer_cas.take().filter(|_| !force) {
-            return Err(newer.into());
-        }
-        let answers = survey.answers();
-        // An undo counts as a restore, because it also replaces the data.
-        let is_restore = kind != OperationKind::Reset;
-        match reset_check::check(&own, &answers, is_restore, &forced_command(config, options)) {
-            Err(refusal) if !force => return Err(refusal.into()),
-            Err(refusal) => {
-                tracing::warn!(because = %refusal, "continuing despite the other servers, because --force was given");
-            }
-            Ok(()) => {}
-        }
-        let silent = reset_check::silent(&record, |url| {
+        let mut silent = reset_check::silent(&record, |url| {
             url.parse().is_ok_and(|url: ServerUrl| !survey.is_missing_any(std::slice::from_ref(&url)))
         });
-        Ok(Self { urls: survey.reset_recipients(&own), own, answers, silent })
+        let (urls, answers, newer_cas) = (survey.reset_recipients(&own), survey.answers(), survey.newer_cas.take());
+        // The record lacks the control URL of a server that has only just joined.
+        silent.retain(|node| !answers.iter().any(|answer| answer.node == *node && answer.cluster_id == own.cluster_id));
+        Ok(Self { own, answers, urls, silent, newer_cas, ..Self::default() })
+    }
+
+    /// Returns the other nodes that have a quorum, in this cluster or in an incarnation that has followed it.
+    pub(super) fn nodes_serving(&self) -> Vec<String> {
+        let is_related = |answer: &&SurveyAnswer| {
+            answer.cluster_id == self.own.cluster_id
+                || answer.is_undone_by(&self.own)
+                || (answer.end_record_of(&self.own).is_some() && !self.own.has_outlived(answer))
+        };
+        let serving = self.answers.iter().filter(is_related).filter(|answer| answer.has_quorum);
+        serving.map(|answer| answer.node.clone()).chain(self.configured_serving.iter().cloned()).collect()
+    }
+
+    /// Returns the other members of this cluster that have responded.
+    pub(super) fn members_that_respond(&self) -> Vec<String> {
+        let members = self.answers.iter().filter(|answer| answer.cluster_id == self.own.cluster_id);
+        members.map(|answer| answer.node.clone()).collect()
+    }
+
+    /// Returns a node whose data is newer than this server's data.
+    pub(super) fn fresher_node(&self) -> Option<String> {
+        let members = self.answers.iter().filter(|answer| answer.cluster_id == self.own.cluster_id);
+        let newest = members.max_by_key(|answer| answer.last_entry);
+        let fresher = newest.filter(|newest| newest.last_entry > self.own.last_entry);
+        fresher.map(|answer| &answer.node).or(self.survivors.first()).cloned()
     }
 
     /// Returns the nodes that have a quorum in the cluster with this ID.

@@ -12,6 +12,7 @@ use quorate_etcd::cluster::last_refusal;
 use quorate_etcd::data_state::has_data;
 use quorate_plan::command::{CliInvocation, listed, service};
 use quorate_plan::restore::RetiredReason;
+use quorate_plan::restore::method::DatabaseStanding;
 use quorate_sql::remote::local_copy::CopyRelation;
 use quorate_sql::remote::{local_copy, servers};
 use quorate_sql::store::StoreError;
@@ -178,6 +179,26 @@ pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &Recov
         CopyRelation::Contained => Err(SharedRefusal::NothingToReset(config.invocation.clone()).into()),
         CopyRelation::Diverged => Err(SharedRefusal::Diverged(config.invocation.clone()).into()),
     }
+}
+
+/// Compares the database with the local copy, which only counts if `has_copy` is set. Fails if the database cannot be
+/// reached.
+pub(crate) async fn standing(config: &Config, data: &DataDir, has_copy: bool) -> Result<DatabaseStanding, AppError> {
+    let (database, member) = (access::configured_database(config)?, data.etcd_member());
+    local_copy::check_single_primary(&*database).await?;
+    let cluster = match cluster_id_in(&database).await {
+        Err(failure) if is_damage(&failure) => None,
+        cluster => cluster?,
+    };
+    let Some(cluster) = cluster else { return Ok(DatabaseStanding::Behind) };
+    let copy = local_copy::read_history(&member).ok().filter(|_| has_copy);
+    let Some(copy) = copy else { return Ok(DatabaseStanding::Current) };
+    let relation = local_copy::relation(&mut *database.tables(), cluster, &member, &copy).await;
+    Ok(match relation.map_err(SharedAccessError::from)? {
+        CopyRelation::Ahead => DatabaseStanding::Behind,
+        CopyRelation::Contained => DatabaseStanding::Current,
+        CopyRelation::Diverged => DatabaseStanding::Diverged,
+    })
 }
 
 /// Fails if the copy that an operation is about to publish does not match its checksum, unless `--force` was given.

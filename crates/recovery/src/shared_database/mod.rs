@@ -18,7 +18,7 @@ mod replace;
 pub(crate) use accept::accept_database;
 pub(crate) use contents::DatabaseInspector;
 pub(crate) use disagreement::{
-    check_intact, check_ownership, check_reset, check_restore_without_data, check_undo, prepare_to_leave,
+    check_intact, check_ownership, check_reset, check_restore_without_data, check_undo, prepare_to_leave, standing,
 };
 pub use first_start::{CopyState, FirstStart, find_data, write_connection_settings};
 pub(crate) use replace::{ReplacementKind, begin_replacing, cancel_replacing, finish_replacing};

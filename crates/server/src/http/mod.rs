@@ -89,6 +89,11 @@ pub async fn serve_starting(listener: TcpListener) {
     serve_connections(listener, router, REQUEST_TIMEOUT).await;
 }
 
+/// Serves the recovery socket. Never returns.
+pub async fn serve_recovery(listener: UnixListener, service: Arc<crate::services::recovery::RecoveryService>) {
+    serve_connections(listener, rights::recovery_router(service), STREAM_TIMEOUT).await;
+}
+
 /// Serves the dashboard on a local port. Never returns.
 pub async fn serve_pages(listener: TcpListener, pages: Router) {
     serve_connections(listener, pages, STREAM_TIMEOUT).await;

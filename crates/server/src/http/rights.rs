@@ -20,6 +20,7 @@ use crate::http::route::{Route, route};
 use crate::http::{dashboard, external_routes, routes};
 use crate::services::cluster::founders::FounderService;
 use crate::services::cluster::survey::StartingServer;
+use crate::services::recovery::RecoveryService;
 use crate::services::state::ServerState;
 
 /// The listeners on which the control API is served.
@@ -69,6 +70,19 @@ fn public_table() -> Vec<Route<RemoteAccess>> {
         route(endpoints::AUTH_CHALLENGE, routes::auth::challenge),
         route(endpoints::AUTH_PROOF, routes::auth::prove),
     ]
+}
+
+/// Returns the routes of the recovery socket.
+fn recovery_table() -> Vec<Route<RecoveryService>> {
+    vec![
+        route(endpoints::ASSESS_RECOVERY, routes::recovery::assess),
+        route(endpoints::RECOVER, routes::recovery::recover),
+    ]
+}
+
+pub(super) fn recovery_router(service: Arc<RecoveryService>) -> Router {
+    let routes = recovery_table().into_iter();
+    routes.fold(Router::new(), |router, route| router.route(route.path, route.handler)).with_state(service)
 }
 
 /// Returns the routes of a running server.
@@ -309,6 +323,7 @@ mod tests {
         }
         let served = describe(public_table()).chain(describe(server_table()));
         let served = served.chain(describe(founders_table())).chain(describe(starting_table()));
+        let served = served.chain(describe(recovery_table()));
         let served: BTreeSet<_> = served.map(|route| route.to_lowercase()).collect();
         let row = |line: &str| {
             let (route, rest) = line.strip_prefix("| `")?.split_once("` | ")?;

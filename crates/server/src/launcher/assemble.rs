@@ -100,14 +100,9 @@ pub(super) fn assemble(
     let (certificates, certificates_seen) = watch::channel(prepared.expiries);
     let (maintenance_settings, maintenance_seen) = watch::channel(config.maintenance.clone());
     let defragmentation = Arc::<MonitorSignals>::default();
-    let (monitor, health) = HealthMonitor::new(
-        &config,
-        &data,
-        &prepared.identity.name,
-        handle.clone(),
-        certificates_seen.clone(),
-        defragmentation.clone(),
-    );
+    let name = &prepared.identity.name;
+    let (monitor, health) =
+        HealthMonitor::new(&config, &data, name, handle.clone(), certificates_seen.clone(), defragmentation.clone());
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
     let (snapshot_settings, snapshot_seen) = watch::channel(config.snapshot.clone());
     let (storage_watch, storage) = StorageMonitor::new(&data, prepared.lock, snapshot_seen.clone(), handle.watch());
@@ -186,6 +181,7 @@ pub(super) fn assemble(
         starts_again: false,
         commands: commands_seen,
         command: None,
+        recovery: None,
         problems: LoggedProblems::default(),
         record_failure: ReportDeduplicator::default(),
         reloaded: None,
@@ -336,6 +332,7 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     let after_rotation =
         crate::services::snapshots::after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided);
     tasks.spawn("after-rotation", after_rotation);
+    tasks.spawn("after-restore", crate::services::snapshots::after_restore::run(state.snapshots.clone()));
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
     tasks.spawn("after-upgrade", crate::services::snapshots::after_upgrade::run(state.snapshots.clone(), decided));

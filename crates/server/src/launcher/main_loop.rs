@@ -29,6 +29,7 @@ use crate::services::condition;
 use crate::services::condition::LoggedProblems;
 use crate::services::context::{LauncherCommand, ServerContext};
 use crate::services::etcd_health::EtcdHealth;
+use crate::services::recovery::PendingRecovery;
 use crate::services::state::ServerState;
 
 pub(super) const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
@@ -46,6 +47,8 @@ pub(crate) enum LoopExit {
     StartAgain(Box<InProcessRestart>),
     /// The process must be replaced with the quorate executable that is currently installed.
     Restart,
+    /// A command has requested a recovery, after which the server starts again.
+    Recover(Box<PendingRecovery>),
 }
 
 /// The state that is carried over when the server restarts within the same process.
@@ -99,6 +102,8 @@ pub(crate) struct Launcher {
     pub(crate) commands: mpsc::Receiver<LauncherCommand>,
     /// The command that caused the shutdown, if any.
     pub(crate) command: Option<LauncherCommand>,
+    /// The recovery that caused the shutdown, if any.
+    pub(crate) recovery: Option<PendingRecovery>,
     pub(crate) problems: LoggedProblems,
     /// The last error from reading or writing the cluster record, kept so that it is only logged once.
     pub(crate) record_failure: ReportDeduplicator,
@@ -109,7 +114,11 @@ pub(crate) struct Launcher {
 
 impl Launcher {
     /// Runs the event loop until the shutdown is complete.
-    pub(crate) async fn run(mut self, signals: &mut SignalListener) -> Result<LoopExit, AppError> {
+    pub(crate) async fn run(
+        mut self,
+        signals: &mut SignalListener,
+        requests: &mut mpsc::Receiver<PendingRecovery>,
+    ) -> Result<LoopExit, AppError> {
         let mut child = self.handle.watch();
         child.mark_changed();
         let period = faults::tunable("QUORATE_TEST_CERTIFICATE_MS", CERTIFICATE_CHECK_INTERVAL);
@@ -142,26 +151,11 @@ impl Launcher {
                     let reason = "the other servers have newer data, or this server's data is a copy or differs from theirs";
                     if is_outdated { self.start_again(reason) } else { ShutdownAction::None }
                 }
-                Some(command) = self.commands.recv() => match command {
-                    LauncherCommand::End(failure) => self.fail((*failure).into()),
-                    LauncherCommand::CheckCertificates => {
-                        self.effects.check_certificates(&self.state.context.data, self.config.certificate_names());
-                        ShutdownAction::None
-                    }
-                    LauncherCommand::Reload => {
-                        self.reload();
-                        ShutdownAction::None
-                    }
-                    command => {
-                        let is_requested = command == LauncherCommand::Restart;
-                        self.command = Some(command);
-                        self.start_again(if is_requested {
-                            "a restart was requested"
-                        } else {
-                            "a restore of all servers is switching this server's data"
-                        })
-                    }
-                },
+                Some(command) = self.commands.recv() => self.on_command(command),
+                Some(pending) = requests.recv(), if !self.stop.has_begun() => {
+                    self.recovery = Some(pending);
+                    self.start_again("a command has requested a recovery")
+                }
                 Ok(()) = self.storage.changed() => {
                     self.problems.update(&condition::assess_now(&self.state), &self.state.context.events);
                     // The cluster record may have been deleted or replaced by an older copy. Write it again, because
@@ -198,6 +192,9 @@ impl Launcher {
         }
         if self.starts_again {
             tracing::info!(event = "starting-again", "etcd has stopped; restarting the server");
+            if let Some(pending) = self.recovery {
+                return Ok(LoopExit::Recover(Box::new(pending)));
+            }
             if self.command == Some(LauncherCommand::Restart) {
                 return Ok(LoopExit::Restart);
             }
@@ -206,6 +203,29 @@ impl Launcher {
         }
         tracing::info!(event = "stopped", "stopped");
         Ok(LoopExit::Stopped)
+    }
+
+    fn on_command(&mut self, command: LauncherCommand) -> ShutdownAction {
+        match command {
+            LauncherCommand::End(failure) => self.fail((*failure).into()),
+            LauncherCommand::CheckCertificates => {
+                self.effects.check_certificates(&self.state.context.data, self.config.certificate_names());
+                ShutdownAction::None
+            }
+            LauncherCommand::Reload => {
+                self.reload();
+                ShutdownAction::None
+            }
+            command => {
+                let is_requested = command == LauncherCommand::Restart;
+                self.command = Some(command);
+                self.start_again(if is_requested {
+                    "a restart was requested"
+                } else {
+                    "a restore of all servers is switching this server's data"
+                })
+            }
+        }
     }
 
     /// Begins a clean shutdown, after which the server starts again. This is used when the local data has to be

@@ -9,6 +9,8 @@
 //!    results as events, so it responds to signals and feeds the watchdog even if a disk hangs.
 //! 4. `shutdown` is the state machine that stops the server.
 //!
+//! `handover` covers the time between two starts, during a recovery that a command has requested or after a refusal.
+//!
 //! `external` replaces these steps if the server backs up an etcd that it does not run.
 //!
 //! `doctor` reuses the startup checks without running a server.
@@ -21,6 +23,7 @@ mod doctor_encryption;
 mod doctor_external;
 mod effects;
 mod external;
+mod handover;
 mod main_loop;
 pub mod reload;
 mod shutdown;
@@ -33,9 +36,10 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use assemble::{AssembledServer, StartupResult};
+use handover::{NextStep, RecoveryListener};
 use main_loop::{InProcessRestart, LoopExit};
 use quorate_base::datadir::{DataDir, lock, startup_status};
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, system_error};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{clock, host, log_failure, systemd};
@@ -51,10 +55,12 @@ use reload::ConfigReloader;
 use signals::{SignalAction, SignalListener};
 pub use start::dry_run::check as check_start;
 pub use start::host_checks::missing_network;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::http;
 use crate::services::context::LauncherCommand;
+use crate::services::recovery::PendingRecovery;
 
 /// How long to wait for the file system that holds the snapshot directory.
 const SNAPSHOT_DIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -77,23 +83,16 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
         let config = start::token_file::wait_for_token(config).await?;
         return Box::pin(external::run(config, external, reloader, &mut signals)).await.map(|()| ExitAction::Exit);
     }
+    let (listener, mut requests) = RecoveryListener::new(&reloader.given, &config);
+    let (mut logged, mut creates_cluster) = (ReportDeduplicator::default(), false);
     loop {
-        let (data, is_shared) = (config.data(), config.shared.is_some());
-        let ended = Box::pin(run_once(config, reloader, &mut signals)).await;
-        let is_recorded = |failure: &&AppError| match failure.code() {
-            ErrorCode::MemberCloned => true,
-            // A restore checks this record, because another server may have restored the database in the meantime.
-            ErrorCode::SnapshotsExist | ErrorCode::DataLost => is_shared,
-            _ => false,
-        };
-        if let Some(refusal) = ended.as_ref().err().filter(is_recorded) {
-            // Ignore a failed write, because the reason is also logged.
-            let _ = quorate_etcd::cluster::last_refusal::write(&data, &refusal.to_report());
-        }
-        match ended? {
-            LoopExit::Stopped => return Ok(ExitAction::Exit),
-            LoopExit::Restart => return Ok(ExitAction::Restart),
-            LoopExit::StartAgain(again) => {
+        let asked = config.new_cluster;
+        let of_run = Config { new_cluster: asked || std::mem::take(&mut creates_cluster), ..config.clone() };
+        let ended = Box::pin(run_once(of_run, reloader.clone(), &listener, &mut requests, &mut signals)).await;
+        let mut next = match ended {
+            Ok(LoopExit::Stopped) => return Ok(ExitAction::Exit),
+            Ok(LoopExit::Restart) => return Ok(ExitAction::Restart),
+            Ok(LoopExit::StartAgain(again)) => {
                 let InProcessRestart { config: present, reloader: present_reloader, command } = *again;
                 startup_status::note("restarting the server to switch to different data", None);
                 wait_for_own_lock(&present.data()).await;
@@ -101,9 +100,48 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                     let data = present.data();
                     blocking(move || vote::record_stopped(&data, &operation)).await??;
                 }
-                (config, reloader) = (present, present_reloader);
+                (config, reloader) = (Config { new_cluster: asked, ..present }, present_reloader);
+                continue;
             }
+            Ok(LoopExit::Recover(pending)) => NextStep::Recover(pending),
+            Err(failure) => {
+                record_refusal(&config, &failure);
+                if !config.waits_on_refusal || !handover::needs_operator(&failure) {
+                    return Err(failure);
+                }
+                let refusal = failure.to_report();
+                if logged.is_new(&refusal) {
+                    log_failure!(error, refusal.clone(), event = "refusal-waiting", "refusing to start; waiting");
+                }
+                wait_for_own_lock(&config.data()).await;
+                handover::wait_after_refusal(&config, &refusal, &listener, &mut requests, &mut signals).await
+            }
+        };
+        reloader.read_for_start(&mut config).await;
+        if let NextStep::Recover(pending) = next {
+            logged.clear();
+            wait_for_own_lock(&config.data()).await;
+            next = Box::pin(handover::recover(&config, *pending, &mut signals)).await;
         }
+        match next {
+            NextStep::Exit => return Ok(ExitAction::Exit),
+            NextStep::StartNewCluster => creates_cluster = true,
+            NextStep::Start | NextStep::Recover(_) => {}
+        }
+    }
+}
+
+/// Stores the refusals that a later command needs to know about.
+fn record_refusal(config: &Config, failure: &AppError) {
+    let is_recorded = match failure.code() {
+        ErrorCode::MemberCloned => true,
+        // A restore checks this record, because another server may have restored the database in the meantime.
+        ErrorCode::SnapshotsExist | ErrorCode::DataLost => config.shared.is_some(),
+        _ => false,
+    };
+    if is_recorded {
+        // Ignore a failed write, because the reason is also logged.
+        let _ = quorate_etcd::cluster::last_refusal::write(&config.data(), &failure.to_report());
     }
 }
 
@@ -122,6 +160,8 @@ async fn wait_for_own_lock(data: &DataDir) {
 async fn run_once(
     config: Config,
     reloader: ConfigReloader,
+    recovery: &RecoveryListener,
+    requests: &mut mpsc::Receiver<PendingRecovery>,
     signals: &mut SignalListener,
 ) -> Result<LoopExit, AppError> {
     let begun = clock::monotonic();
@@ -131,7 +171,7 @@ async fn run_once(
     // If the port is in use, the port check later in the startup reports it.
     let monitoring = start::ports::bind_monitoring(&config).ok();
     let mut probes = JoinSet::new();
-    if let Some(listener) = monitoring.as_ref().and_then(|bound| tokio_listener(bound).ok()) {
+    if let Some(listener) = monitoring.as_ref().and_then(|bound| start::ports::tokio_listener(bound).ok()) {
         probes.spawn(http::serve_starting(listener));
     }
     let (config, prepared) = {
@@ -140,7 +180,7 @@ async fn run_once(
             let mut waiting = LogThrottle::default();
             let mut config_file = Some(reloader.config_file());
             loop {
-                match Box::pin(prepare(&config, config_file.take(), monitoring.as_ref())).await {
+                match Box::pin(prepare(&config, config_file.take(), monitoring.as_ref(), recovery)).await {
                     Ok(prepared) => return Ok::<_, AppError>((config, prepared)),
                     Err(failure) => start::host_checks::wait_for_writable_disk(&config, failure, &mut waiting).await?,
                 }
@@ -151,6 +191,7 @@ async fn run_once(
                 prepared = &mut preparing => break prepared?,
                 // Keep feeding the watchdog, because an in-process restart can wait here for the other servers.
                 _ = feeding.tick() => watchdog.feed(),
+                Some(pending) = requests.recv() => return Ok(LoopExit::Recover(Box::new(pending))),
                 action = signals.next() => match action {
                     SignalAction::Stop(signal) => {
                         tracing::info!(signal, "stopped before etcd was started");
@@ -175,14 +216,7 @@ async fn run_once(
     if is_reload_due {
         launcher.reload();
     }
-    launcher.run(signals).await
-}
-
-/// Duplicates the file descriptor of `bound` as a tokio listener.
-fn tokio_listener(bound: &TcpListener) -> std::io::Result<tokio::net::TcpListener> {
-    let listener = bound.try_clone()?;
-    listener.set_nonblocking(true)?;
-    tokio::net::TcpListener::from_std(listener)
+    launcher.run(signals, requests).await
 }
 
 /// Prepares the configured snapshot directory, and returns whether it is usable now.
@@ -217,6 +251,7 @@ async fn prepare(
     config: &Config,
     config_file: Option<String>,
     monitoring: Option<&TcpListener>,
+    recovery: &RecoveryListener,
 ) -> Result<StartupResult, AppError> {
     let data = config.data();
     if !data.certificate("server-ca").key.exists() {
@@ -234,7 +269,8 @@ async fn prepare(
     }
     startup_log::warn_if_datastore_differs(config, &data);
     let monitoring = monitoring.and_then(|bound| bound.try_clone().ok());
-    let prepared = start::prepare(&of_start, &data, &found, stop_timeout(), monitoring).await?;
+    let prepared =
+        start::prepare(&of_start, &data, &found, stop_timeout(), monitoring, || recovery.listen(config)).await?;
     if prepared.etcd.version != found.version {
         tracing::info!(
             "using the embedded etcd {} instead of {}, to match the cluster",

@@ -3,6 +3,7 @@
 
 use quorate_base::error::{Diagnostic, ErrorReport};
 use quorate_base::host::HostFacts;
+use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_config::layers::compare;
 use quorate_config::options::DEFAULT_CONFIG;
@@ -16,7 +17,7 @@ use quorate_snapshot::save::SaveError;
 use crate::logging::LogControl;
 
 /// Reads the configuration again and applies it to the running server.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ConfigReloader {
     /// The options from the command line and the environment, which never change.
     pub given: RawOptions,
@@ -44,6 +45,22 @@ impl ConfigReloader {
         let named = self.given.config.as_ref().map(|(path, _)| path.display().to_string());
         let usual = || std::path::Path::new(DEFAULT_CONFIG).exists().then(|| DEFAULT_CONFIG.to_owned());
         named.or_else(usual).unwrap_or_else(|| "none".into())
+    }
+
+    /// Replaces `config` with the current configuration, as a restart would. If that is invalid or names another data
+    /// directory, `config` stays as it is.
+    pub(crate) async fn read_for_start(&mut self, config: &mut Config) {
+        let given = self.given.clone();
+        let Ok(loaded) = blocking(move || quorate_config::load(&given, &HostFacts::observe())).await else { return };
+        match loaded.config {
+            Ok(wanted) if wanted.data_dir == config.data_dir && wanted.external.is_none() => {
+                (*config, self.running, self.pending_restart) = (wanted, loaded.resolved, Vec::new());
+                keyring::configure_server(config);
+                self.logging.set(config.log_format, config.debug);
+            }
+            Ok(_) => {}
+            Err(errors) => log_failure!(warn, ErrorReport::of(&errors), "continuing with the previous configuration"),
+        }
     }
 
     /// Returns a closure that reads and checks the configuration. The closure blocks, so run it on a blocking thread.

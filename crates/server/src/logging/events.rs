@@ -31,6 +31,12 @@ pub const EVENTS: &[(&str, &str)] = &[
         "starting-again",
         "The server has stopped etcd and is restarting, for example to rejoin the cluster. An earlier line gives the reason.",
     ),
+    ("recovery-requested", "A local command has handed a reset, restore, undo or rejoin to this server."),
+    (
+        "recovery-ended",
+        "That operation has ended, and the server starts again. If it has failed, the line has a `code`.",
+    ),
+    ("refusal-waiting", "The server refuses to start, and keeps running because `wait-on-refusal` is set."),
     (
         "writes-kept",
         "The cluster was reset without this server's most recent writes. `writes` is their number. The data is in the directory `kept`, which is never deleted automatically.",

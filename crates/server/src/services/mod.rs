@@ -39,6 +39,7 @@ pub mod maintenance;
 pub mod maintenance_mode;
 pub mod members;
 pub mod on_event;
+pub mod recovery;
 pub mod rescue;
 pub mod restore_all;
 pub mod rolling;

@@ -45,6 +45,8 @@ pub struct IgnoredFile {
     /// The file's name, and the store that has it.
     pub shown: String,
     pub timeline: Timeline,
+    /// The last revision that the file claims to have. It is `i64::MAX` for a record that replaces the timeline.
+    pub revision: i64,
     pub signature: SignatureState,
     pub is_encrypted: bool,
     pub why: &'static str,
@@ -191,14 +193,20 @@ impl UncheckedListing {
 }
 
 impl ArchiveListing {
-    fn add_doubt(&mut self, shown: String, timeline: &Timeline, facts: SignedBackup, why: &'static str) {
+    fn add_doubt(&mut self, shown: String, timeline: &Timeline, revision: i64, facts: SignedBackup, why: &'static str) {
         let SignedBackup { signature, is_encrypted, .. } = facts;
-        self.doubts.push(IgnoredFile { shown, timeline: timeline.clone(), signature, is_encrypted, why });
+        self.doubts.push(IgnoredFile { shown, timeline: timeline.clone(), revision, signature, is_encrypted, why });
     }
 
     fn add_segment(&mut self, segment: StoredSegment, facts: SignedBackup, why: Option<&'static str>) {
         let Some(why) = why else { return self.index.segments.push(segment) };
-        self.add_doubt(shown(&segment.name.path(), segment.is_local), &segment.name.timeline, facts, why);
+        self.add_doubt(
+            shown(&segment.name.path(), segment.is_local),
+            &segment.name.timeline,
+            segment.name.last,
+            facts,
+            why,
+        );
         self.ignored.segments.push(segment);
     }
 
@@ -209,7 +217,7 @@ impl ArchiveListing {
                 self.snapshots.push(found);
             }
             (Some(why), Some(base)) => {
-                self.add_doubt(shown(&base.name, base.is_local), &base.timeline, facts, why);
+                self.add_doubt(shown(&base.name, base.is_local), &base.timeline, base.revision, facts, why);
                 self.ignored.bases.push(base);
             }
             (Some(_), None) => {}

@@ -75,7 +75,11 @@ impl ArchiveReader {
         match resolve_revision(&self.index_of(&query.history), revision) {
             Ok(point) => Ok(point),
             Err(RevisionError::Ambiguous(timelines)) => Err(ArchiveError::Ambiguous { revision, timelines }.into()),
-            Err(RevisionError::Unavailable(nearest)) => Err(self.gap(query.shown, outside_reason(&nearest), *nearest)),
+            Err(RevisionError::Unavailable(nearest)) => {
+                let hint = quorate_plan::archive::moment::unix_time_hint(revision);
+                let hint = hint.map(|hint| format!(". The number was read as a revision. {hint}")).unwrap_or_default();
+                Err(self.gap(query.shown, &format!("{}{hint}", outside_reason(&nearest)), *nearest))
+            }
         }
     }
 

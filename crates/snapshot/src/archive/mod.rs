@@ -18,6 +18,7 @@ pub mod check;
 pub mod describe;
 pub mod error;
 pub mod listing;
+pub mod local_moment;
 mod lookup;
 pub mod protect;
 pub mod reader;

@@ -6,35 +6,51 @@
 
 use std::collections::HashSet;
 
-use quorate_base::text::is_control;
 use quorate_boltdb::keyspace::KeyChange;
 
 use crate::inspect::key_tracking::KeyHasher;
 use crate::kubernetes::{self, ObjectMeta};
 
 /// Deletions that are at most this many milliseconds apart count as one mistake.
-const BURST_GAP_MS: u64 = 10_000;
+pub const BURST_GAP_MS: u64 = 10_000;
 /// No earlier deletions are added once this many keys are covered, which bounds the memory.
 const MAX_BURST_KEYS: usize = 4_000_000;
 /// How far before a change to a deleted namespace its previous change is searched for, in milliseconds.
 const NAMESPACE_SEARCH_MS: u64 = 600_000;
 
 /// The deletions that copying keys back from the revision before `first_revision` would undo.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct DeletionUndo {
     pub first_revision: i64,
     pub last_revision: i64,
+    /// When the first of the deletions was received, in Unix milliseconds.
+    pub first_ms: u64,
     /// When the last of the deletions was received, in Unix milliseconds.
     pub last_ms: u64,
     pub keys: UndoSelection,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum UndoSelection {
-    /// The keys with this prefix, which may be empty.
-    Prefix(String),
+    Keys(DeletedKeySet),
     /// The Kubernetes namespace with this name, and its objects.
     Namespace(String),
+}
+
+/// Exactly the keys that some deletions have removed.
+#[derive(Clone, Debug)]
+pub struct DeletedKeySet {
+    /// The prefix that the keys share, which may be empty.
+    pub prefix: Vec<u8>,
+    hashes: HashSet<u64>,
+    hasher: KeyHasher,
+}
+
+impl DeletedKeySet {
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.prefix) && self.hashes.contains(&self.hasher.hash(key).high)
+    }
 }
 
 /// A run of deletions that is being extended into the past.
@@ -130,16 +146,15 @@ impl UndoSearch {
     }
 
     /// Returns the result. A deleted namespace takes precedence, because Kubernetes also deletes keys routinely.
-    pub(super) fn finish(&self) -> Option<DeletionUndo> {
+    pub(super) fn finish(self) -> Option<DeletionUndo> {
         let span = self.namespace.as_ref().or(self.burst.as_ref())?;
         let keys = if let Some(name) = self.namespace.as_ref().and_then(|span| namespace_named_by(&span.key)) {
             UndoSelection::Namespace(name.to_owned())
         } else {
-            let text = span.key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            UndoSelection::Prefix(text.split(is_control).next().unwrap_or_default().to_owned())
+            UndoSelection::Keys(DeletedKeySet { prefix: span.key.clone(), hashes: self.deleted, hasher: self.hasher })
         };
-        let Span { first_revision, last_revision, last_ms, .. } = *span;
-        Some(DeletionUndo { first_revision, last_revision, last_ms, keys })
+        let Span { first_revision, last_revision, first_ms, last_ms, .. } = *span;
+        Some(DeletionUndo { first_revision, last_revision, first_ms, last_ms, keys })
     }
 }
 
@@ -155,7 +170,7 @@ mod tests {
     use super::*;
 
     /// Each word of `history` is one revision: `+KEY` writes a key, `-KEY` deletes it, and `~` lets a minute pass.
-    fn undo(history: &str) -> (i64, UndoSelection) {
+    fn undo(history: &str) -> (i64, Vec<u8>) {
         let (mut search, mut ms) = (UndoSearch::default(), 1_000_000);
         let words: Vec<(&str, i64)> = history.split(' ').zip(1..).collect();
         for (word, main) in words.into_iter().rev() {
@@ -168,7 +183,10 @@ mod tests {
             let change = KeyChange { record, create_revision: 1, version: 1, lease: 0, value: b"" };
             search.visit([change].into_iter(), ms, true, |_| true);
         }
-        search.finish().map(|undo| (undo.first_revision, undo.keys)).unwrap()
+        let undo = search.finish().unwrap();
+        let UndoSelection::Keys(keys) = undo.keys else { panic!("{history} has no namespace") };
+        assert!(!keys.contains(b"a/10"), "{history}");
+        (undo.first_revision, keys.prefix)
     }
 
     #[test]
@@ -180,7 +198,7 @@ mod tests {
             ("+a/old -a/old +a/new -a/new +later", 4, "a/new"),
             ("+a +b -a -b", 3, ""),
         ] {
-            assert_eq!(undo(history), (first, UndoSelection::Prefix(prefix.to_owned())), "{history}");
+            assert_eq!(undo(history), (first, prefix.as_bytes().to_vec()), "{history}");
         }
     }
 }

@@ -6,6 +6,7 @@ use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::record::RecordReason;
@@ -113,6 +114,41 @@ impl Catalog {
         } else {
             ErrorReport { code: neighbours, exit_code: neighbours.exit() as u8, ..report }
         }
+    }
+
+    /// Describes the backups that exist, for an error that says that none of them is this cluster's.
+    #[must_use]
+    pub fn describe_unused(&self) -> Vec<String> {
+        let histories = self.graph.histories().into_iter().filter(|history| self.newest(history).is_some());
+        let mut lines: Vec<String> = histories
+            .take(MAX_NAMED)
+            .map(|history| format!("passed over {}", self.describe_history(&history)))
+            .collect();
+        lines.extend(crate::archive::listing::describe_ignored(&self.ignored));
+        let unplaced = self.ordinary_snapshots().filter(|(listed, _)| listed.manifest.is_none());
+        if let Some((listed, _)) = unplaced.max_by_key(|(listed, _)| listed.created) {
+            lines.push(format!("{} has no manifest, so it must be named", escape_control(&listed.name)));
+        }
+        lines
+    }
+
+    /// Returns the intact ordinary snapshots of `history`, newest first. The copies of one snapshot are adjacent.
+    #[must_use]
+    pub fn snapshots_of(&self, history: &History) -> Vec<&SnapshotFacts> {
+        let usable = self.facts.snapshots.iter().filter(|one| !one.is_damaged && !one.is_archive_base);
+        let mut all: Vec<_> = usable.filter_map(|one| Some((self.graph.position_in(history, one)?, one))).collect();
+        all.sort_by_key(|(position, one)| std::cmp::Reverse((*position, one.created_ms, &one.name)));
+        all.into_iter().map(|(_, one)| one).collect()
+    }
+
+    /// Returns the newest state of `history` that would survive the loss of this server.
+    #[must_use]
+    pub fn newest_in_bucket(&self, history: &History) -> Option<RestorablePoint> {
+        let mut facts = self.facts.clone();
+        facts.snapshots.retain(|snapshot| !snapshot.is_local);
+        facts.index.bases.retain(|base| !base.is_local);
+        facts.index.segments.retain(|segment| !segment.is_local);
+        self.graph.newest(&facts, history)
     }
 
     /// Describes the other histories that may be the same cluster as `history`.

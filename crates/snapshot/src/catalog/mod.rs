@@ -44,7 +44,7 @@ use quorate_plan::history::choose::{HistoryChoice, Viewer};
 use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::newest::HistoryPosition;
-use quorate_plan::history::record::{KnownRecord, Trust};
+use quorate_plan::history::record::{KnownRecord, RecordReason, SavedSettings, Trust};
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use records::RecordFile;
@@ -93,6 +93,8 @@ pub struct Catalog {
     pub ignored: Vec<IgnoredFile>,
     pub local_records: Vec<RecordFile>,
     pub bucket_records: Vec<RecordFile>,
+    /// The records that carry settings. They are not in `facts`, because they say nothing about the history.
+    pub settings_records: Vec<KnownRecord>,
     pub(crate) local: LocalArchive,
     pub(crate) keys: Arc<BackupKeys>,
     /// The snapshots that count, including the archive's own bases.
@@ -204,6 +206,7 @@ impl Catalog {
             ignored: listing.doubts,
             local_records,
             bucket_records,
+            settings_records: Vec::new(),
             local: LocalArchive(directories.first().map(|(dir, _)| dir.clone()).unwrap_or_default()),
             keys,
             snapshots: listing.snapshots,
@@ -235,6 +238,7 @@ impl Catalog {
             let signature = file.check_signature(&self.keys);
             let known = KnownRecord { id: file.id.clone(), record: file.record.clone(), trust: signature.into() };
             match signature.doubt().filter(|_| self.is_enforced) {
+                None if known.record.reason == RecordReason::Configured => self.settings_records.push(known),
                 None if self.facts.records.contains(&known) => {}
                 None => self.facts.records.push(known),
                 Some(why) => {
@@ -244,7 +248,14 @@ impl Catalog {
                         continue;
                     };
                     let (shown, timeline) = (format!("the timeline record {} {place}", file.id), timeline.clone());
-                    self.ignored.push(IgnoredFile { shown, timeline, signature, is_encrypted: false, why });
+                    self.ignored.push(IgnoredFile {
+                        shown,
+                        timeline,
+                        revision: i64::MAX,
+                        signature,
+                        is_encrypted: false,
+                        why,
+                    });
                 }
             }
         }
@@ -347,6 +358,14 @@ impl Catalog {
             has_newer_token: self.keys.token.is_some()
                 && later.first().is_some_and(|newest| state(newest) == SignatureState::UnknownKey),
         }
+    }
+
+    /// Returns the newest settings that a server of `history` has signed with the token.
+    #[must_use]
+    pub fn saved_settings(&self, history: &History) -> Option<&SavedSettings> {
+        let signed = self.settings_records.iter().filter(|known| known.trust > Trust::Unconfirmed);
+        let placed = signed.filter_map(|known| Some((Reverse(history.age_of(&known.record.timeline)?), &known.record)));
+        placed.max_by_key(|(age, record)| (*age, record.time_ms))?.1.settings.as_ref()
     }
 
     /// Returns all ordinary snapshots, whether or not they count. The flag is true for those on this server.

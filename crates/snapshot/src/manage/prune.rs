@@ -223,6 +223,9 @@ async fn prune_store(
     {
         pruned.notes.push(format!("to prune the one-shot snapshots of an external etcd, add --node {ONE_SHOT_NODE}"));
     }
+    if decided.len() <= 1 {
+        pruned.notes.extend(dated_names_note(&all, base, owner));
+    }
     for (listed, verdict) in &mut decided {
         if matches!(verdict, RetentionDecision::Drop(_)) && pending.contains(&listed.name) {
             *verdict = RetentionDecision::Keep("waiting to be uploaded".to_owned());
@@ -253,6 +256,20 @@ async fn prune_store(
     let failed = removed.and_then(|removed| removed.failed);
     pruned.failed = pruned.failed.take().or(failed);
     Ok(())
+}
+
+/// Returns a note if `owner` has snapshots with other base names that contain a number, which is probably a date.
+fn dated_names_note(all: &[ListedSnapshot], base: &NamePrefix, owner: &SnapshotOwner) -> Option<String> {
+    let base = base.to_string();
+    let own = all.iter().map(ListedSnapshot::origin).filter(|origin| owner.of(origin).is_own());
+    let is_dated = |other: &&str| *other != base && other.contains(|c: char| c.is_ascii_digit());
+    let others: Vec<&str> = own.filter_map(|origin| owner.base_of(&origin)).filter(is_dated).collect();
+    Some(format!(
+        "retention only applies to snapshots named {base}, so it leaves {} with other names, such as {}. If --name \
+         contains the date, remove the date, because quorate adds the time to every name",
+        others.len(),
+        others.last()?
+    ))
 }
 
 /// Deletes the snapshots in `all` that `policy` does not keep, except those named in `kept`. Logs each deletion and

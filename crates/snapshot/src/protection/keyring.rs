@@ -16,6 +16,7 @@ use quorate_base::environment;
 use quorate_base::secret::Secret;
 use quorate_config::Config;
 use quorate_config::encryption::{EncryptionConfig, EncryptionMode};
+use quorate_pki::backup::BackupIdentity;
 use quorate_pki::backup::stream::FileKey;
 use quorate_pki::backup::{KeyId, TokenKey, key_file};
 use quorate_pki::token;
@@ -38,6 +39,7 @@ struct Keyring {
     /// The keys from key files, each with the ID of the token that opened its file.
     learned: Vec<(KeyId, TokenKey)>,
     lent: Vec<FileKey>,
+    lent_identities: Vec<BackupIdentity>,
 }
 
 impl Keyring {
@@ -48,7 +50,8 @@ impl Keyring {
     /// Returns the options. Without a configuration they are the strictest, which no backup can satisfy.
     fn settings(&self) -> EncryptionConfig {
         if !self.is_unconfigured() {
-            return self.settings.clone();
+            let identities = [self.settings.identities.as_slice(), &self.lent_identities].concat();
+            return EncryptionConfig { identities, ..self.settings.clone() };
         }
         let code = quorate_base::error::ErrorCode::InternalError.name();
         tracing::error!(code, "the backup keys were used before they were configured, so no backup is trusted");
@@ -123,6 +126,24 @@ impl Drop for LentFileKey {
                 keyring.lent.swap_remove(at);
             }
         });
+    }
+}
+
+/// Lets this process use the private keys of a local command for as long as the value exists.
+#[derive(Debug)]
+pub struct LentIdentities(Vec<BackupIdentity>);
+
+impl LentIdentities {
+    #[must_use]
+    pub fn new(identities: Vec<BackupIdentity>) -> Self {
+        with_keyring(|keyring| keyring.lent_identities.extend_from_slice(&identities));
+        Self(identities)
+    }
+}
+
+impl Drop for LentIdentities {
+    fn drop(&mut self) {
+        with_keyring(|keyring| keyring.lent_identities.retain(|identity| !self.0.contains(identity)));
     }
 }
 

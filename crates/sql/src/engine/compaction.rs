@@ -54,7 +54,7 @@ impl Engine {
     /// `configured` is `cluster-reset-bump-revision`. It must succeed before the server serves clients.
     pub(crate) async fn bump_past_replaced_copy(&self, configured: Option<u64>) -> Result<(), EngineError> {
         let member = self.shared.store.dir();
-        let Some(served) = set_aside::served_revision(member) else { return Ok(()) };
+        let Some(served) = set_aside::served_revision(member).map_err(StoreError::from)? else { return Ok(()) };
         // No client can resume a watch from the old copy after a later compaction, which every bump includes.
         if self.compact_revision() <= served + 1 {
             let bump = RevisionBump::choose(configured, served.max(self.header().revision), clock::now());

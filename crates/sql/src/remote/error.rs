@@ -97,7 +97,7 @@ diagnostic! { DatabaseError {
     Self::Unsupported { remedy, .. } => DatastoreUnfit("{remedy}"),
     Self::DamagedImage(_) => DatabaseDamaged(
         "start any server that still has its local copy, so that it stores a new image. If no server has a local \
-         copy, restore the newest backup: quorate server --cluster-reset --cluster-reset-restore-path=@latest"
+         copy, restore the newest backup: quorate restore @latest"
     ),
     Self::OfKine(_) => DatastoreUnfit(
         "set datastore-endpoint to another database, because quorate never shares a database with kine. To \

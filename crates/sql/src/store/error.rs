@@ -37,7 +37,7 @@ diagnostic! { StoreError [Write] {
     Self::Replaced(_) => DatabaseMissing("save a snapshot before you stop the server: quorate etcd-snapshot save"),
     Self::Missing(_) => DatabaseMissing("restore a snapshot"),
     Self::Log { .. } => SqliteWalMismatch(
-        "restore the newest backup: quorate server --cluster-reset --cluster-reset-restore-path=@latest. \
+        "restore the newest backup: quorate restore @latest. \
          Alternatively, accept the older state and bump the revision: quorate server --cluster-reset. Both \
          commands keep the current files"
     ),
@@ -46,7 +46,7 @@ diagnostic! { StoreError [Write] {
         "check the kernel log (dmesg) for the cause, repair the file system, and mount it again"
     ),
     error if error.is_damaged() => DatabaseDamaged(
-        "restore the newest backup: quorate server --cluster-reset --cluster-reset-restore-path=@latest"
+        "restore the newest backup: quorate restore @latest"
     ),
     Self::Sqlite { .. } => WriteFailed("check the kernel log (dmesg) for disk errors"),
 }}

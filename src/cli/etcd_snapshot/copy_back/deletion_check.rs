@@ -4,10 +4,10 @@ use std::collections::HashSet;
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::shell::quote;
-use quorate_base::text::escape_control;
 use quorate_recovery::copy_back::namespaces::{SelectedKeys, each_object};
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::browse::ValueDetail;
+use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::kubernetes::ObjectMeta;
 use quorate_snapshot::{browse, kubernetes};
@@ -74,7 +74,7 @@ pub(super) fn check(
     if missing.is_empty() {
         return Ok(());
     }
-    let option = |key: &Vec<u8>| quote(&format!("--prefix={}", escape_control(&String::from_utf8_lossy(key))));
+    let option = |key: &Vec<u8>| quote(&format!("--prefix={}", escape_key(key)));
     Err(WouldBeDeleted::OwnersMissing { options: missing.iter().map(option).collect::<Vec<_>>().join(" ") }.into())
 }
 

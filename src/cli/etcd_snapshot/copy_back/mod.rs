@@ -3,8 +3,9 @@
 
 mod deletion_check;
 mod selection;
+mod transfer;
+pub(in crate::cli) mod undelete;
 
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use quorate_api::copy_back::CopyBackSummary;
@@ -16,24 +17,24 @@ use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_recovery::copy_back::KeysToWrite;
-use quorate_recovery::copy_back::writer::{CopyDestination, KeyRequestFailed, KeyWriter, REQUEST_TIMEOUT};
+use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
-use quorate_snapshot::verify::VerifyOptions;
-use quorate_snapshot::{browse, file, verify};
+use quorate_snapshot::browse;
+use quorate_snapshot::display::escape_key;
 
-use self::selection::KeySelection;
+use self::selection::{KeySelection, texts};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::SnapshotContext;
 use crate::cli::external_access::EtcdctlFlags;
+use crate::cli::key_argument::key_item;
 use crate::cli::output::{OutputFormat, plural};
-use crate::cli::progress::ProgressDisplay;
-use crate::cli::request::runtime;
-use crate::cli::{confirm, interrupt, output, status};
+use crate::cli::{confirm, interrupt, output};
 
 /// Copy deleted keys from a snapshot back into the running etcd
 ///
-/// Only keys that do not exist are written. Existing keys are left unchanged, unless you pass --overwrite.
+/// Only keys that do not exist are written. Existing keys are left unchanged, unless you pass --overwrite. To bring
+/// back only the keys of one deletion, use `quorate undelete` instead.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -53,7 +54,7 @@ pub(super) struct CopyBackArgs {
     /// Also overwrite existing keys that have a different value
     #[arg(long)]
     overwrite: bool,
-    /// Only count the keys, without writing any
+    /// List the keys, without writing any
     #[arg(long)]
     dry_run: bool,
     /// With --overwrite or an external etcd, do not ask for confirmation
@@ -74,12 +75,6 @@ enum CopyBackError {
     OwnKeys,
     #[error("{snapshot} has no keys that match {selection}")]
     NoKeys { snapshot: String, selection: String, list: String },
-    #[error("interrupted: {done}")]
-    Interrupted { done: String, again: String },
-    #[error("some keys were not copied back: {done}")]
-    Failed { done: String, again: String, source: KeyRequestFailed },
-    #[error("these keys exceed etcd's request size limit: {keys}; {done}")]
-    TooLarge { keys: String, done: String },
 }
 
 diagnostic! { CopyBackError {
@@ -89,9 +84,6 @@ diagnostic! { CopyBackError {
         "if the keys were deleted before the snapshot was taken, use an older snapshot, or select an earlier revision \
          with --rev. To list the snapshot's keys, run: {list}"
     ),
-    Self::Interrupted { again, .. } => Cancelled("copy the remaining keys: {again}"),
-    Self::Failed { source, again, .. } => (source)("{}; then copy the remaining keys: {again}", source.next_step().unwrap_or_default()),
-    Self::TooLarge { .. } => EtcdRequestFailed("restart etcd with a larger `max-request-bytes` (set it in etcd-arg), then run this command again"),
 }}
 
 impl CopyBackArgs {
@@ -119,7 +111,7 @@ fn validate_selection(args: &CopyBackArgs) -> Result<(), CopyBackError> {
     if args.keys.is_missing() {
         return Err(CopyBackError::NoPrefix);
     }
-    if args.keys.prefixes().iter().any(|prefix| prefix.starts_with(QUORATE_KEY_PREFIX)) {
+    if args.keys.prefixes().iter().any(|prefix| prefix.bytes().starts_with(QUORATE_KEY_PREFIX.as_bytes())) {
         return Err(CopyBackError::OwnKeys);
     }
     Ok(())
@@ -134,16 +126,7 @@ pub(super) fn run(
     validate_selection(args)?;
     let external = args.etcd.resolve(config, given)?.into_external();
     interrupt::set_message("no key was written");
-    let got = context.fetch(&args.snapshot, None)?;
-    // Verify the snapshot first, so that no damaged data is written. Do not require a checksum, because a raw copy of a
-    // database has none.
-    let mut progress = ProgressDisplay::new("verifying the snapshot");
-    got.record_if_corrupt(verify::verify(&got.path, VerifyOptions { skip_hash: true }, &mut |done, all| {
-        progress.set(done, all);
-        ControlFlow::Continue(())
-    }))?;
-    drop(progress);
-    let snapshot = file::open(&got.path)?;
+    let (got, snapshot) = transfer::open_verified(context, &args.snapshot, false)?;
     let content = if args.overwrite { browse::ValueDetail::Digest } else { browse::ValueDetail::Length };
     let listed = browse::list_matching(&snapshot, |key| args.keys.contains(key), args.rev, content);
     let keys = listed.map_err(browse_error(&snapshot.path))?;
@@ -155,69 +138,63 @@ pub(super) fn run(
     }
     let mut summary = CopyBackSummary {
         snapshot: got.shown.clone(),
-        prefix: args.keys.prefixes().first().cloned().unwrap_or_default(),
-        prefixes: args.keys.prefixes().to_vec(),
+        prefix: texts(args.keys.prefixes()).into_iter().next().unwrap_or_default(),
+        prefixes: texts(args.keys.prefixes()),
         namespaces: args.keys.namespaces.clone(),
-        excluded: args.keys.excluded.clone(),
+        excluded: texts(&args.keys.excluded),
         dry_run: args.dry_run,
         keys: keys.len(),
         ..CopyBackSummary::default()
     };
     let job = JobControl::default();
-    let destination = match external {
-        Some(etcd) => CopyDestination::External(etcd),
-        // Get the endpoints from the running server and not from the configuration, so that the keys cannot be written
-        // to an unrelated etcd.
-        None => CopyDestination::Own(runtime()?.block_on(status::fetch(&config.data(), REQUEST_TIMEOUT))?.client_urls),
-    };
-    let mut writer = KeyWriter::connect(config, destination, args.overwrite, &job)?;
+    let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, args.overwrite, &job)?;
     deletion_check::check(&snapshot, &keys, &mut writer, &args.keys, args.rev)?;
     let wanted = KeysToWrite::compare(keys, |key| args.keys.range_prefix(key), &mut writer, &mut summary)?;
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
-        return print_summary(&summary, args.output);
+        return print_dry_run(&summary, &wanted, args.output);
     }
-    if let Some(cluster) = writer.external_cluster.as_ref().filter(|_| !wanted.keys.is_empty()) {
-        let keys = plural(wanted.keys.len(), "key");
-        output::print_stderr(&format!("quorate: copying {keys} to {cluster}, which quorate does not run\n"));
-        if wanted.keys.keys().any(|key| key.starts_with(b"/registry/")) {
-            output::print_stderr(
-                "quorate: this bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage \
-                 collected again\n",
-            );
-        }
+    if transfer::warn_if_external(&writer, &wanted) {
         confirm::confirm("Write these keys?", args.yes)?;
     }
     if !wanted.differing.is_empty() {
         let keys = plural(wanted.differing.len(), "existing key");
         confirm::confirm(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
     }
-    // From here on, the first signal stops the copy after the current transaction, so that the counts are exact.
-    interrupt::set_message("some keys were written; to write the rest, run the command again");
-    interrupt::cancel_on_first_signal(&job);
-    let mut progress = ProgressDisplay::new("copying keys back");
-    let mut show = |done, all| progress.set(done, all);
-    let written = wanted.write(&snapshot, &args.keys.namespaces, &mut writer, &job, &mut summary, &mut show);
-    drop(progress);
-    let failure = written.map_err(browse_error(&snapshot.path))?;
-    let done = summary.finished_keys();
-    summary.complete = done == summary.keys;
-    if summary.complete {
-        let ended = print_summary(&summary, args.output)?;
-        if args.keys.all && args.keys.excluded.is_empty() {
-            print_retired_data_note(config, Path::new(&args.snapshot));
-        }
-        return Ok(ended);
+    let again = retry_command(config, &got.shown, args);
+    if let Err(incomplete) = transfer::write_keys(&snapshot, &wanted, &mut writer, &job, &mut summary, again)? {
+        output::print_structured(&summary, args.output)?;
+        return Err(incomplete.into());
     }
-    output::print_structured(&summary, args.output)?;
-    let (text, again) = (summary.to_text(), retry_command(config, &got.shown, args));
-    Err(match failure {
-        Some(source) => CopyBackError::Failed { done: text, again, source }.into(),
-        None if done + summary.too_large.len() == summary.keys => {
-            CopyBackError::TooLarge { keys: summary.too_large.join(", "), done: text }.into()
-        }
-        None => CopyBackError::Interrupted { done: text, again }.into(),
-    })
+    let ended = print_summary(&summary, args.output)?;
+    if args.keys.all && args.keys.excluded.is_empty() {
+        print_retired_data_note(config, Path::new(&args.snapshot));
+    }
+    Ok(ended)
+}
+
+/// Lists the keys that would be written, with `+` for a missing key and `~` for a key that would be overwritten.
+fn print_dry_run(
+    summary: &CopyBackSummary,
+    wanted: &KeysToWrite,
+    format: OutputFormat,
+) -> Result<AppExitCode, AppError> {
+    let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains(key)));
+    if format == OutputFormat::Table {
+        let lines =
+            keys().map(|(key, overwrites)| format!("{} {}\n", if overwrites { '~' } else { '+' }, escape_key(key)));
+        output::print_stdout(&lines.collect::<String>())?;
+        return print_summary(summary, format);
+    }
+    let mut result = serde_json::to_value(summary).unwrap_or_default();
+    let item = |(key, overwrites): (&Vec<u8>, bool)| {
+        let mut item = key_item(key);
+        item["overwrites"] = overwrites.into();
+        item
+    };
+    result["items"] = keys().map(item).collect();
+    output::print_structured(&result, format)?;
+    Ok(AppExitCode::Done)
 }
 
 /// Explains how to clean up after copying from retired data that contained lost writes. `quorate status` keeps

@@ -1,8 +1,11 @@
 //! The options that select which keys are copied back.
 
+use clap::builder::TypedValueParser as _;
 use quorate_base::shell::quote;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_snapshot::kubernetes;
+
+use crate::cli::key_argument::KeyArgument;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct KeySelection {
@@ -14,7 +17,7 @@ pub(super) struct KeySelection {
         hide_default_value = true,
         conflicts_with = "all"
     )]
-    prefixes: Vec<String>,
+    prefixes: Vec<KeyArgument>,
     /// Copy this Kubernetes namespace and all objects in it except Events; may be repeated
     #[arg(long = "namespace", value_name = "NAME", conflicts_with = "all", value_parser = parse_namespace_name)]
     pub(super) namespaces: Vec<String>,
@@ -22,32 +25,45 @@ pub(super) struct KeySelection {
     #[arg(long)]
     pub(super) all: bool,
     /// Skip the keys with this prefix; may be repeated
-    #[arg(long = "exclude", value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub(super) excluded: Vec<String>,
+    #[arg(long = "exclude", value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new().try_map(|text| text.parse::<KeyArgument>()))]
+    pub(super) excluded: Vec<KeyArgument>,
 }
 
-fn parse_namespace_name(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_namespace_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim().to_ascii_lowercase();
     let is_valid =
         (1..=63).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if is_valid { Ok(name) } else { Err("must be 1 to 63 letters, digits or hyphens") }
 }
 
-fn find_matching_prefix<'p>(prefixes: &'p [String], key: &[u8]) -> Option<&'p String> {
-    prefixes.iter().find(|prefix| key.starts_with(prefix.as_bytes()))
+pub(super) fn texts(keys: &[KeyArgument]) -> Vec<String> {
+    keys.iter().map(KeyArgument::to_text).collect()
+}
+
+fn find_matching_prefix<'p>(prefixes: &'p [KeyArgument], key: &[u8]) -> Option<&'p KeyArgument> {
+    prefixes.iter().find(|prefix| key.starts_with(prefix.bytes()))
 }
 
 impl KeySelection {
-    pub(super) fn prefixes(&self) -> &[String] {
+    /// Selects the keys with `prefix`, which may be empty.
+    pub(super) fn of_prefix(prefix: &[u8]) -> Self {
+        Self { prefixes: vec![prefix.into()], all: prefix.is_empty(), ..Self::default() }
+    }
+
+    pub(super) fn of_namespace(name: &str) -> Self {
+        Self { namespaces: vec![name.to_owned()], ..Self::default() }
+    }
+
+    pub(super) fn prefixes(&self) -> &[KeyArgument] {
         // The default value, a single empty string, means that no prefix was given.
-        if self.prefixes == [""] { &[] } else { &self.prefixes }
+        if self.prefixes == [KeyArgument::default()] { &[] } else { &self.prefixes }
     }
 
     /// Checks whether the user has failed to select any keys. An empty prefix usually comes from an unset shell
     /// variable, so it does not select all keys.
     pub(super) fn is_missing(&self) -> bool {
         let is_empty = self.prefixes().is_empty() && self.namespaces.is_empty();
-        !self.all && (is_empty || self.prefixes().iter().any(String::is_empty))
+        !self.all && (is_empty || self.prefixes().iter().any(|prefix| prefix.bytes().is_empty()))
     }
 
     /// Checks whether `key` is selected. quorate's own keys are never selected.
@@ -71,7 +87,7 @@ impl KeySelection {
     /// one such range at a time avoids reading the unrelated keys between two ranges.
     pub(super) fn range_prefix<'k>(&self, key: &'k [u8]) -> &'k [u8] {
         let length = match find_matching_prefix(self.prefixes(), key) {
-            Some(prefix) => prefix.len(),
+            Some(prefix) => prefix.bytes().len(),
             None if self.all => 0,
             None => key.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
         };
@@ -89,9 +105,11 @@ impl KeySelection {
     /// Returns this selection as command-line options, quoted for a shell.
     pub(super) fn to_shell_options(&self) -> String {
         let mut words = Vec::from_iter(self.all.then(|| "--all".to_owned()));
-        for (flag, values) in
-            [("prefix", self.prefixes()), ("namespace", &self.namespaces[..]), ("exclude", &self.excluded[..])]
-        {
+        for (flag, values) in [
+            ("prefix", texts(self.prefixes())),
+            ("namespace", self.namespaces.clone()),
+            ("exclude", texts(&self.excluded)),
+        ] {
             words.extend(values.iter().map(|value| quote(&format!("--{flag}={value}"))));
         }
         words.join(" ")
@@ -105,9 +123,9 @@ mod tests {
     #[test]
     fn prefixes_and_namespaces_add_up_and_exclusions_win() {
         let selection = KeySelection {
-            prefixes: vec!["/a/".into(), "/q".into()],
+            prefixes: vec!["/a/".parse().unwrap(), "/q".parse().unwrap()],
             namespaces: vec![parse_namespace_name(" Shop").unwrap()],
-            excluded: vec!["/a/tmp/".into(), "/registry/secrets/".into()],
+            excluded: vec!["/a/tmp/".parse().unwrap(), "/registry/secrets/".parse().unwrap()],
             all: false,
         };
         for (key, expected) in [

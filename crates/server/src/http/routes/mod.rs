@@ -13,6 +13,7 @@ pub mod maintenance;
 pub mod manage_snapshots;
 pub mod members;
 pub mod metrics;
+pub mod recovery;
 pub mod restore_all;
 pub mod rolling;
 pub mod settings;

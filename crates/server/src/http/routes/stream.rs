@@ -13,6 +13,7 @@ use axum::body::Body;
 use axum::extract::{FromRequest, OptionalFromRequest, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Bytes};
 use quorate_api::StreamEvent;
@@ -81,12 +82,38 @@ where
     T: Serialize + Send + 'static,
     W: Future<Output = Result<T, AppError>> + Send + 'static,
 {
+    let (of_work, sending) = (state.clone(), state.answers.subscribe());
+    let stopping = async move { wait_for_shutdown_error(&state, on_disconnect).await };
+    stream_events(on_disconnect.gone, stopping, sending, |progress| work(of_work, progress))
+}
+
+/// Like [`stream_response`], for work that continues while the server stops and starts again. `gone` says what happens
+/// if the client disconnects.
+pub(super) fn stream_across_restarts<T, W>(
+    gone: &'static str,
+    work: impl FnOnce(ProgressSender) -> W,
+) -> StreamResponse<T>
+where
+    T: Serialize + Send + 'static,
+    W: Future<Output = Result<T, AppError>> + Send + 'static,
+{
+    stream_events(gone, async { None }, (), work)
+}
+
+fn stream_events<T, W>(
+    on_disconnect: &'static str,
+    stopping: impl Future<Output = Option<fn() -> AppError>> + Send + 'static,
+    sending: impl Send + 'static,
+    work: impl FnOnce(ProgressSender) -> W,
+) -> StreamResponse<T>
+where
+    T: Serialize + Send + 'static,
+    W: Future<Output = Result<T, AppError>> + Send + 'static,
+{
     let (sender, channel) = body_channel(16);
     let (progress, seen) = watch::channel(ProgressUpdate::default());
-    let work = work(state.clone(), Arc::new(progress));
-    let sending = state.answers.subscribe();
     let (receives, gone) = oneshot::channel();
-    tokio::spawn(forward_events(state, on_disconnect, work, seen, sender, gone));
+    tokio::spawn(forward_events(stopping, on_disconnect, work(Arc::new(progress)), seen, sender, gone));
     // The response body holds both channel ends until it is dropped. `sending` makes the launcher wait for the last
     // line before it exits, which matters if this request caused the shutdown. Dropping `receives` signals that the
     // client has disconnected.
@@ -98,8 +125,8 @@ where
 }
 
 async fn forward_events<T: Serialize>(
-    state: Arc<ServerState>,
-    on_disconnect: OnDisconnect,
+    stopping: impl Future<Output = Option<fn() -> AppError>>,
+    on_disconnect: &'static str,
     work: impl Future<Output = Result<T, AppError>>,
     mut seen: watch::Receiver<ProgressUpdate>,
     sender: BodySender,
@@ -107,11 +134,12 @@ async fn forward_events<T: Serialize>(
 ) {
     let done = {
         let mut work = std::pin::pin!(work);
+        let mut stopping = std::pin::pin!(stopping.fuse());
         let mut news = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             tokio::select! {
                 done = &mut work => break Some(done),
-                Some(stopping) = wait_for_shutdown_error(&state, on_disconnect) => break Some(Err(stopping())),
+                Some(stopping) = &mut stopping => break Some(Err(stopping())),
                 _ = &mut gone => break None,
                 _ = news.tick() => {
                     let ProgressUpdate { what, done, all } = seen.borrow_and_update().clone();
@@ -124,7 +152,7 @@ async fn forward_events<T: Serialize>(
     let last = match done {
         Some(Ok(result)) => StreamEvent::Done(result),
         Some(Err(failure)) => StreamEvent::Failed(failure.to_report()),
-        None => return tracing::info!("client disconnected; {}", on_disconnect.gone),
+        None => return tracing::info!("client disconnected; {on_disconnect}"),
     };
     let _ = sender.send(Ok(encode_line(&last))).await;
 }

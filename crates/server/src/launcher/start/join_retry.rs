@@ -5,8 +5,8 @@ use quorate_base::error::{AppError, Diagnostic, ErrorCode, ErrorReport, in_one_l
 
 /// The hint for a returning server whose cluster may have no quorum. That is always the case in a two-server cluster in
 /// which one server has lost its data.
-const NO_QUORUM_HINT: &str = "start the other servers. If too few remain for a quorum, stop quorate on the server \
-     with the newest data and reset the cluster there: quorate server --cluster-reset";
+const NO_QUORUM_HINT: &str = "start the other servers. If too few remain for a quorum, run this on the server \
+     with the newest data: quorate restore";
 
 pub(super) fn report_in_one_line(report: &ErrorReport) -> String {
     // The message can include another server's error, which may span several lines.

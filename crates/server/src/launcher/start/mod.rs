@@ -139,15 +139,17 @@ async fn resolve_interrupted_recovery(config: &Config, data: &DataDir) -> Result
 
 /// Runs all startup steps, each of which can fail the start. `etcd` is the etcd that was found before the data
 /// directory was locked, `grace` is how long an orphaned etcd may take to stop, and `monitoring` is the monitoring
-/// listener if it is already bound.
+/// listener if it is already bound. `on_locked` is called as soon as the data directory is locked.
 pub(crate) async fn prepare(
     config: &Config,
     data: &DataDir,
     etcd: &InstalledEtcd,
     grace: Duration,
     monitoring: Option<TcpListener>,
+    on_locked: impl FnOnce(),
 ) -> Result<PreparedStart, AppError> {
     let lock = lock_and_clean_up(config, data, grace).await?;
+    on_locked();
     let undecided = resolve_interrupted_recovery(config, data).await?;
     ca_recovery::recover(config, data).await?;
     let (mut found, settled) = verify_or_retire_data(config, data, undecided.as_ref()).await?;

@@ -240,3 +240,10 @@ fn quorate_conflict_error(address: SocketAddr, option: &'static str, pid: i32) -
         data_dir: quorate_base::text::escape_control(&data_dir.display().to_string()),
     })
 }
+
+/// Duplicates the file descriptor of `bound` as a tokio listener.
+pub(in crate::launcher) fn tokio_listener(bound: &TcpListener) -> io::Result<tokio::net::TcpListener> {
+    let listener = bound.try_clone()?;
+    listener.set_nonblocking(true)?;
+    tokio::net::TcpListener::from_std(listener)
+}

@@ -65,7 +65,7 @@ diagnostic! { ClusterError {
     Self::TooFewVoters { .. } => QuorumAtRisk("check which members are unreachable: quorate member list"),
     Self::CannotReplace { .. } => QuorumAtRisk(
         verbatim("start the members that are not responding. If they are permanently lost, reset the cluster on a \
-             server that has data: quorate server --cluster-reset")
+             server that has data: quorate restore")
     ),
     Self::Timeout { .. } => JoinTimeout(
         "check the members: quorate member list. If a member is permanently lost, etcd accepts no new members until \

@@ -62,7 +62,7 @@ diagnostic! { MembersError [Membership] {
     Self::Ambiguous { .. } => MemberAmbiguous("specify the member by its ID"),
     Self::QuorumLost(_) => QuorumLost(
         verbatim("start the missing servers. If they are permanently lost, reset the cluster on a remaining server: \
-             quorate server --cluster-reset")
+             quorate restore")
     ),
     Self::QuorumWouldBeLost { .. } => QuorumWouldBeLost(
         "start the unreachable servers, or remove them first. To see which they are: quorate member list"

@@ -59,8 +59,7 @@ diagnostic! { RestoreAllError {
         ) }
     ),
     Self::TooManyExcluded { .. } => QuorumAtRisk(
-        verbatim("stop all servers, and restore on one of them: quorate server --cluster-reset \
-             --cluster-reset-restore-path=NAME")
+        "start more of the servers. If the cluster has lost its quorum, restore without them: quorate restore NAME"
     ),
     Self::UnknownNode(_) => MemberNotFound("list the server names: quorate member list"),
     Self::Busy { coordinator, .. } => Busy(

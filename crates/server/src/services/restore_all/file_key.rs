@@ -98,7 +98,7 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
     let export = |flag: &str| {
         format!(
             "quorate etcd-snapshot export {name} {file} {flag} FILE. Then restore that file, and delete it \
-             afterwards: quorate etcd snapshot-restore --name {file}"
+             afterwards: quorate restore {file}"
         )
     };
     let next = if is_moment(&request.snapshot) {
@@ -106,10 +106,10 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
     } else if request.file_key.is_some() {
         "run the command again, because the name now refers to another snapshot".to_owned()
     } else if quorate_snapshot::protection::keyring::settings().mode == EncryptionMode::Recipients {
-        format!("pass the private key of a recipient: quorate etcd snapshot-restore --name {name} --identity FILE")
+        format!("pass the private key of a recipient: quorate restore {name} --identity FILE")
     } else {
         format!(
-            "pass the private key of a recipient: quorate etcd snapshot-restore --name {name} --identity FILE. If the \
+            "pass the private key of a recipient: quorate restore {name} --identity FILE. If the \
              snapshot needs a token that this cluster never had, export it with that token: {}",
             export("--token-file")
         )

@@ -202,6 +202,7 @@ async fn draft_plan(
         operation: None,
         snapshot: if request.undo.is_some() { UNDO_SOURCE_LABEL.into() } else { source.location() },
         exact_name: source.exact_name.clone(),
+        origin: source.describe(),
         revision: 0,
         keys: 0,
         db_size,

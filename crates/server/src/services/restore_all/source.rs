@@ -12,7 +12,7 @@ use quorate_base::error::{AppError, system_error};
 use quorate_base::job::{JobControl, blocking};
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::FileKey;
-use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
+use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::decrypt::KeyMissing;
 use quorate_snapshot::protection::keyring::{BackupKeys, LentFileKey};
@@ -77,6 +77,14 @@ impl RestoreSource {
             SnapshotSource::Download { object, .. } => object.url(),
             _ => self.moment.clone().unwrap_or_else(|| self.path.display().to_string()),
         }
+    }
+
+    /// Describes the backup for the plan. Returns `None` for an undo.
+    pub(super) fn describe(&self) -> Option<BackupOrigin> {
+        let (name, manifest) = (self.exact_name.clone()?, self.manifest.as_ref());
+        let location =
+            self.copied_from.as_ref().map_or_else(|| self.location(), |url| format!("{name} on {}", url.host));
+        Some(BackupOrigin::new(name, location, self.moment.clone(), manifest, &self.provenance))
     }
 
     /// Returns `result` unchanged. If it suggests that the snapshot is corrupt, this first has the corruption recorded

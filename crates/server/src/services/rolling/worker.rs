@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Runs each accepted step, including a step that was unfinished before a restart. Never returns.
 pub async fn run(service: Arc<RollingService>) {
     loop {
-        if let Err(failure) = run_unfinished_step(&service).await {
+        if let Err(failure) = Box::pin(run_unfinished_step(&service)).await {
             log_failure!(error, failure.to_report(), "a rolling operation is stuck on this server; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
             continue;

@@ -4,6 +4,7 @@
 //! snapshot at a time, either on request or when `schedule` finds one due. `uploads` copies snapshots to S3, and
 //! `drill` rehearses a restore. `manage` and `contents` handle client requests for existing snapshots.
 
+pub mod after_restore;
 pub mod after_rotation;
 pub mod after_upgrade;
 pub mod archive;

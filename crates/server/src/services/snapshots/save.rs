@@ -25,7 +25,9 @@ use quorate_snapshot::save::request::{LiveSource, SaveRequest};
 use quorate_snapshot::{dir, save};
 use quorate_sql::datastore;
 
-use crate::services::snapshots::service::{ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history};
+use crate::services::snapshots::service::{
+    RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history,
+};
 use crate::services::snapshots::uploads::attempt::UploadError;
 use crate::services::token;
 
@@ -170,7 +172,7 @@ async fn save_exclusive(
     let limit = service.settings.borrow().timeout;
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
-    let is_background = [ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
+    let is_background = [RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
     let (done, is_late) = {
         let mut saving = std::pin::pin!(save_to_directory(service, command, &job, progress));

@@ -41,6 +41,8 @@ pub(crate) const SCHEDULED_REASON: &str = "scheduled";
 pub(crate) const ROTATION_REASON: &str = "after-rotation";
 /// The `reason` in the manifest of a snapshot that is taken after a change to another minor version of etcd.
 pub(crate) const UPGRADE_REASON: &str = "after-upgrade";
+/// The `reason` in the manifest of a snapshot that is taken after a restore on a new machine.
+pub(crate) const RESTORE_REASON: &str = "after-restore";
 
 /// How long a status request waits for the snapshots to be listed again.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use quorate_base::error::{AppError, ReportDeduplicator};
 use quorate_base::job::blocking;
+use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::cluster_record::MemberIdentity;
-use quorate_plan::history::record::TimelineRecord;
+use quorate_plan::history::record::{RecordReason, SavedSettings, TimelineRecord, Trust};
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -48,6 +49,8 @@ pub(crate) fn archive_owner(service: &SnapshotService) -> SnapshotOwner {
 struct TimelineKeeper {
     /// The timeline of the last survey, and whether the archive had a base of it.
     surveyed: Option<(Timeline, bool)>,
+    /// The settings and the token at the last survey. A change of either needs a new record.
+    configured: Option<(SavedSettings, Secret)>,
     next_survey: Option<Instant>,
     next_poll: Option<Instant>,
     retry: Duration,
@@ -110,6 +113,8 @@ impl TimelineKeeper {
         let is_due = |next: Option<Instant>| next.is_none_or(|next| Instant::now() >= next);
         let seen = (timeline.clone(), service.archive.has_base(&timeline));
         let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || is_due(self.next_survey);
+        let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
+        needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
         if !needs_survey && is_leader(service) && is_due(self.next_poll) {
             self.next_poll = Some(Instant::now() + poll_interval());
             needs_survey = self.retry.is_zero() && self.has_new_records(service).await.unwrap_or(true);
@@ -171,6 +176,7 @@ impl TimelineKeeper {
         {
             missing.push(record);
         }
+        missing.extend(settings_record(service, &catalog, timeline));
         if !missing.is_empty() {
             for record in missing {
                 write_record(service, record).await?;
@@ -181,7 +187,8 @@ impl TimelineKeeper {
         catalog.require_all_stores()?;
         self.bucket = catalog.bucket.as_ref().map(|bucket| bucket.0.clone());
         if let Some(store) = &self.bucket {
-            let counts = |file: &&RecordFile| catalog.facts.records.iter().any(|known| known.id == file.id);
+            let known = || catalog.facts.records.iter().chain(&catalog.settings_records);
+            let counts = |file: &&RecordFile| known().any(|known| known.id == file.id);
             let is_missing = |file: &&RecordFile| !catalog.bucket_records.iter().any(|there| there.is_same(file));
             for file in catalog.local_records.iter().filter(counts).filter(is_missing) {
                 file.upload(store).await?;
@@ -198,6 +205,24 @@ impl TimelineKeeper {
             poll_interval()
         })
     }
+}
+
+/// Returns a record with this server's settings, unless its newest record has them and is signed with the current
+/// token. Only a bucket outlives the machine, so a server without one writes no such record.
+fn settings_record(service: &SnapshotService, catalog: &Catalog, timeline: &Timeline) -> Option<TimelineRecord> {
+    let (config, node) = (service.settings.borrow(), &service.context.config.node_name);
+    let own = catalog
+        .settings_records
+        .iter()
+        .filter(|known| known.record.node == *node && known.record.timeline == *timeline);
+    let newest = own.max_by_key(|known| (known.record.time_ms, known.trust));
+    let is_current = newest.is_some_and(|known| {
+        known.record.settings.as_ref() == Some(&config.saved) && known.trust != Trust::FormerToken
+    });
+    // The new record must be the newest, even if the clock was set back.
+    let time_ms = clock::unix_millis(clock::now()).max(newest.map_or(0, |known| known.record.time_ms + 1));
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
+    (config.s3.is_on && !is_current).then(|| TimelineRecord { settings: Some(config.saved.clone()), ..record })
 }
 
 fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {

@@ -38,7 +38,11 @@ fn client_config(endpoint: &DatabaseEndpoint, host: String) -> Result<ClientConf
         TlsMode::Authority | TlsMode::Name => {
             let named = endpoint.authorities().map_err(LoginError::File)?;
             let authorities = named.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
-            Some(TrustPolicy { authorities, host: (endpoint.encryption == TlsMode::Name).then_some(host) })
+            Some(TrustPolicy {
+                authorities,
+                host: (endpoint.encryption == TlsMode::Name).then_some(host),
+                pins_any_certificate: false,
+            })
         }
     };
     let options = &endpoint.options.tls;

@@ -34,7 +34,9 @@ use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use quorate_snapshot::{dir, list, manifest};
 
-use crate::services::snapshots::service::{ROTATION_REASON, SCHEDULED_REASON, SnapshotService, UPGRADE_REASON};
+use crate::services::snapshots::service::{
+    RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService, UPGRADE_REASON,
+};
 use crate::services::snapshots::uploads::attempt::UploadError;
 use crate::services::snapshots::uploads::queue::{NewestUpload, PendingUploadEntry};
 use crate::services::snapshots::{manage, service};
@@ -148,7 +150,8 @@ async fn upload_one(
                 took_ms = took.as_millis(),
                 "snapshot uploaded and verified"
             );
-            let is_automatic = [SCHEDULED_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&manifest.reason.as_str());
+            let is_automatic =
+                [SCHEDULED_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&manifest.reason.as_str());
             let base: Option<NamePrefix> = manifest.base.parse().ok();
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;

@@ -1,0 +1,129 @@
+//! Selects the settings that a server stores with its backups, and turns them back into a configuration file for a new
+//! machine.
+//!
+//! Anyone who can read the bucket can read these settings. They therefore never include secrets, paths, this machine's
+//! addresses or commands.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use quorate_pki::backup::BackupRecipient;
+use quorate_plan::history::record::SavedSettings;
+
+use crate::layers::ResolvedOptions;
+use crate::options::{self, OPTIONS, OptionSpec};
+use crate::{Config, Datastore, RawOptions, files, s3};
+
+/// The drop-in file that is written if the main file exists already.
+const DROP_IN_NAME: &str = "50-restored.yaml";
+
+/// The options whose values are saved.
+const SAVED: [&str; 23] = [
+    "supervisor-port",
+    "metrics-port",
+    "tls-san",
+    "etcd-client-port",
+    "etcd-peer-port",
+    "etcd-metrics-port",
+    "etcd-quota-backend-bytes",
+    "etcd-disable-snapshots",
+    "etcd-snapshot-schedule-cron",
+    "etcd-snapshot-name",
+    "etcd-snapshot-compress",
+    "etcd-snapshot-encryption",
+    "etcd-snapshot-require-signature",
+    "etcd-snapshot-retention",
+    "etcd-snapshot-retention-policy",
+    "etcd-archive",
+    "etcd-archive-interval",
+    "etcd-archive-retention",
+    "etcd-archive-max-size",
+    "etcd-s3-archive",
+    "etcd-s3-retention",
+    "etcd-s3-storage-class",
+    "etcd-s3-only",
+];
+
+/// The options that a new machine does not need to be told about. It has its own values, or the restore provides them.
+const IRRELEVANT: [&str; 13] = [
+    "data-dir",
+    "node-name",
+    "node-ip",
+    "debug",
+    "log-format",
+    "token",
+    "token-file",
+    "server",
+    "cluster-init",
+    "new-cluster",
+    "etcd-binary",
+    "etcd-version",
+    "etcd-snapshot-recipients-file",
+];
+
+/// Checks whether a value may be saved, and may be applied on a new machine.
+#[must_use]
+pub fn is_saved(name: &str, values: &[String]) -> bool {
+    let is_local_datastore = |text: &String| text.parse() == Ok(Datastore::Sqlite) || text == "etcd";
+    SAVED.contains(&name)
+        || (name == options::DATASTORE_ENDPOINT.name && values.iter().all(is_local_datastore))
+        || (name == options::ETCD_S3_SSE.name && !values.iter().any(|text| s3::is_path(name, text)))
+}
+
+pub(super) fn collect(resolved: &ResolvedOptions, config: &Config) -> SavedSettings {
+    let mut saved = SavedSettings::default();
+    for spec in OPTIONS.iter().filter(|spec| resolved.is_set(spec)) {
+        let values: Vec<String> = resolved.all(spec).iter().map(|(text, _)| text.clone()).collect();
+        let is_connection = s3::is_ours(spec.name) && *spec != options::ETCD_S3_SSE;
+        if is_saved(spec.name, &values) {
+            saved.options.insert(spec.name.to_owned(), values);
+        } else if !IRRELEVANT.contains(&spec.name) && !is_connection {
+            saved.omitted.push(spec.name.to_owned());
+        }
+    }
+    saved.recipients = config.snapshot.encryption.recipients.iter().map(BackupRecipient::to_line).collect();
+    saved
+}
+
+/// Returns the file to which a restore writes its settings: the main file if that is missing, and otherwise a drop-in.
+#[must_use]
+pub fn file_to_write(given: &RawOptions) -> PathBuf {
+    let main = files::main_file(given);
+    if main.exists() { files::drop_in_dir(&main).join(DROP_IN_NAME) } else { main }
+}
+
+/// Formats the values of each option as a configuration file, in the order of the option table.
+#[must_use]
+pub fn to_yaml(values: &BTreeMap<&'static str, Vec<String>>) -> String {
+    let entry = |spec: &OptionSpec| {
+        let texts = values.get(spec.name)?;
+        let value = if spec.is_list() { serde_yaml::to_value(texts) } else { serde_yaml::to_value(texts.first()?) };
+        serde_yaml::to_string(&BTreeMap::from([(spec.name, value.ok()?)])).ok()
+    };
+    let entries: String = OPTIONS.iter().filter_map(entry).collect();
+    format!("# Written by quorate restore. You may edit this file.\n{entries}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_secret_path_or_command_is_saved() {
+        for spec in SAVED.map(|name| options::find(name).unwrap()) {
+            assert!(!spec.secret && spec.kind != options::OptionKind::Path, "{}", spec.name);
+        }
+        assert!(IRRELEVANT.iter().all(|name| options::find(name).is_some()));
+        for (name, value, expected) in [
+            ("on-event", "reboot", false),
+            ("etcd-binary", "/tmp/etcd", false),
+            ("datastore-endpoint", "sqlite://", true),
+            ("datastore-endpoint", "postgres://user:secret@db/etcd", false),
+            ("datastore-endpoint", "https://10.0.0.1:2379", false),
+            ("etcd-s3-sse", "aws:kms", true),
+            ("etcd-s3-sse", "sse-c:/etc/key", false),
+        ] {
+            assert_eq!(is_saved(name, &[value.to_owned()]), expected, "{name}: {value}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Applies the S3 options and the keys of a request on top of a server's configuration, for as long as the request
+//! lasts.
+
+use quorate_api::recovery::BackupAccess;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::secret::Secret;
+use quorate_config::Config;
+use quorate_pki::{backup, token};
+use quorate_snapshot::protection::keyring::LentIdentities;
+
+/// A running server signs its backups with its own token, so it cannot switch to another token for one request.
+#[derive(Debug, thiserror::Error)]
+#[error("the running server has a different token than this command; nothing was changed")]
+struct OtherToken;
+
+diagnostic!(OtherToken => WrongToken(
+    "omit the token to use the server's token. To use this token, stop the server (systemctl stop quorate-server), and \
+     run this command again"
+));
+
+/// The configuration for one request. The request's private keys are forgotten when this value is dropped.
+pub(super) struct LentAccess {
+    pub config: Config,
+    _identities: LentIdentities,
+}
+
+impl LentAccess {
+    pub(super) fn new(config: &Config, access: &BackupAccess) -> Result<Self, AppError> {
+        if let Some(given) = &access.token {
+            let given = token::password_in(&Secret::new(given.clone()))?;
+            let configured = config.token.as_ref().and_then(|token| token::password_in(token).ok());
+            let mut own = token::load(&config.data()).ok().into_iter().chain(configured);
+            if !own.any(|own| own.is_same(given.reveal())) {
+                return Err(OtherToken.into());
+            }
+        }
+        let mut config = config.clone();
+        config.snapshot.s3 = config.snapshot.s3.with(&access.s3)?;
+        config.snapshot.s3.is_asked = access.is_bucket_only;
+        // The command has already parsed these keys, so this only fails if there are none.
+        let identities = backup::parse_identities(&access.identities).unwrap_or_default();
+        Ok(Self { config, _identities: LentIdentities::new(identities) })
+    }
+}

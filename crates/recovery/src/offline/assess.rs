@@ -1,0 +1,308 @@
+//! Collects the facts from which `quorate restore` chooses its method. It asks the local etcd, the other servers, the
+//! shared database and the stores, and changes none of them. It works whether or not a server is running.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use quorate_api::client::{ControlError, ControlTarget};
+use quorate_api::endpoints;
+use quorate_api::recovery::{AssessRequest, RecoveryAssessment};
+use quorate_api::retired::RetiredData;
+use quorate_api::status::{Reachability, ServerStatus};
+use quorate_base::datadir::{DataDir, Datastore, datastore_of};
+use quorate_base::durable::DirError;
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::job::{JobControl, blocking};
+use quorate_base::{clock, durable};
+use quorate_boltdb::database::LengthCheck;
+use quorate_config::Config;
+use quorate_etcd::binary;
+use quorate_etcd::client::EtcdClient;
+use quorate_etcd::cluster::record_file;
+use quorate_etcd::data_state::{data_state, log_end};
+use quorate_plan::authenticity::SignatureState;
+use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::membership::quorum;
+use quorate_plan::reset_check;
+use quorate_plan::restore::RetiredReason;
+use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity, UndoFacts};
+use quorate_plan::start::DataState;
+use quorate_snapshot::archive::listing::IgnoredFile;
+use quorate_snapshot::catalog::Catalog;
+use quorate_snapshot::catalog::describe::exact_name;
+use quorate_snapshot::inspect;
+use quorate_snapshot::pinned_database::PinnedDatabase;
+use quorate_snapshot::verify::VerifyError;
+
+use crate::error::ResetError;
+use crate::isolated_etcd::IsolatedProgram;
+use crate::journal::RecoveryJournal;
+use crate::known_backups::StoreTimeout;
+use crate::offline::access::LentAccess;
+use crate::offline::peers::{ELECTION_TIMEOUT, PeerCheck};
+use crate::vote::VoteRecord;
+use crate::{build, export, known_backups, retired, revision, shared_database};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for the linearizable read that tests for a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the stores may take, if the server can also be recovered from its own data.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The label in the name of the temporary directory in which the WAL is applied.
+const REPLAY_DIR_LABEL: &str = "quorate-compare";
+
+#[derive(Debug, thiserror::Error)]
+#[error("found no backups of this cluster in {}", .0.join(" or "))]
+struct NoBackups(Vec<String>);
+
+diagnostic!(NoBackups => NoGoodSnapshot(
+    "name the bucket and the exact folder, as in s3://BUCKET/FOLDER/, and pass the cluster's token with --token-file. \
+     Alternatively, name a snapshot file: quorate restore PATH"
+));
+
+#[derive(Debug, thiserror::Error)]
+#[error("there are newer backups that are signed with another token, so the token has probably been rotated")]
+struct NewerToken;
+
+diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
+
+/// Describes the server that uses `config`.
+pub async fn assess(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
+    let (config, request) = (config.clone(), request.clone());
+    // The assessment reads files synchronously, so a hung disk must not block the caller's other tasks.
+    blocking(move || tokio::runtime::Handle::current().block_on(assess_server(&config, &request))).await?
+}
+
+async fn assess_server(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
+    let access = LentAccess::new(config, &request.access)?;
+    let (config, data) = (&access.config, &config.data());
+    let status = match ControlTarget::Local(data.clone()).get(endpoints::OWN_STATUS, STATUS_TIMEOUT).await {
+        Err(ControlError::NotRunning(_)) => None,
+        status => Some(status?),
+    };
+    let is_external = status.as_ref().map_or(config.external.is_some(), |status| status.external.is_some());
+    let mut found = RecoveryAssessment {
+        node: status.as_ref().map_or(&config.node_name, |status| &status.node).clone(),
+        uploads: status.as_ref().is_some_and(|status| status.snapshots.s3.is_some()),
+        situation: RestoreSituation { is_external, ..RestoreSituation::default() },
+        ..RecoveryAssessment::default()
+    };
+    if !is_external {
+        Box::pin(assess_cluster(config, data, status.as_ref(), &mut found)).await?;
+    }
+    let RestoreSituation { activity, is_unfinished, .. } = found.situation;
+    let compares = request.needs_comparison && !is_external && !is_unfinished && activity != ServerActivity::Serving;
+    if compares {
+        Box::pin(check_data(config, data, &mut found)).await?;
+    }
+    if request.needs_backups || compares {
+        match list_backups(config, data, &found.situation).await {
+            Ok(catalog) => {
+                describe_newest(&catalog, &mut found);
+                if compares && found.situation.data == LocalData::Intact {
+                    Box::pin(compare_with_backups(config, &catalog, &mut found)).await;
+                }
+            }
+            Err(failure) => found.backups_failure = Some(failure.to_report()),
+        }
+    }
+    Ok(found)
+}
+
+/// Finds out who has a quorum, who has data, and what an undo would bring back.
+async fn assess_cluster(
+    config: &Config,
+    data: &DataDir,
+    status: Option<&ServerStatus>,
+    found: &mut RecoveryAssessment,
+) -> Result<(), AppError> {
+    let is_shared = binary::datastore(config, data).is_shared();
+    let record = record_file::load(data)?.unwrap_or_default();
+    let members = if is_shared { 1 } else { record.member_count().max(1) };
+    let peers =
+        if is_shared { PeerCheck::default() } else { PeerCheck::survey(config, data, status.is_none()).await? };
+    let mut responding = peers.members_that_respond();
+    let activity = match status {
+        None => ServerActivity::Stopped,
+        Some(status) if has_quorum(data, status, responding.len() + 1 >= quorum(members)).await => {
+            ServerActivity::Serving
+        }
+        Some(_) => ServerActivity::WithoutQuorum,
+    };
+    // A cluster with a quorum knows its servers better than one survey does, which a busy server may miss.
+    let servers = status.filter(|_| activity == ServerActivity::Serving).map_or(&[][..], |status| &status.servers);
+    let is_reachable =
+        |node: &String| servers.iter().any(|one| one.node == *node && one.reachable == Reachability::ControlApi);
+    let (reachable, silent): (Vec<String>, Vec<String>) = peers.silent.iter().cloned().partition(is_reachable);
+    responding.extend(reachable);
+    let previous = last_replaced(data, &record, &peers)?;
+    let is_voting = VoteRecord::read(data)?.is_some_and(|vote| vote.is_undecided());
+    found.situation = RestoreSituation {
+        is_unfinished: is_voting || RecoveryJournal::read(data)?.is_some(),
+        activity,
+        data: match data_state(data)? {
+            DataState::Present => LocalData::Intact,
+            DataState::MissingWal => LocalData::Damaged,
+            DataState::Absent | DataState::NeverInitialized => LocalData::Missing,
+        },
+        // `check_data` looks at the database itself, if the method depends on that.
+        database: is_shared.then_some(DatabaseStanding::Current),
+        has_peers: members > 1,
+        serving: peers.nodes_serving(),
+        // Without a record, the silent hosts are only entries in `server`, and may never have been members.
+        silent: if record.was_healthy() { silent } else { Vec::new() },
+        fresher: peers.fresher_node(),
+        undo: previous.as_ref().map(|(_, facts)| *facts),
+        ..RestoreSituation::default()
+    };
+    found.other_nodes = reset_check::silent(&record, |_| false);
+    found.previous = previous.map(|(old, _)| old);
+    found.revision = revision::revision_in_use(data);
+    (found.responding, found.cluster_id) = (responding, record.cluster_id);
+    Ok(())
+}
+
+/// Tests for a quorum with a linearizable read. If enough servers are running, it allows time for an election.
+async fn has_quorum(data: &DataDir, status: &ServerStatus, may_elect: bool) -> bool {
+    let begun = clock::monotonic();
+    loop {
+        let read = async { EtcdClient::connect(data, &status.local_client_url).await?.revision().await };
+        if matches!(tokio::time::timeout(QUORUM_TIMEOUT, read).await, Ok(Ok(_))) {
+            return true;
+        }
+        if !may_elect || begun.elapsed() >= ELECTION_TIMEOUT {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the newest retired data, if an operator's reset, restore or undo on this server has replaced it. Older
+/// retired data never counts, because returning to it would revert more than the last operation.
+fn last_replaced(
+    data: &DataDir,
+    present: &ClusterRecord,
+    peers: &PeerCheck,
+) -> Result<Option<(RetiredData, UndoFacts)>, AppError> {
+    use RetiredReason::{Reset, Restore, RestoreOfAll, Undo};
+    let Some((old, held)) = retired::find(data, None)? else { return Ok(None) };
+    if !matches!(old.reason, None | Some(Reset | Restore | RestoreOfAll | Undo)) {
+        return Ok(None);
+    }
+    let record = retired::read_record(&held.dir)?.unwrap_or_default();
+    let is_etcd = datastore_of(&held.member()?)? == Some(Datastore::Etcd);
+    let facts = UndoFacts {
+        was_online: old.operation.is_some(),
+        had_peers: is_etcd && record.member_count() > 1,
+        rejoins: record.cluster_id != present.cluster_id && !peers.nodes_with_quorum(&record.cluster_id).is_empty(),
+    };
+    Ok(Some((old, facts)))
+}
+
+/// Checks this server's data for damage, unless etcd is writing to it, and compares it with a shared database.
+async fn check_data(config: &Config, data: &DataDir, found: &mut RecoveryAssessment) -> Result<(), AppError> {
+    let situation = &mut found.situation;
+    if situation.data == LocalData::Damaged {
+        found.fault = Some(ErrorReport::of(&ResetError::MissingWal(data.etcd())));
+    } else if situation.data == LocalData::Intact && situation.activity == ServerActivity::Stopped {
+        let of_data = data.clone();
+        match blocking(move || read_all(&of_data)).await? {
+            Ok(()) => {}
+            // A full disk or wrong permissions say nothing about the data.
+            Err(failure) if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse => {
+                return Err(failure);
+            }
+            Err(failure) => (situation.data, found.fault) = (LocalData::Damaged, Some(failure.to_report())),
+        }
+    }
+    if situation.database.is_some() {
+        let standing = shared_database::standing(config, data, situation.data == LocalData::Intact).await;
+        situation.database = Some(standing.unwrap_or_else(|failure| {
+            found.fault = Some(failure.to_report());
+            DatabaseStanding::Unreachable
+        }));
+    }
+    Ok(())
+}
+
+/// Reads the whole database and the end of the WAL. This blocks.
+fn read_all(data: &DataDir) -> Result<(), AppError> {
+    let held = PinnedDatabase::open_offline(data)?;
+    let inspected = inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(()));
+    inspected.map_err(|error| VerifyError::of(error, &data.etcd_bolt(), None))?;
+    Ok(log_end(data).map(drop)?)
+}
+
+async fn list_backups(config: &Config, data: &DataDir, situation: &RestoreSituation) -> Result<Catalog, AppError> {
+    let mut locator = known_backups::locator(config, data);
+    locator.owner.has_quorum = situation.activity == ServerActivity::Serving;
+    let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
+    tokio::time::timeout(limit, locator.catalog()).await.map_err(|_| StoreTimeout(limit))?
+}
+
+/// Fills in the fields of `found` that describe the newest state in the backups.
+pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
+    if let HistoryChoice::Several(all) = &catalog.choice {
+        found.backups_failure = Some(catalog.ambiguous("the newest state", all, ErrorCode::SnapshotAmbiguous));
+        return;
+    }
+    let newest = catalog.choice.chosen().and_then(|history| Some((history, catalog.newest(history)?)));
+    found.backups_failure.clone_from(&catalog.bucket_failure);
+    let Some((history, newest)) = newest else {
+        found.backups_failure.get_or_insert_with(|| ErrorReport {
+            because: catalog.describe_unused(),
+            ..ErrorReport::of(&NoBackups(catalog.places.clone()))
+        });
+        return;
+    };
+    found.notes.extend(catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)));
+    let is_newer =
+        |file: &&IgnoredFile| file.timeline == newest.point.timeline && file.revision > newest.point.revision;
+    if catalog.ignored.iter().filter(is_newer).any(|file| file.signature == SignatureState::UnknownKey) {
+        found.notes.push(NewerToken.to_string());
+        found.backups_failure.get_or_insert_with(|| ErrorReport::of(&NewerToken));
+    }
+    found.settings = catalog.saved_settings(history).cloned();
+    (found.newest, found.newest_revision) = (Some(exact_name(&newest)), newest.point.revision);
+    found.has_archive = catalog.archived_timelines().iter().any(|timeline| history.contains(timeline));
+    found.is_protected = catalog.is_enforced;
+}
+
+/// Checks whether the backups are newer than this server's intact data.
+async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut RecoveryAssessment) {
+    let data = &config.data();
+    let may_lag = found.situation.activity == ServerActivity::Stopped && data.datastore() == Some(Datastore::Etcd);
+    // After a crash, the last writes are only in the WAL.
+    if may_lag && catalog.newer_than_own(found.revision).is_some() {
+        match Box::pin(revision_with_wal(config, data)).await {
+            Ok(revision) => found.revision = found.revision.max(revision),
+            Err(failure) => found.notes.push(format!(
+                "this server may have more writes than revision {}, but its write-ahead log cannot be applied: {}",
+                found.revision,
+                failure.to_report().message
+            )),
+        }
+    }
+    // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
+    let undo = found.previous.as_ref().filter(|old| old.reason == Some(RetiredReason::Undo));
+    let undone = undo.and_then(|_| retired::read_record(&retired::find(data, None).ok()??.1.dir).ok()?);
+    let is_undone = |cluster_id: &str| {
+        cluster_id != found.cluster_id && undone.as_ref().is_some_and(|record| record.cluster_id == cluster_id)
+    };
+    let newer = catalog.newer_than_own(found.revision);
+    found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
+}
+
+/// Applies the WAL in a copy of the data, and returns the resulting revision.
+async fn revision_with_wal(config: &Config, data: &DataDir) -> Result<i64, AppError> {
+    let member = data.open_member()?.ok_or_else(|| DirError::Missing(data.etcd_member()))?;
+    let (program, _installed) = IsolatedProgram::find(config, data).await?;
+    let _ = durable::sweep_named(&data.db(), REPLAY_DIR_LABEL);
+    let dir = durable::create_pending_dir(&data.db().join(REPLAY_DIR_LABEL))?;
+    let path = dir.path().join("db");
+    export::export_database(config, &program, data, member, &path, &JobControl::default(), |_, _| {}).await?;
+    let file = durable::open_read_write(&path)?;
+    Ok(build::last_revision(&file).map_err(|error| VerifyError::of(error, &path, None))?)
+}

@@ -1,0 +1,153 @@
+//! What the launcher does between two starts, while no etcd is running: it runs a recovery that a command has handed
+//! over, or it waits after a refusal. Meanwhile it keeps answering signals, probes, the watchdog and `quorate status`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_api::client::socket::{self, LocalSocket};
+use quorate_api::recovery::{RecoveryReport, RequestedRecovery};
+use quorate_base::datadir::{DataDir, lock};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
+use quorate_base::{durable, faults, log_failure, systemd};
+use quorate_config::{Config, RawOptions};
+use quorate_recovery::offline;
+use quorate_recovery::options::Caller;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::http;
+use crate::launcher::signals::{SignalAction, SignalListener};
+use crate::launcher::start::ports;
+use crate::services::recovery::{PendingRecovery, RecoveryService};
+
+/// How long a server with `wait-on-refusal` waits before it tries to start again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Serves `server/recovery.sock` from the moment when this process first holds the lock until it exits.
+pub(crate) struct RecoveryListener {
+    service: Arc<RecoveryService>,
+    data: DataDir,
+    serving: Mutex<JoinSet<()>>,
+}
+
+impl RecoveryListener {
+    /// Returns the listener, which is not bound yet, and the requests that it accepts.
+    pub(super) fn new(given: &RawOptions, config: &Config) -> (Self, mpsc::Receiver<PendingRecovery>) {
+        let (service, pending) = RecoveryService::new(given.clone(), config.clone());
+        (Self { service: Arc::new(service), data: config.data(), serving: Mutex::default() }, pending)
+    }
+
+    /// Binds the socket unless it is bound already. The caller must hold the lock on the data directory.
+    pub(crate) fn listen(&self, config: &Config) {
+        self.service.last_config.lock().clone_from(config);
+        let mut serving = self.serving.lock();
+        if !serving.is_empty() && LocalSocket::Recovery.path(&self.data).exists() {
+            return;
+        }
+        // The server can run without the socket. A recovery then requires stopping it.
+        match socket::bind_socket(&self.data, LocalSocket::Recovery) {
+            Ok(listener) => drop(serving.spawn(http::serve_recovery(listener, self.service.clone()))),
+            Err(error) => log_failure!(warn, ErrorReport::of(&error), "cannot accept recovery requests"),
+        }
+    }
+}
+
+impl Drop for RecoveryListener {
+    fn drop(&mut self) {
+        // Another launcher may already have taken the directory, and bound its own socket.
+        if !self.serving.lock().is_empty() && !lock::is_taken(&self.data) {
+            let _ = durable::remove_file(&LocalSocket::Recovery.path(&self.data));
+        }
+    }
+}
+
+/// What the launcher does after a pause.
+pub(super) enum NextStep {
+    Exit,
+    Start,
+    /// Start, and create an empty cluster even if there are backups.
+    StartNewCluster,
+    Recover(Box<PendingRecovery>),
+}
+
+/// Checks whether only an operator can end `failure`, so that `wait-on-refusal` applies to it.
+pub(super) fn needs_operator(failure: &AppError) -> bool {
+    failure.exit() == AppExitCode::Refused
+        || matches!(failure.code(), ErrorCode::EtcdKeepsExiting | ErrorCode::DatabaseDamaged)
+}
+
+/// Awaits `work` while serving the probes and feeding the watchdog. Returns `None` if a stop signal arrives first.
+async fn stay_alive<T>(config: &Config, signals: &mut SignalListener, work: impl Future<Output = T>) -> Option<T> {
+    let watchdog = systemd::Watchdog::from_environment();
+    let mut feeding = tokio::time::interval(watchdog.interval());
+    let mut probes = JoinSet::new();
+    if let Some(listener) = ports::bind_monitoring(config).ok().and_then(|bound| ports::tokio_listener(&bound).ok()) {
+        probes.spawn(http::serve_starting(listener));
+    }
+    let mut work = std::pin::pin!(work);
+    let done = loop {
+        tokio::select! {
+            done = &mut work => break Some(done),
+            _ = feeding.tick() => watchdog.feed(),
+            // A reload needs no action, because the next start reads the configuration again.
+            action = signals.next() => if let SignalAction::Stop(signal) = action {
+                tracing::info!(event = "stopping", signal, "stopping");
+                break None;
+            }
+        }
+    };
+    probes.shutdown().await;
+    done
+}
+
+/// Shows `refusal` in the status until a request arrives or the next attempt is due.
+pub(super) async fn wait_after_refusal(
+    config: &Config,
+    refusal: &ErrorReport,
+    listener: &RecoveryListener,
+    requests: &mut mpsc::Receiver<PendingRecovery>,
+    signals: &mut SignalListener,
+) -> NextStep {
+    let held = lock::take(&config.data());
+    if held.is_ok() {
+        listener.listen(config);
+    }
+    let why = refusal.because_line().map(|why| format!(": {why}")).unwrap_or_default();
+    let status = format!("refusing to start ({}): {}{why}", refusal.code, refusal.message);
+    systemd::waiting_for(&status, refusal.next.as_deref());
+    let waiting = tokio::time::timeout(faults::tunable("QUORATE_TEST_REFUSAL_MS", RETRY_INTERVAL), requests.recv());
+    match stay_alive(config, signals, waiting).await {
+        None => NextStep::Exit,
+        Some(Ok(Some(pending))) => NextStep::Recover(Box::new(pending)),
+        Some(_) => NextStep::Start,
+    }
+}
+
+/// Runs a recovery, and sends its result to the command. The data directory must not be locked.
+pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: &mut SignalListener) -> NextStep {
+    let PendingRecovery { request, job, progress, .. } = &pending;
+    tracing::warn!(event = "recovery-requested", action = ?request.action, "running a recovery for a local command");
+    if request.action == RequestedRecovery::NewCluster {
+        let _ = pending.reply.send(Ok(RecoveryReport::default()));
+        return NextStep::StartNewCluster;
+    }
+    systemd::status("running a reset or restore");
+    let (done, next) = {
+        let mut work = Box::pin(offline::run_request(config, request, Caller::Server, job, progress.clone()));
+        if let Some(done) = stay_alive(config, signals, &mut work).await {
+            (done, NextStep::Start)
+        } else {
+            // After a second signal, the next start finishes the rollback.
+            job.cancel();
+            let Some(done) = stay_alive(config, signals, work).await else { return NextStep::Exit };
+            (done, NextStep::Exit)
+        }
+    };
+    match &done {
+        Ok(_) => tracing::info!(event = "recovery-ended", "the recovery is complete"),
+        Err(failure) => log_failure!(error, failure.to_report(), event = "recovery-ended", "the recovery has failed"),
+    }
+    let _ = pending.reply.send(done);
+    next
+}

@@ -1,0 +1,192 @@
+//! Prints what `quorate backups` shows: for each history, its newest state, the periods that the archive can restore,
+//! and its snapshots.
+
+use quorate_base::clock;
+use quorate_base::error::AppError;
+use quorate_base::text::{escape_control, format_ago};
+use quorate_plan::archive::index::ArchiveWindow;
+use quorate_plan::archive::moment::to_utc;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::history::graph::History;
+use quorate_plan::history::newest::RestorablePoint;
+use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::catalog::Catalog;
+use quorate_snapshot::catalog::describe::exact_name;
+use serde::Serialize;
+
+use crate::cli::output::{self, OutputFormat, labelled_row};
+
+/// The number of windows and of snapshots that the text shows for one history.
+const MAX_ROWS: usize = 5;
+
+/// One history in JSON output. Fields may be added, but are never renamed.
+#[derive(Debug, Serialize)]
+struct HistoryItem {
+    timeline: Timeline,
+    /// True if `latest` and moments refer to this history.
+    is_selected: bool,
+    servers: Vec<String>,
+    /// The timelines that it has replaced, newest first.
+    replaced: Vec<Timeline>,
+    newest: Option<PointItem>,
+    /// The newest state that would survive the loss of this server.
+    newest_in_bucket: Option<PointItem>,
+    /// The periods in which any moment can be restored, newest first.
+    windows: Vec<WindowItem>,
+    /// The snapshots, newest first.
+    snapshots: Vec<SnapshotItem>,
+}
+
+#[derive(Debug, Serialize)]
+struct PointItem {
+    /// A name that always refers to this state.
+    name: String,
+    revision: i64,
+    #[serde(serialize_with = "as_rfc3339")]
+    time: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct WindowItem {
+    timeline: Timeline,
+    first_revision: i64,
+    last_revision: i64,
+    #[serde(serialize_with = "as_rfc3339")]
+    from: u64,
+    #[serde(serialize_with = "as_rfc3339")]
+    to: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct SnapshotItem {
+    #[serde(flatten)]
+    point: PointItem,
+    is_local: bool,
+    is_in_bucket: bool,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn as_rfc3339<S: serde::Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&to_utc(*ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+}
+
+impl PointItem {
+    fn of(point: &RestorablePoint) -> Self {
+        Self { name: exact_name(point), revision: point.point.revision, time: point.time_ms }
+    }
+
+    fn age(&self) -> String {
+        format_ago(self.time / 1000, clock::unix_seconds(clock::now()))
+    }
+}
+
+fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> HistoryItem {
+    let mut snapshots: Vec<SnapshotItem> = Vec::new();
+    for found in catalog.snapshots_of(history) {
+        if snapshots.last().is_none_or(|last| last.point.name != found.name) {
+            let point = PointItem { name: found.name.clone(), revision: found.revision, time: found.created_ms };
+            snapshots.push(SnapshotItem { point, is_local: false, is_in_bucket: false });
+        }
+        if let Some(item) = snapshots.last_mut() {
+            *if found.is_local { &mut item.is_local } else { &mut item.is_in_bucket } = true;
+        }
+    }
+    let window = |window: &ArchiveWindow| WindowItem {
+        timeline: window.timeline.clone(),
+        first_revision: window.first_revision,
+        last_revision: window.last_revision,
+        from: window.from_ms,
+        to: window.to_ms,
+    };
+    let mut windows: Vec<WindowItem> =
+        windows.iter().filter(|one| history.contains(&one.timeline)).map(window).collect();
+    windows.sort_by_key(|window| std::cmp::Reverse((window.to, window.last_revision)));
+    HistoryItem {
+        timeline: history.head.clone(),
+        is_selected: catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head),
+        servers: catalog.graph.nodes(history).into_iter().map(str::to_owned).collect(),
+        replaced: history.past.iter().skip(1).cloned().collect(),
+        newest: catalog.newest(history).as_ref().map(PointItem::of),
+        newest_in_bucket: catalog.newest_in_bucket(history).as_ref().map(PointItem::of),
+        windows,
+        snapshots,
+    }
+}
+
+/// Says how much would be lost together with this server.
+fn bucket_row(catalog: &Catalog, item: &HistoryItem) -> Option<String> {
+    let newest = item.newest.as_ref()?;
+    let text = match &item.newest_in_bucket {
+        _ if catalog.bucket_failure.is_some() => "unknown, because the bucket cannot be listed".to_owned(),
+        _ if catalog.bucket.is_none() => "not used, so these backups would be lost together with their disk".to_owned(),
+        None => quorate_base::error::with_given_flags("has nothing yet. To upload a snapshot now: quorate backup"),
+        Some(there) if there.revision == newest.revision => "has this state".to_owned(),
+        Some(there) => format!(
+            "ends at revision {}, written {}. Later writes are only on the servers",
+            there.revision,
+            there.age()
+        ),
+    };
+    Some(labelled_row("bucket", &text))
+}
+
+/// Formats up to `MAX_ROWS` values, and labels the first row. `rest` is the command that lists all of them.
+fn list_rows(label: &str, values: &[String], rest: &str) -> String {
+    let more = values.len().checked_sub(MAX_ROWS + 1).map(|_| format!("and {} more: {rest}", values.len() - MAX_ROWS));
+    let more = more.map(|more| quorate_base::error::with_given_flags(&more));
+    let rows = values.iter().take(MAX_ROWS).chain(&more).enumerate();
+    rows.map(|(index, value)| labelled_row(if index == 0 { label } else { "" }, value)).collect()
+}
+
+fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
+    let label = if item.is_selected { "selected" } else { "other" };
+    let mut text = labelled_row(label, &catalog.describe_timeline(&history.head));
+    if let Some(newest) = &item.newest {
+        text += &labelled_row("newest", &newest.name);
+        text += &labelled_row("written", &format!("{} ({})", zoned_second(newest.time), newest.age()));
+    }
+    text.extend(bucket_row(catalog, item));
+    let windows =
+        item.windows.iter().map(|window| format!("{} to {}", zoned_second(window.from), zoned_second(window.to)));
+    text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows");
+    let snapshots = item.snapshots.iter().map(|snapshot| {
+        let place = match (snapshot.is_local, snapshot.is_in_bucket) {
+            (true, true) => "here and in S3",
+            (true, false) => "here",
+            (false, _) => "in S3",
+        };
+        format!("{} ({}, {place})", escape_control(&snapshot.point.name), snapshot.point.age())
+    });
+    text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls");
+    let replaced: Vec<String> = item.replaced.iter().map(ToString::to_string).collect();
+    if !replaced.is_empty() {
+        text += &labelled_row("replaces", &replaced.join(", "));
+    }
+    text.extend(catalog.rollback_note(history).map(|note| labelled_row("note", &note)));
+    text
+}
+
+pub(super) fn print(catalog: &Catalog, windows: &[ArchiveWindow], format: OutputFormat) -> Result<(), AppError> {
+    let is_selected = |history: &History| catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head);
+    let mut histories = catalog.graph.histories();
+    // A running server selects its own timeline even if a copy has claimed to replace it.
+    let own = catalog.choice.chosen().filter(|own| !histories.contains(own) && catalog.newest(own).is_some());
+    histories.extend(own.cloned());
+    histories
+        .sort_by_key(|history| std::cmp::Reverse((is_selected(history), catalog.graph.summary(&history.head).last_ms)));
+    let items: Vec<HistoryItem> = histories.iter().map(|history| describe(catalog, history, windows)).collect();
+    if output::print_structured(&serde_json::json!({ "histories": items }), format)? {
+        return Ok(());
+    }
+    let texts: Vec<String> =
+        histories.iter().zip(&items).map(|(history, item)| to_text(catalog, history, item)).collect();
+    output::print_stdout(&texts.join("\n"))?;
+    if histories.is_empty() {
+        output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
+    } else if catalog.choice.candidates().len() > 1 {
+        output::print_note(
+            "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: quorate backups abandon TIMELINE\n",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! The command line of `quorate restore`.
+
+use std::path::PathBuf;
+
+use crate::cli::key_options::KeyOptions;
+use crate::cli::options::RestoreOptions;
+use crate::cli::output::OutputFormat;
+
+/// Recover the cluster, or return it to an earlier state
+///
+/// Without arguments, this recovers the newest state after a lost quorum or lost data, from this server's own data or
+/// from the backups. With SOURCE or --to, it returns all servers to that state. It works whether the server is running
+/// or stopped, shows a plan, and asks before it changes anything. The previous data is kept for --undo.
+///
+/// On a new machine, name the bucket's folder, and pass the token with --token-file. The command then also writes the
+/// configuration. If the server is stopped and gets its settings from flags, pass the same flags here.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  # Go back five minutes
+  quorate restore --to -5m
+
+  # Recover after most servers were lost, on a server that is left
+  quorate restore
+
+  # Recover on a new machine, with S3 credentials in the AWS_* variables
+  quorate restore s3://backups/prod/ --token-file token
+
+  # Revert the last restore
+  quorate restore --undo")]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
+pub(in crate::cli) struct RestoreArgs {
+    /// A snapshot's name or path, a moment such as `@-15m`, or a folder such as `s3://BUCKET/FOLDER/`
+    #[arg(value_name = "SOURCE")]
+    pub(super) source: Option<String>,
+    /// Restore the state at this time or revision, such as -5m, 14:03, 8812043 or latest
+    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true)]
+    pub(super) to: Option<String>,
+    /// Return to the data from before the last restore or reset
+    #[arg(long, conflicts_with_all = ["source", "to", "copy"])]
+    pub(super) undo: bool,
+    /// Restore a rehearsal copy on a machine without data. The copy never uploads backups
+    #[arg(long)]
+    pub(super) copy: bool,
+    /// Continue without the server NODE; may be repeated. With --yes, each server that does not respond must be named
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    pub(super) exclude: Vec<String>,
+    /// For an etcd that quorate does not run, build a data directory for each member in DIR
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["undo", "copy", "exclude"])]
+    pub(super) members_out: Option<PathBuf>,
+    /// Show the plan, without changing anything
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub(super) output: OutputFormat,
+    /// Also restore leases and their keys. Each lock returns to the client that held it at the time
+    #[arg(long, hide_short_help = true)]
+    pub(super) keep_leases: bool,
+    /// Accept a raw copy of `member/snap/db`, which has no checksum
+    #[arg(long, hide_short_help = true)]
+    pub(super) skip_hash_check: bool,
+    /// Restore a backup even if it has no keys
+    #[arg(long, hide_short_help = true)]
+    pub(super) allow_empty: bool,
+    /// On a new machine, ignore the CAs in the backup and create new CAs. The token is then not needed
+    #[arg(long, hide_short_help = true)]
+    pub(super) new_identity: bool,
+    #[command(flatten)]
+    pub(super) keys: KeyOptions,
+    #[command(flatten)]
+    pub(super) options: RestoreOptions,
+}

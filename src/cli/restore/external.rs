@@ -1,0 +1,107 @@
+//! `quorate restore` for an etcd that quorate does not run. It only builds data directories, and never stops or
+//! replaces anything.
+
+use quorate_api::recovery::RecoveryAssessment;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_config::Config;
+use quorate_plan::restore::method::RestoreMethod;
+use quorate_recovery::offline;
+
+use super::context::RestoreContext;
+use super::plan::RestoreSummary;
+use super::source::RequestedData;
+use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
+use crate::cli::etcd_snapshot::restore_members::{self, MembersRestore};
+use crate::cli::output::{self, OutputFormat};
+use crate::cli::request::block_on;
+use quorate_snapshot::fetch::BackupOrigin;
+
+const UNDO_STEPS: [&str; 3] = [
+    "Stop etcd on all members. For Kubernetes, stop the API servers first.",
+    "On each member, move the restored data directory aside, and put back the directory that you moved aside for the \
+     restore.",
+    "Start etcd on all members. Then restart the clients that watch keys, because the revision has gone back.",
+];
+
+#[derive(Debug, thiserror::Error)]
+#[error("quorate does not run this etcd, so it can only build the members' data directories")]
+struct NeedsDirectory;
+
+diagnostic!(NeedsDirectory => EtcdExternal("add --members-out DIR. The steps to put the directories in place are printed"));
+
+/// Checks whether this server backs up an external etcd. The running server may have that setting as a flag.
+pub(super) fn is_configured(config: &Config) -> bool {
+    config.external.is_some() || config.data().external().exists()
+}
+
+fn stores(context: &RestoreContext<'_>) -> Result<SnapshotContext, AppError> {
+    SnapshotContext::load(&context.config, &context.given, None)
+}
+
+pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment, AppError> {
+    let mut found = RecoveryAssessment::default();
+    found.situation.is_external = true;
+    if matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup) {
+        let stores = stores(context)?;
+        let catalog = block_on(async {
+            stores.flush_archive().await;
+            stores.locator(StoreSelection::default()).catalog().await
+        })??;
+        offline::describe_newest(&catalog, &mut found);
+    }
+    Ok(found)
+}
+
+pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError> {
+    let (args, stores) = (context.args, stores(context)?);
+    let out = args.members_out.as_deref().ok_or(NeedsDirectory)?;
+    let (name, locator) = (context.backup()?, stores.locator(StoreSelection::default()));
+    let (origin, notes) = block_on(async {
+        let resolved = locator.resolve(&name, stores.flush_archive()).await?;
+        let provenance = resolved.provenance(&locator).await;
+        let moment = resolved.snapshot().is_none().then(|| resolved.name());
+        let origin =
+            BackupOrigin::new(resolved.exact_name(), resolved.location(), moment, resolved.manifest(), &provenance);
+        Ok::<_, AppError>((origin, provenance.notes))
+    })??;
+    let snapshot = origin.name.clone();
+    let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(origin));
+    plan.add_notes(notes);
+    (plan.servers, plan.writes) = (Vec::new(), vec![out.to_path_buf()]);
+    "none yet; you put the new directories in place yourself".clone_into(&mut plan.effect);
+    if args.dry_run {
+        return plan.review(context.args).map(drop);
+    }
+    let is_text = args.output == OutputFormat::Table;
+    if is_text {
+        output::print_stderr(&plan.to_text());
+    }
+    let request = MembersRestore {
+        snapshot: &snapshot,
+        out,
+        members: None,
+        target: None,
+        bump: context.config.revision_bump(),
+        skip_hash: args.skip_hash_check,
+        allow_empty: args.allow_empty,
+        keeps_leases: args.keep_leases,
+        prints_steps: is_text,
+    };
+    let built = restore_members::run(&stores, request)?;
+    (plan.servers, plan.keys, plan.revision) = (built.members, Some(built.keys), Some(built.revision));
+    plan.finish(args.output, Vec::new(), &[])
+}
+
+pub(super) fn show_undo_steps(context: &RestoreContext<'_>) -> Result<(), AppError> {
+    let steps = serde_json::json!({ "method": RestoreMethod::ShowUndoSteps, "steps": UNDO_STEPS });
+    if !output::print_structured(&steps, context.args.output)? {
+        let numbered = (1..).zip(UNDO_STEPS).map(|(number, step): (u8, _)| {
+            format!("{number}. {}\n", output::wrap_text(step, 3, output::DEFAULT_WIDTH))
+        });
+        let steps: String = numbered.collect();
+        output::print_stdout(&format!(
+            "quorate does not run this etcd, so nothing was changed. To undo a restore:\n{steps}"
+        ))?;
+    }
+    Ok(())
+}

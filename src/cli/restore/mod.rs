@@ -1,0 +1,122 @@
+//! Implements `quorate restore`, which chooses one of the existing ways to recover, shows its plan, asks, and then runs
+//! exactly what it has shown. Start at `run`.
+//!
+//! `quorate_plan::restore::method` makes the choice. `online`, `offline` and `external` each carry out some of the
+//! methods, `plan` presents them, and `new_machine` writes the configuration of a machine that has none.
+
+mod args;
+mod context;
+mod external;
+mod new_machine;
+mod offline;
+mod online;
+mod plan;
+mod source;
+
+pub(super) use args::RestoreArgs;
+use context::RestoreContext;
+pub(super) use new_machine::with_bucket_url;
+use quorate_api::client::ControlTarget;
+use quorate_api::endpoints;
+use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
+use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
+use quorate_config::RawOptions;
+use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod};
+use source::{RequestedData, SourceReading};
+
+use crate::cli::interrupt;
+use crate::cli::recovery_host::{self, RecoveryHost};
+use crate::cli::request::query_server;
+
+#[derive(Debug, thiserror::Error)]
+enum RestoreUsageError {
+    #[error("--exclude names {0}, which is not another server of this cluster")]
+    UnknownNode(String),
+    #[error("--new-identity only applies to a server that is not running")]
+    NewIdentity,
+}
+
+diagnostic! { RestoreUsageError {
+    Self::UnknownNode(_) => MemberNotFound("list the servers: quorate status"),
+    Self::NewIdentity => Usage("omit the flag. A running cluster keeps its CAs anyway"),
+}}
+
+pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode, AppError> {
+    let given = args.keys.merged_over(&args.options.merged_over(global));
+    interrupt::listen();
+    interrupt::set_message("nothing was changed");
+    let (first, second) = source::readings(args)?;
+    let mut context = assess(&given, args, first)?;
+    if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
+        context = assess(&given, args, second)?;
+    }
+    let situation = &context.found.situation;
+    let is_known = |node: &&String| context.found.other_nodes.contains(node) || context.found.responding.contains(node);
+    if let Some(unknown) = args.exclude.iter().find(|node| !is_known(node)) {
+        return Err(RestoreUsageError::UnknownNode(quorate_base::text::escape_control(unknown)).into());
+    }
+    if args.copy {
+        new_machine::check_rehearsal(&context)?;
+    }
+    let method = method::choose(context.data.goal(), situation).map_err(|refusal| explain(&refusal, &context.found))?;
+    match method {
+        RestoreMethod::BuildMembers => external::build_members(&context),
+        RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
+        RestoreMethod::Resume | RestoreMethod::RollBack => online::settle(&context, method),
+        RestoreMethod::Online if args.new_identity => Err(RestoreUsageError::NewIdentity.into()),
+        RestoreMethod::Online | RestoreMethod::OnlineUndo => online::run(&context, method),
+        RestoreMethod::Reset
+        | RestoreMethod::Offline
+        | RestoreMethod::OfflineUndo
+        | RestoreMethod::OfflineUndoAndReset => offline::run(context, method),
+    }?;
+    Ok(AppExitCode::Done)
+}
+
+/// Loads the configuration, and collects the facts for one reading of SOURCE.
+fn assess<'a>(
+    given: &RawOptions,
+    args: &'a RestoreArgs,
+    reading: SourceReading,
+) -> Result<RestoreContext<'a>, AppError> {
+    let (given, config) = new_machine::load(given, reading.folder.as_ref())?;
+    let (data, is_bucket_only) = (config.data(), reading.folder.is_some());
+    let access = BackupAccess { is_bucket_only, ..recovery_host::backup_access(&config, &given) };
+    let host = if recovery_host::accepts_requests(&data) {
+        RecoveryHost::Server(data.clone())
+    } else {
+        RecoveryHost::Command(Box::new(config.clone()))
+    };
+    let mut context =
+        RestoreContext { args, given, config, host, access, found: RecoveryAssessment::default(), data: reading.data };
+    if args.members_out.is_some() || external::is_configured(&context.config) {
+        context.found = external::assess(&context)?;
+        return Ok(context);
+    }
+    if context.data == RequestedData::NewestBackup {
+        // If this fails, the server is not serving, so it has no changes that it could still archive.
+        let _ = query_server(&ControlTarget::Local(data), endpoints::FLUSH_ARCHIVE, &());
+    }
+    context.found = context.host.assess(&AssessRequest {
+        access: context.access.clone(),
+        needs_backups: is_bucket_only || context.data == RequestedData::NewestBackup,
+        needs_comparison: context.data.goal() == RestoreGoal::Newest,
+    })?;
+    Ok(context)
+}
+
+/// Adds the causes that the assessment has found to a refusal.
+fn explain(refusal: &MethodRefusal, found: &RecoveryAssessment) -> ErrorReport {
+    let causes = |failure: &ErrorReport| [vec![failure.message.clone()], failure.because.clone()].concat();
+    let because = match (refusal, &found.fault, &found.backups_failure) {
+        // The real error may be a wrong password or a missing database, and its advice is more specific.
+        (MethodRefusal::DatabaseUnreachable, Some(fault), _) => {
+            let report = ErrorReport::of(refusal);
+            let next = fault.next.iter().chain(&report.next).cloned().collect::<Vec<_>>().join(". Otherwise, ");
+            return ErrorReport { because: causes(fault), next: Some(next), ..report };
+        }
+        (MethodRefusal::Intact, _, Some(failure)) => causes(failure),
+        _ => Vec::new(),
+    };
+    ErrorReport { because, ..ErrorReport::of(refusal) }
+}

@@ -1,0 +1,160 @@
+//! The methods of `quorate restore` that change the data of this server while its etcd is stopped. The other servers
+//! then join it.
+
+use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
+use quorate_base::error::AppError;
+use quorate_base::shell::quote_path;
+use quorate_plan::command::service;
+use quorate_plan::membership::quorum;
+use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
+
+use super::context::RestoreContext;
+use super::new_machine::NewConfiguration;
+use super::plan::{RestoreSummary, sentence_list};
+use super::source::RequestedData;
+use crate::cli::output::{OutputFormat, plural};
+use crate::cli::recovery_host::{self, RecoveryHost};
+use crate::cli::{interrupt, process};
+
+fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<RecoverRequest, AppError> {
+    let args = context.args;
+    let previous = context.found.previous.as_ref().and_then(|old| old.path.file_name());
+    Ok(RecoverRequest {
+        action: match method {
+            RestoreMethod::Reset => RequestedRecovery::Reset,
+            RestoreMethod::Offline => RequestedRecovery::Restore(context.backup()?),
+            _ => RequestedRecovery::Undo(previous.map(|name| name.to_string_lossy().into_owned())),
+        },
+        access: context.access.clone(),
+        skip_hash_check: args.skip_hash_check,
+        allow_empty: args.allow_empty,
+        keep_leases: args.keep_leases,
+        new_identity: args.new_identity,
+        bump_revision: context.config.revision_bump(),
+        resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
+        is_planned: true,
+        ..RecoverRequest::default()
+    })
+}
+
+pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
+    let mut request = request(&context, method)?;
+    let configuration = NewConfiguration::prepare(&context)?;
+    if let Some(configuration) = &configuration {
+        context.host = RecoveryHost::Command(Box::new(configuration.config.clone()));
+    }
+    let planned = context.host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
+    let mut plan = describe(&context, method, &planned);
+    if let Some(configuration) = &configuration {
+        plan.writes = configuration.paths();
+        plan.add_notes(configuration.notes.iter().cloned());
+    }
+    if !plan.review(context.args)? {
+        return Ok(());
+    }
+    if let Some(origin) = planned.origin {
+        request.action = RequestedRecovery::Restore(origin.name);
+    }
+    let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
+    let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
+    let restore = || context.host.run(&request);
+    let report = configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
+    drop(log);
+    if let RecoveryHost::Server(data) = &context.host {
+        recovery_host::wait_until_serving(data, report.size)?;
+    }
+    interrupt::set_message("");
+    (plan.keys, plan.revision) = (report.keys, report.revision.map(|(_, after)| after));
+    plan.needs_start = !context.host.is_server();
+    let advice = closing_paragraphs(&context, &plan, &report);
+    plan.finish(context.args.output, report.notes, &advice)
+}
+
+fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
+    let (found, situation) = (&context.found, &context.found.situation);
+    let mut plan = RestoreSummary::new(context, method, planned.origin.clone());
+    plan.keys = planned.keys;
+    let node = &found.node;
+    plan.effect = if planned.datastore.is_shared() {
+        format!("{node} writes the data to the {} database, and the other servers load it", planned.datastore)
+    } else if method == RestoreMethod::OfflineUndo && !planned.serving.is_empty() {
+        format!("{node}, which rejoins {}", sentence_list(&planned.serving))
+    } else if found.responding.is_empty() {
+        format!("{node}, as the only member")
+    } else {
+        format!("{node}, as the only member until {} can join it", sentence_list(&found.responding))
+    };
+    let members = found.responding.len() + situation.silent.len() + 1;
+    let could_start = method == RestoreMethod::Reset && !context.host.is_server() && situation.has_peers;
+    let needless = (could_start && found.responding.len() + 1 >= quorum(members)).then(|| {
+        format!("enough servers are running for a quorum, so starting this server may be enough: {}", service("start"))
+    });
+    let reason = match (&found.fault, &context.data) {
+        (Some(fault), _) if situation.data == LocalData::Damaged => Some(damage_note(context, &fault.message)),
+        (_, RequestedData::Newest) if situation.has_newer_backup => {
+            let others = if situation.has_peers {
+                ". Returning servers may report the writes in between as missing, although the backups have them"
+            } else {
+                ""
+            };
+            Some(format!(
+                "the backups are newer than this server's data, which ends at revision {}{others}",
+                found.revision
+            ))
+        }
+        _ => None,
+    };
+    let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());
+    plan.add_notes(needless.into_iter().chain(reason).chain(planned.notes.iter().cloned()).chain(controllers));
+    plan
+}
+
+fn damage_note(context: &RestoreContext<'_>, why: &str) -> String {
+    let (found, database) = (&context.found, context.config.data().etcd_bolt());
+    let note = format!("this server's data is damaged: {why}");
+    if found.revision <= found.newest_revision || !database.is_file() {
+        return note;
+    }
+    format!(
+        "{note}. It reached revision {}, which is newer than the backups. To try its database file instead: {} {} \
+         --skip-hash-check",
+        found.revision,
+        context.config.invocation.recover(),
+        quote_path(&database)
+    )
+}
+
+fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, report: &RecoveryReport) -> Vec<String> {
+    let keys = report.keys.map(|keys| plural(usize::try_from(keys).unwrap_or(usize::MAX), "key"));
+    let done = match (plan.method, keys) {
+        (RestoreMethod::Reset, Some(keys)) => format!("Recovered {keys} from this server's data."),
+        (RestoreMethod::Offline, Some(keys)) => format!("Restored {keys}."),
+        _ => "The previous data is back in use.".to_owned(),
+    };
+    let invocation = &context.config.invocation;
+    let next = if context.host.is_server() {
+        "The server is serving again.".to_owned()
+    } else if plan.writes.is_empty() {
+        let by_hand =
+            context.given.config.as_ref().map(|_| format!(" (without systemd: {})", invocation.server("").trim_end()));
+        format!("Start the server: {}{}", service("start"), by_hand.unwrap_or_default())
+    } else if let Some((path, _)) = &context.given.config {
+        format!("Start the server: quorate server --config={}", quote_path(path))
+    } else {
+        format!("Start the server: {}", service("enable --now"))
+    };
+    let mut paragraphs = vec![format!("{done} {next}")];
+    if let Some(etcd) = report.needed_etcd.as_ref().filter(|_| plan.needs_start && plan.writes.is_empty()) {
+        paragraphs.push(format!("Before you start it, make sure that the server uses `etcd-binary: {etcd}`."));
+    }
+    if context.found.situation.has_peers && report.serving.is_empty() {
+        paragraphs.push("The other servers join it by themselves once they are running.".to_owned());
+    }
+    // After an undo and a reset, the last operation is the reset.
+    if report.old.is_some() && plan.method != RestoreMethod::OfflineUndoAndReset {
+        let command = if context.host.is_server() { invocation.command("restore") } else { invocation.recover() };
+        paragraphs.push(format!("To go back: {command} --undo"));
+    }
+    paragraphs
+}

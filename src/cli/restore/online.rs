@@ -1,0 +1,139 @@
+//! The methods of `quorate restore` in which the running servers restore together.
+
+use quorate_api::client::ControlTarget;
+use quorate_api::endpoints;
+use quorate_api::restore_all::{RestoreRequest, RestoreRole};
+use quorate_base::error::{AppError, diagnostic};
+use quorate_config::s3;
+use quorate_plan::archive::moment::is_moment;
+use quorate_plan::restore::method::{RestoreMethod, ServerActivity};
+use quorate_snapshot::fetch::BackupOrigin;
+
+use super::context::RestoreContext;
+use super::plan::{RestoreSummary, sentence_list};
+use crate::cli::etcd::file_key;
+use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
+use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
+use crate::cli::output::{self, plural};
+use crate::cli::request::get_json;
+
+/// The label in the name of the temporary directory for data that this command prepares for the server.
+const COPY_DIR_LABEL: &str = "quorate-restore";
+
+/// Turns `name` into a plain file in the data directory, from where the server can restore it.
+fn prepare_file(context: &RestoreContext<'_>, name: &str) -> Result<DownloadedSnapshot, AppError> {
+    let near = context.config.data().db().join(COPY_DIR_LABEL);
+    SnapshotContext::load(&context.config, &context.given, None)?.fetch(name, Some(&near))
+}
+
+/// Builds the request, and the temporary file that it names, if any.
+fn request(
+    context: &RestoreContext<'_>,
+    method: RestoreMethod,
+) -> Result<(RestoreRequest, Option<DownloadedSnapshot>), AppError> {
+    let (args, mut s3) = (context.args, context.access.s3.clone());
+    if !context.access.is_bucket_only && context.found.uploads {
+        // With this option, the server would ignore its own archive, which is newer than the bucket.
+        s3.remove(s3::ENABLE_OPTION);
+    }
+    let mut request = RestoreRequest {
+        s3,
+        exclude: context.excluded(method),
+        without_quorum: context.found.situation.activity != ServerActivity::Serving,
+        keep_leases: args.keep_leases,
+        skip_hash_check: args.skip_hash_check,
+        allow_empty: args.allow_empty,
+        ..RestoreRequest::default()
+    };
+    let file = match context.found.previous.as_ref().filter(|_| method == RestoreMethod::OnlineUndo) {
+        Some(old) if old.operation.is_some() => {
+            request.undo.clone_from(&old.operation);
+            None
+        }
+        // Only this server has the data from before an offline operation, so all servers restore a copy of it.
+        Some(old) => {
+            (request.keep_leases, request.skip_hash_check, request.allow_empty) = (true, true, true);
+            Some(prepare_file(context, &old.path.to_string_lossy())?)
+        }
+        None => {
+            request.snapshot = context.backup()?;
+            // The other servers only ever receive the key of one file, and a moment is replayed from many files.
+            let needs_own_key = is_moment(&request.snapshot) && !context.access.identities.is_empty();
+            needs_own_key.then(|| prepare_file(context, &request.snapshot)).transpose()?
+        }
+    };
+    if let Some(file) = &file {
+        request.snapshot = file.path.to_string_lossy().into_owned();
+    }
+    Ok((request, file))
+}
+
+pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
+    let (args, target) = (context.args, ControlTarget::Local(context.config.data()));
+    let (mut request, file) = request(context, method)?;
+    request.file_key = file_key::unwrap(&target, &request)?;
+    let preview = RestoreRequest { dry_run: true, preview: !args.dry_run, ..request.clone() };
+    let planned = driver::request_dry_run(&target, &preview)?;
+    // A server of an earlier version does not describe the backup.
+    let named = || BackupOrigin { name: planned.snapshot.clone(), ..BackupOrigin::default() };
+    let mut source = (method == RestoreMethod::Online).then(|| planned.origin.clone().unwrap_or_else(named));
+    if let Some((origin, file)) = source.as_mut().zip(file.as_ref()) {
+        (origin.name, origin.location) = (file.shown.clone(), None);
+    }
+    let mut plan = RestoreSummary::new(context, method, source);
+    let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);
+    let sharing = planned.sharing.clone().unwrap_or_default();
+    plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
+    plan.servers.sort();
+    plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
+    plan.keys = args.dry_run.then_some(planned.keys);
+    let stopped = (!sharing.stopped.is_empty()).then(|| {
+        format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
+    });
+    plan.add_notes(planned.notes.into_iter().chain(stopped));
+    if !plan.review(context.args)? {
+        return Ok(());
+    }
+    request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
+    let (started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
+    let status = driver::wait(&target, awaited)?;
+    (plan.keys, plan.revision) = (Some(started.keys), Some(started.revision));
+    let servers = plural(status.size.reachable, "server");
+    let done =
+        format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");
+    plan.finish(args.output, started.notes, &[done])
+}
+
+/// Completes or rolls back a restore whose outcome the servers have not decided.
+pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
+    let target = ControlTarget::Local(context.config.data());
+    let outcome = get_json(&target, endpoints::RESTORE_OUTCOME, driver::REQUEST_TIMEOUT)?;
+    let started = outcome.started.map(|time| format!(" from {}", output::timestamp(&time))).unwrap_or_default();
+    let mut plan = RestoreSummary::new(context, method, None);
+    (plan.restores, plan.loses) = if method == RestoreMethod::Resume {
+        (format!("the data of the unfinished restore{started}"), "the writes after that backup".to_owned())
+    } else {
+        (format!("the data from before the unfinished restore{started}"), "nothing".to_owned())
+    };
+    plan.servers = outcome.nodes;
+    plan.effect = sentence_list(&plan.servers);
+    if !plan.review(context.args)? {
+        return Ok(());
+    }
+    let operation = outcome.operation.as_deref().unwrap_or(LAST_RESTORE);
+    let done = if method == RestoreMethod::Resume {
+        driver::wait(&target, driver::resume(&target, operation, &context.args.exclude)?)?;
+        "The restore is complete."
+    } else if driver::roll_back_if_undecided(&target, operation)? {
+        "The restore was rolled back. The servers are using their previous data."
+    } else {
+        return Err(AlreadyDecided.into());
+    };
+    plan.finish(context.args.output, Vec::new(), &[done.to_owned()])
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the servers have decided the outcome of the restore in the meantime, so this command has changed nothing")]
+struct AlreadyDecided;
+
+diagnostic!(AlreadyDecided => OperationUnknown("check the result, and run this command again if necessary: quorate status"));

@@ -1,0 +1,230 @@
+//! The plan of a restore, as text and as JSON. After the restore, the same value also holds the result.
+
+use std::path::PathBuf;
+
+use quorate_base::clock;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::text::{escape_control, format_ago};
+use quorate_plan::command::listed;
+use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::fetch::BackupOrigin;
+use serde::Serialize;
+
+use super::args::RestoreArgs;
+use super::context::RestoreContext;
+use super::source::RequestedData;
+use crate::cli::confirm;
+use crate::cli::output::{self, OutputFormat};
+
+#[derive(Debug, thiserror::Error)]
+enum ConfirmationError {
+    #[error("a restore must be confirmed, and there is no terminal to ask on; nothing was changed")]
+    Unconfirmed { exclusions: String },
+    #[error("{nodes} did not respond, and --yes does not leave a server behind; nothing was changed")]
+    NotExcluded { nodes: String, exclusions: String },
+}
+
+diagnostic! { ConfirmationError {
+    Self::Unconfirmed { exclusions } => Usage("to carry out the plan, run this command again with --yes{exclusions}"),
+    Self::NotExcluded { exclusions, .. } => ServerUnreachable(
+        "check that each such server is really down, and not only cut off from this server. Then add{exclusions}"
+    ),
+}}
+
+/// What `quorate restore` will do or has done. Fields may be added, but are never renamed.
+#[derive(Debug, Serialize)]
+pub(super) struct RestoreSummary {
+    pub method: RestoreMethod,
+    pub dry_run: bool,
+    /// Describes the data that is restored.
+    pub restores: String,
+    /// The backup, unless the data is the server's own or previous data.
+    pub source: Option<BackupOrigin>,
+    /// Describes the writes that the restored data lacks.
+    pub loses: String,
+    /// The number of revisions in the current data that the backup lacks, if the two can be compared.
+    pub lost_revisions: Option<i64>,
+    /// The servers that restore the data.
+    pub servers: Vec<String>,
+    /// The servers that are left out, and that copy the restored data when they return.
+    pub excluded: Vec<String>,
+    /// Describes what happens to the servers.
+    #[serde(skip)]
+    pub effect: String,
+    /// The files and directories that are written, apart from the server's data.
+    pub writes: Vec<PathBuf>,
+    pub notes: Vec<String>,
+    pub keys: Option<u64>,
+    /// The revision from which the cluster continues.
+    pub revision: Option<i64>,
+    /// True if the restore is complete, and the server still has to be started.
+    pub needs_start: bool,
+}
+
+pub(super) fn sentence_list(nodes: &[String]) -> String {
+    listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+fn time_and_age(seconds: u64) -> String {
+    format!("{} ({})", zoned_second(seconds * 1000), format_ago(seconds, clock::unix_seconds(clock::now())))
+}
+
+fn describe_backup(origin: &BackupOrigin) -> String {
+    if let Some(moment) = &origin.moment {
+        return moment.clone();
+    }
+    let taken = origin.time.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
+    let taken = taken.map(|seconds| format!(", taken at {}", time_and_age(seconds))).unwrap_or_default();
+    let revision = origin.revision.map(|revision| format!(", with revision {revision}")).unwrap_or_default();
+    format!("the snapshot {}{taken}{revision}", origin.location.as_ref().unwrap_or(&origin.name))
+}
+
+impl RestoreSummary {
+    /// Describes the data and the loss. The caller adds the servers and the engine's notes.
+    pub(super) fn new(context: &RestoreContext<'_>, method: RestoreMethod, source: Option<BackupOrigin>) -> Self {
+        let (found, excluded) = (&context.found, context.excluded(method));
+        let is_own = |origin: &&BackupOrigin| {
+            origin.cluster_id.as_ref() == Some(&found.cluster_id) && found.situation.data == LocalData::Intact
+        };
+        let lost_revisions = source.as_ref().filter(is_own).and_then(|origin| Some(found.revision - origin.revision?));
+        let lost_revisions = lost_revisions.filter(|count| *count >= 0);
+        let previous = found.previous.as_ref().filter(|_| context.data == RequestedData::Previous);
+        let (restores, loses) = if let Some(origin) = &source {
+            let writes = match lost_revisions {
+                Some(count) => output::plural(usize::try_from(count).unwrap_or(usize::MAX), "later revision"),
+                None if context.args.copy => "nothing in the real cluster; the copy lacks any later writes".to_owned(),
+                None => "any later writes".to_owned(),
+            };
+            let leases = if context.args.keep_leases { "" } else { ", and all leases with their keys" };
+            (describe_backup(origin), format!("{writes}{leases}"))
+        } else if let Some(old) = previous {
+            let replaced = old.reason.map_or("replaced", |reason| reason.words());
+            (
+                format!("the data that was {replaced} at {}", time_and_age(old.second)),
+                "all writes since then. The status reports any such writes until you delete the data that keeps them"
+                    .to_owned(),
+            )
+        } else {
+            let loses = match (excluded.as_slice(), found.situation.database) {
+                (_, Some(_)) => "any writes that only the copies on other servers have".to_owned(),
+                ([], None) => "nothing".to_owned(),
+                (nodes, None) => format!("any writes that only reached {}", sentence_list(nodes)),
+            };
+            (format!("this server's own data, at revision {}", found.revision), loses)
+        };
+        let is_newest = matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup);
+        Self {
+            method,
+            dry_run: context.args.dry_run,
+            restores,
+            source,
+            loses,
+            lost_revisions,
+            servers: vec![found.node.clone()],
+            excluded,
+            effect: String::new(),
+            writes: Vec::new(),
+            notes: if is_newest { found.notes.clone() } else { Vec::new() },
+            keys: None,
+            revision: None,
+            needs_start: false,
+        }
+    }
+
+    /// Adds the notes that the plan does not have yet, and returns them.
+    pub(super) fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) -> &[String] {
+        let known = self.notes.len();
+        for note in notes {
+            if !self.notes.contains(&note) && !self.source.as_ref().is_some_and(|origin| origin.is_repeated_by(&note)) {
+                self.notes.push(note);
+            }
+        }
+        &self.notes[known..]
+    }
+
+    pub(super) const fn question(&self) -> &'static str {
+        match self.method {
+            RestoreMethod::Online => "Restore all servers?",
+            RestoreMethod::Reset => "Make this server the only member?",
+            RestoreMethod::Resume => "Complete the restore?",
+            RestoreMethod::RollBack => "Roll the restore back?",
+            RestoreMethod::OnlineUndo | RestoreMethod::OfflineUndo | RestoreMethod::OfflineUndoAndReset => {
+                "Return to the previous data?"
+            }
+            RestoreMethod::Offline | RestoreMethod::BuildMembers | RestoreMethod::ShowUndoSteps => {
+                "Restore on this machine?"
+            }
+        }
+    }
+
+    pub(super) fn to_text(&self) -> String {
+        let mut text = String::new();
+        let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
+        row("restore", &self.restores);
+        if let Some(timeline) = self.source.as_ref().and_then(|origin| origin.timeline.as_ref()) {
+            row("from", timeline);
+        }
+        if let Some(keys) = self.keys {
+            row("keys", &keys.to_string());
+        }
+        row("loses", &self.loses);
+        row("servers", &self.effect);
+        if !self.excluded.is_empty() {
+            let nodes = sentence_list(&self.excluded);
+            row(
+                "without",
+                &format!(
+                    "{nodes}. A server that returns copies the restored data. Do not continue if the missing servers may \
+                 still be serving clients behind a network partition."
+                ),
+            );
+        }
+        self.writes.iter().for_each(|path| row("writes", &path.display().to_string()));
+        self.notes.iter().for_each(|note| row("note", note));
+        text
+    }
+
+    /// Shows the plan, and returns whether to carry it out. A dry run is complete if this returns false.
+    pub(super) fn review(&self, args: &RestoreArgs) -> Result<bool, AppError> {
+        if args.dry_run {
+            if !output::print_structured(self, args.output)? {
+                output::print_stdout(&format!("Dry run: nothing was changed. The plan is:\n{}", self.to_text()))?;
+            }
+            return Ok(false);
+        }
+        let will_prompt = confirm::will_prompt(args.yes);
+        if will_prompt || args.output == OutputFormat::Table {
+            output::print_stderr(&self.to_text());
+        }
+        let unnamed: Vec<&str> =
+            self.excluded.iter().filter(|node| !args.exclude.contains(node)).map(String::as_str).collect();
+        let exclusions =
+            unnamed.iter().map(|node| format!(" --exclude {}", quorate_base::shell::quote(node))).collect();
+        if !args.yes && !will_prompt {
+            return Err(ConfirmationError::Unconfirmed { exclusions }.into());
+        }
+        if args.yes && !unnamed.is_empty() {
+            return Err(ConfirmationError::NotExcluded { nodes: listed(&unnamed), exclusions }.into());
+        }
+        confirm::confirm(self.question(), args.yes).map(|()| true)
+    }
+
+    /// Prints the result. `notes` are the engine's notes from the real run, and `advice` are the closing paragraphs.
+    pub(super) fn finish(
+        &mut self,
+        format: OutputFormat,
+        notes: Vec<String>,
+        advice: &[String],
+    ) -> Result<(), AppError> {
+        let notes = self.add_notes(notes).iter().map(|note| output::labelled_row("note", &escape_control(note)));
+        let notes: String = notes.collect();
+        if !output::print_structured(self, format)? {
+            output::print_stderr(&notes);
+            output::print_stdout(
+                &advice.iter().map(|paragraph| output::format_advice(paragraph, 0)).collect::<String>(),
+            )?;
+        }
+        Ok(())
+    }
+}

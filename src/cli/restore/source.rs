@@ -1,0 +1,135 @@
+//! Interprets SOURCE, `--to` and `--undo`.
+
+use quorate_base::error::{AppError, diagnostic};
+use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
+use quorate_plan::restore::method::RestoreGoal;
+use quorate_snapshot::archive::local_moment;
+
+use super::args::RestoreArgs;
+use crate::cli::etcd::restore_driver::absolute_if_path;
+
+/// The data that the operator has asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum RequestedData {
+    /// The newest state, which may be this server's own data.
+    Newest,
+    /// The newest state in the backups, whether that is in a snapshot or in the archive.
+    NewestBackup,
+    /// A snapshot or a moment.
+    Named(String),
+    Previous,
+}
+
+impl RequestedData {
+    pub(super) const fn goal(&self) -> RestoreGoal {
+        match self {
+            Self::Newest => RestoreGoal::Newest,
+            Self::NewestBackup | Self::Named(_) => RestoreGoal::Backup,
+            Self::Previous => RestoreGoal::Undo,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BucketFolder {
+    pub bucket: String,
+    /// The folder without leading or trailing slashes. It is empty for the root of the bucket.
+    pub folder: String,
+}
+
+impl BucketFolder {
+    /// Parses the part of a URL after `s3://`.
+    pub(super) fn of(path: &str) -> Self {
+        let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
+        Self { bucket: bucket.to_owned(), folder: folder.trim_matches('/').to_owned() }
+    }
+}
+
+/// One way to read the arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SourceReading {
+    /// The folder that a URL names. Only the backups there count.
+    pub folder: Option<BucketFolder>,
+    pub data: RequestedData,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("--to selects a moment, so SOURCE can only be a folder such as s3://BUCKET/FOLDER/")]
+struct TwoSelections;
+
+diagnostic!(TwoSelections => Usage("omit either SOURCE or --to"));
+
+/// Returns the part of a URL after `s3://`.
+pub(super) fn s3_path(url: &str) -> Option<&str> {
+    let (scheme, path) = url.trim().split_once("://")?;
+    scheme.eq_ignore_ascii_case("s3").then_some(path)
+}
+
+/// Spells a moment out, so that it means the same after the prompt and on a server in another time zone.
+fn moment(text: &str) -> Result<RequestedData, AppError> {
+    Ok(match local_moment::parse(text)? {
+        Moment { position: ArchivePosition::Latest, timeline: None } => RequestedData::NewestBackup,
+        moment => RequestedData::Named(moment.to_string()),
+    })
+}
+
+/// Returns the reading to try first, and the reading that applies if the first finds no backups. Only the bucket can
+/// show whether a URL without a trailing slash is a folder or a snapshot.
+pub(super) fn readings(args: &RestoreArgs) -> Result<(SourceReading, Option<SourceReading>), AppError> {
+    let (source, to) = (args.source.as_deref().map(str::trim), args.to.as_deref().map(moment).transpose()?);
+    let Some(path) = source.and_then(s3_path) else {
+        let data = match (source, to) {
+            (Some(_), Some(_)) => return Err(TwoSelections.into()),
+            (Some(name), None) if is_moment(name) => moment(name)?,
+            (Some(name), None) => RequestedData::Named(absolute_if_path(name)?),
+            (None, Some(moment)) => moment,
+            (None, None) if args.undo => RequestedData::Previous,
+            (None, None) => RequestedData::Newest,
+        };
+        return Ok((SourceReading { folder: None, data }, None));
+    };
+    let object = path.rsplit_once('/').filter(|(_, name)| !name.is_empty() && to.is_none());
+    let as_object = object.map(|(parent, name)| {
+        let data = if is_moment(name) { moment(name)? } else { RequestedData::Named(format!("s3://{path}")) };
+        Ok::<_, AppError>(SourceReading { folder: Some(BucketFolder::of(parent)), data })
+    });
+    let as_folder =
+        SourceReading { folder: Some(BucketFolder::of(path)), data: to.unwrap_or(RequestedData::NewestBackup) };
+    Ok((as_folder, as_object.transpose()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: RestoreArgs,
+    }
+
+    #[test]
+    fn arguments_select_the_data_and_the_folder() {
+        use RequestedData::{Named, Newest, NewestBackup, Previous};
+        let local = |data| SourceReading { folder: None, data };
+        let within = |path, data| SourceReading { folder: Some(BucketFolder::of(path)), data };
+        for (line, first, second) in [
+            ("", local(Newest), None),
+            ("--undo", local(Previous), None),
+            ("--to latest", local(NewestBackup), None),
+            ("@LATEST", local(NewestBackup), None),
+            ("--to 17", local(Named("@17".into())), None),
+            ("latest", local(Named("latest".into())), None),
+            ("s3://bucket", within("bucket", NewestBackup), None),
+            ("S3://bucket/a/b/", within("bucket/a/b", NewestBackup), None),
+            ("s3://bucket/a --to 17", within("bucket/a", Named("@17".into())), None),
+            ("s3://bucket/a", within("bucket/a", NewestBackup), Some(within("bucket", Named("s3://bucket/a".into())))),
+        ] {
+            let args = Line::parse_from(std::iter::once("restore").chain(line.split_whitespace())).args;
+            assert_eq!(readings(&args).unwrap(), (first, second), "{line}");
+        }
+        readings(&Line::parse_from(["restore", "monday", "--to", "-5m"]).args).unwrap_err();
+    }
+}

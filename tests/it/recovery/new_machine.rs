@@ -1,0 +1,102 @@
+//! Recovery on a machine that has only the bucket's URL, its credentials and the token.
+
+use std::fs;
+
+use quorate_base::error::ErrorCode;
+
+use super::{json, value};
+use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
+use crate::archive::{put, start_archiving};
+use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
+use crate::kit::{Etcd, Node, Ran, TOKEN, Timed, eventually, files_under};
+
+/// Runs a cluster with encrypted backups, and loses it.
+fn lost_cluster(store: &Store) {
+    let config = format!("{}etcd-snapshot-encryption: token\netcd-snapshot-retention: 17\n", uploading_config(store));
+    let mut node = uploading(Node::new(&Etcd::usual()), store).config(&config).arg(&format!("--token={TOKEN}"));
+    start_archiving(&mut node);
+    put(&node, "key", "newest");
+    wait_uploaded(&node);
+    node.kill_launcher();
+}
+
+fn bare_machine() -> Node {
+    let mut node = Node::new(&Etcd::usual());
+    node.name = "replacement".into();
+    fs::remove_file(node.config_path()).unwrap();
+    node
+}
+
+fn restore_from(store: &Store, node: &Node, token: &str, args: &[&str]) -> Ran {
+    let file = node.dir.path().join("token");
+    fs::write(&file, token).unwrap();
+    let mut command = node.with_server_flags(&["restore", "s3://backups/prod", "--yes", "-o", "json"]);
+    command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
+    command.env("AWS_ENDPOINT_URL", store.endpoint()).arg("--token-file").arg(file).args(args);
+    Ran::of(&command.output().unwrap())
+}
+
+#[test]
+fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    lost_cluster(&store);
+    let mut node = bare_machine();
+    assert_ne!(restore_from(&store, &node, "another-long-and-random-token-1234", &[]).code, Some(0));
+    json(&restore_from(&store, &node, TOKEN, &["--dry-run"]));
+    let keys = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY), ("QUORATE_TOKEN", TOKEN)];
+    let listed =
+        node.quorate_with(&keys, &["backups", "s3://backups/prod/", "--s3-endpoint", &store.endpoint(), "-ojson"]);
+    assert!(json(&listed)["histories"][0]["newest"]["revision"].is_i64(), "{listed:#?}");
+    assert!(!node.config_path().exists() && !node.etcd_dir().exists());
+
+    json(&restore_from(&store, &node, TOKEN, &[]));
+    let written = fs::read_to_string(node.config_path()).unwrap();
+    assert!(written.contains("17") && written.contains("etcd-snapshot-encryption") && !written.contains(TOKEN));
+    let before = store.objects("prod");
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "newest");
+    eventually("a snapshot of the restored data", || (store.objects("prod").len() > before.len()).then_some(()));
+    put(&node, "key", "protected again");
+    wait_uploaded(&node);
+    node.stop();
+}
+
+#[test]
+fn a_copy_never_writes_to_the_bucket() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    lost_cluster(&store);
+    let (mut node, before) = (bare_machine(), files_under(&store.path("prod")));
+    json(&restore_from(&store, &node, TOKEN, &["--copy"]));
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "newest");
+    node.quorate(&["backup"]).succeeds();
+    node.stop();
+    assert_eq!(files_under(&store.path("prod")), before);
+    restore_from(&store, &node, TOKEN, &["--copy"]).fails(ErrorCode::RequestRefused, &["--copy"]);
+}
+
+#[test]
+fn a_token_from_before_a_rotation_does_not_silently_select_older_data() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let config = format!("{}etcd-snapshot-encryption: token\n", uploading_config(&store));
+    let mut old = uploading(Node::new(&Etcd::usual()), &store).config(&config);
+    start_archiving(&mut old);
+    put(&old, "key", "before");
+    wait_uploaded(&old);
+    let token = |node: &Node| node.quorate(&["token", "show"]).succeeds().to_owned();
+    let former = token(&old);
+    old.quorate(&["token", "rotate"]).succeeds();
+    put(&old, "key", "after");
+    old.quorate(&["backup"]).succeeds();
+    let (newest, mut node) = (token(&old), bare_machine());
+    old.kill_launcher();
+
+    restore_from(&store, &node, &former, &[]).fails(ErrorCode::WrongToken, &["rotated"]);
+    json(&restore_from(&store, &node, &newest, &[]));
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "after");
+    node.stop();
+}

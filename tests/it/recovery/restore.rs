@@ -1,0 +1,193 @@
+//! The method that `quorate restore` chooses in each situation.
+
+use std::fs;
+
+use quorate_base::error::ErrorCode;
+
+use super::{json, restore, restored, three_servers, value};
+use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
+use crate::datastore::shared::start_two;
+use crate::kit::database::{Database, Kind};
+use crate::kit::external::ExternalCluster;
+use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::restore::coordinated::leave_undecided;
+use crate::restore::save;
+
+#[test]
+fn a_running_cluster_returns_to_a_moment_and_back() {
+    let _timed = Timed::start();
+    let mut cluster = three_servers();
+    let good = put(&cluster[0], "key", "good").to_string();
+    put(&cluster[0], "key", "bad");
+    restore(&cluster[1], &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["undelete", "--to"]);
+    restore(&cluster[1], &["--undo", "--yes"]).fails(ErrorCode::NoEarlierData, &[]);
+    restore(&cluster[1], &["--to", &good]).fails(ErrorCode::Usage, &["1 later revision", "--yes"]);
+    let plan = json(&restore(&cluster[1], &["--to", &good, "--dry-run", "-o", "json"]));
+    assert_eq!((plan["servers"].as_array().unwrap().len(), &plan["lost_revisions"]), (3, &1.into()), "{plan:#}");
+    assert_eq!(value(&cluster[0], "key"), "bad");
+
+    restored(&cluster[1], &["--to", &good], "online");
+    assert_eq!(cluster.all(|node| value(node, "key")), ["good"; 3]);
+    restored(&cluster[2], &["--undo"], "online-undo");
+    assert_eq!(cluster.all(|node| value(node, "key")), ["bad"; 3]);
+    cluster.stop();
+}
+
+#[test]
+fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
+    let _timed = Timed::start();
+    let mut cluster = three_servers();
+    cluster[2].stop();
+    restore(&cluster[2], &["--yes"]).fails(ErrorCode::ClusterHasQuorum, &["start"]);
+    restore(&cluster[2], &["--to=latest", "--yes"]).fails(ErrorCode::ClusterHasQuorum, &["node1"]);
+    put(&cluster[0], "key", "acknowledged");
+    cluster[1].kill_launcher();
+    let launcher = cluster[0].launcher_pid();
+
+    restore(&cluster[0], &["--yes"]).fails(ErrorCode::ServerUnreachable, &["--exclude node2 --exclude node3"]);
+    let result = restored(&cluster[0], &["--exclude=node2,node3"], "reset");
+    assert_eq!((&result["needs_start"], cluster[0].launcher_pid()), (&false.into(), launcher));
+    assert_eq!(value(&cluster[0], "key"), "acknowledged");
+    cluster[1].start_ready();
+    cluster[2].start_ready();
+    assert_eq!(value(&cluster[2], "key"), "acknowledged");
+    cluster.stop();
+}
+
+#[test]
+fn a_server_without_quorum_restores_a_moment_and_never_discards_newer_data_by_default() {
+    let _timed = Timed::start();
+    let mut cluster = three_servers();
+    cluster[2].stop();
+    let good = put(&cluster[0], "key", "good").to_string();
+    put(&cluster[0], "key", "bad");
+    flush(&cluster[0]);
+    cluster[1].stop();
+    restore(&cluster[2], &["--yes", "--exclude=node2"]).fails(ErrorCode::NewerDataElsewhere, &["node1"]);
+    restored(&cluster[0], &["--to", &good, "--exclude=node2,node3"], "online");
+    assert_eq!(value(&cluster[0], "key"), "good");
+    cluster[0].stop();
+}
+
+#[test]
+fn stopped_servers_are_reset_restored_and_undone() {
+    let _timed = Timed::start();
+    let mut cluster = three_servers();
+    let good = put(&cluster[0], "key", "good").to_string();
+    put(&cluster[0], "key", "bad");
+    flush(&cluster[0]);
+    cluster.stop();
+    let (node, others) = (&mut cluster[0], "--exclude=node2,node3");
+    let plan = json(&restore(node, &["--dry-run", "-o", "json"]));
+    assert_eq!(plan["method"], "reset", "{plan:#}");
+    assert_eq!(restored(node, &["--to", &good, others], "offline")["needs_start"], true);
+    node.start_ready();
+    assert_eq!(value(node, "key"), "good");
+    node.stop();
+    restored(node, &["--undo"], "offline-undo-and-reset");
+    node.start_ready();
+    assert_eq!(value(node, "key"), "bad");
+    node.stop();
+}
+
+fn lost_data_is_replaced_by_the_newest_backup(mut node: Node, database: &str) {
+    let _timed = Timed::start();
+    start_archiving(&mut node);
+    put(&node, "key", "in the snapshot");
+    let saved = json(&node.quorate(&["backup", "-o", "json"]));
+    let newest = put(&node, "key", "in the archive");
+    flush(&node);
+    let listed = json(&node.quorate(&["backups", "-o", "json"]));
+    assert_eq!(listed["histories"][0]["newest"]["revision"], newest, "{listed:#}");
+    assert!(node.quorate(&["backups"]).succeeds().contains(saved["name"].as_str().unwrap()));
+    node.stop();
+    restore(&node, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["start"]);
+
+    fs::write(node.etcd_dir().join(database), vec![7; 65_536]).unwrap();
+    assert!(restored(&node, &[], "offline")["notes"].to_string().contains("damaged"));
+    start_archiving(&mut node);
+    assert_eq!(value(&node, "key"), "in the archive");
+    put(&node, "key", "after the restore");
+    flush(&node);
+    node.stop();
+
+    fs::remove_dir_all(node.etcd_dir()).unwrap();
+    restored(&node, &[], "offline");
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "after the restore");
+    node.stop();
+}
+
+#[test]
+fn damaged_or_missing_etcd_data_is_replaced_by_the_newest_backup() {
+    lost_data_is_replaced_by_the_newest_backup(archiving(Node::new(&Etcd::usual())), "member/snap/db");
+}
+
+#[test]
+fn damaged_or_missing_sqlite_data_is_replaced_by_the_newest_backup() {
+    let node = Node::new(&Etcd::usual()).config("datastore-endpoint: sqlite\n");
+    lost_data_is_replaced_by_the_newest_backup(archiving(node), "member/state.db");
+}
+
+#[test]
+fn an_unfinished_restore_blocks_another_and_is_completed() {
+    let _timed = Timed::start();
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    put(&node, "key", "saved");
+    let snapshot = save(&node);
+    put(&node, "key", "later");
+    node.stop();
+    leave_undecided(&mut node, &snapshot, true);
+    restore(&node, &["--yes"]).fails(ErrorCode::OperationUndecided, &["start"]);
+    node.start();
+    eventually("the undecided restore", || node.status().out.contains("operation-undecided").then_some(()));
+    restore(&node, &[&snapshot, "--yes"]).fails(ErrorCode::OperationUndecided, &["--undo"]);
+    for (args, method) in [(&[][..], "resume"), (&["--undo"], "roll-back")] {
+        assert_eq!(json(&restore(&node, &[args, &["--dry-run", "-o", "json"]].concat()))["method"], method);
+    }
+    node.kill_launcher();
+}
+
+#[test]
+fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
+    let _timed = Timed::start();
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut first, mut second] = start_two(&database);
+    wait_restorable(&first);
+    let good = put(&first, "key", "good").to_string();
+    put(&second, "key", "bad");
+    eventually("both servers in the member list", || (first.members()?.len() == 2).then_some(()));
+    assert_eq!(restored(&first, &["--to", &good], "online")["servers"].as_array().unwrap().len(), 2);
+    assert_eq!(value(&second, "key"), "good");
+    put(&first, "key", "newest");
+    second.stop();
+    first.stop();
+    restore(&first, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["database"]);
+
+    database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
+    restored(&first, &[], "reset");
+    first.start_ready();
+    second.start_ready();
+    assert_eq!(value(&second, "key"), "newest");
+    second.stop();
+    first.stop();
+}
+
+#[test]
+fn an_external_etcd_only_gets_data_directories() {
+    let _timed = Timed::start();
+    let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
+    cluster.start();
+    let mut node = Node::new(&Etcd::usual()).config(&cluster.config());
+    node.start_ready();
+    cluster.put("key", "saved");
+    node.quorate(&["backup"]).succeeds();
+    restore(&node, &["--yes"]).fails(ErrorCode::EtcdExternal, &["--members-out"]);
+    let out = node.dir.path().join("members");
+    let result = restored(&node, &["--members-out", out.to_str().unwrap()], "build-members");
+    assert_eq!(result["keys"], 1);
+    assert!(out.join(result["servers"][0].as_str().unwrap()).join("member/snap/db").is_file());
+    assert_eq!(restored(&node, &["--undo"], "show-undo-steps")["steps"].as_array().unwrap().len(), 3);
+    node.stop();
+}

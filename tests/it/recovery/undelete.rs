@@ -1,0 +1,109 @@
+//! `quorate undelete`, which must bring back the deleted keys and no others.
+
+use etcd_client::PutOptions;
+use quorate_base::error::ErrorCode;
+use serde_json::Value;
+
+use super::{json, value};
+use crate::archive::{archiving, flush, put, revision, start_archiving};
+use crate::kit::{Etcd, Node, Timed};
+
+fn keys(items: &Value) -> Vec<&str> {
+    items.as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn only_the_deleted_keys_come_back() {
+    let _timed = Timed::start();
+    let mut node = archiving(Node::new(&Etcd::usual())).with_clock(-60);
+    start_archiving(&mut node);
+    for key in ["/users/1", "/users/10", "/users/2", "/users/3"] {
+        put(&node, key, "old");
+    }
+    let leased = node.access().ask(async |client| {
+        let lease = client.lease_grant(600, None).await.ok()?.id();
+        client.put("/users/lock", "held", Some(PutOptions::new().with_lease(lease))).await.ok()
+    });
+    leased.unwrap();
+    node.etcdctl(&["del", "/users/10"]);
+    put(&node, "/users/1", "newest");
+    flush(&node);
+    node.set_clock(0);
+    node.etcdctl(&["del", "--prefix", "/users/"]);
+    put(&node, "/users/2", "created again");
+
+    node.quorate(&["undelete", "/typo/", "--yes"]).fails(ErrorCode::KeyNotFound, &[]);
+    node.quorate(&["undelete", "/users/"]).fails(ErrorCode::Usage, &["/users/3", "--yes"]);
+    let plan = json(&node.quorate(&["undelete", "/users/", "--dry-run", "-o", "json"]));
+    assert_eq!(keys(&plan["keys"]), ["/users/1", "/users/3"]);
+    assert_eq!([keys(&plan["skipped_existing"]), keys(&plan["skipped_leased"])], [["/users/2"], ["/users/lock"]]);
+    assert_eq!(value(&node, "/users/1"), "");
+    node.quorate(&["undelete", "/users/", "--yes"]).succeeds();
+    let values = ["1", "10", "2", "3", "lock"].map(|name| value(&node, &format!("/users/{name}")));
+    assert_eq!(values, ["newest", "", "created again", "old", ""]);
+    node.stop();
+}
+
+#[test]
+fn the_command_that_changes_suggests_selects_one_deletion() {
+    let _timed = Timed::start();
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let names = ["\u{1}first", "/users/1", "/users/10"];
+    for key in names {
+        put(&node, key, "old");
+    }
+    let deleted = names.map(|key| {
+        node.etcdctl(&["del", key]);
+        revision(&node).to_string()
+    });
+    for (index, at) in deleted.iter().enumerate().take(2) {
+        let args = ["etcd-snapshot", "changes", "--deleted", "--since", at, "--until", at, "-o", "json"];
+        let listed = json(&node.quorate(&args));
+        node.type_hint(&listed["undo"].as_str().unwrap().replace(" --dry-run", ""))[0].succeeds();
+        let expected: Vec<bool> = (0..3).map(|other| other <= index).collect();
+        assert_eq!(names.map(|key| value(&node, key) == "old")[..], expected);
+    }
+    // A key can be pasted in the form in which it is printed.
+    assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", r"\x01first"]).succeeds(), "old\n");
+    node.stop();
+}
+
+#[test]
+fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
+    let _timed = Timed::start();
+    let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\n");
+    node.start_ready();
+    put(&node, "/app/a", "saved");
+    node.quorate(&["backup"]).succeeds();
+    node.etcdctl(&["del", "/app/a"]);
+    node.quorate(&["backup", "--name=later"]).succeeds();
+    node.quorate(&["undelete", "/app/", "--yes"]).exits(0, &["no archive"]);
+    assert_eq!(value(&node, "/app/a"), "saved");
+    node.stop();
+}
+
+#[test]
+fn writes_during_a_deletion_do_not_split_it() {
+    let _timed = Timed::start();
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let names = ["/loop/1", "/loop/2", "/loop/3", "/loop/4"];
+    for key in names {
+        put(&node, key, "old");
+    }
+    let deleted = node.access().ask(async |client| {
+        for key in names {
+            client.delete(key, None).await.ok()?;
+            if key == "/loop/2" {
+                client.put("/loop/3", "changed", None).await.ok()?;
+            }
+        }
+        client.put("/loop/4", "again", None).await.ok()?;
+        client.delete("/loop/4", None).await.ok()
+    });
+    deleted.unwrap();
+    node.quorate(&["undelete", "/loop/", "--yes"]).succeeds();
+    assert_eq!(names.map(|key| value(&node, key)), ["old", "old", "changed", "again"]);
+    node.stop();
+}
