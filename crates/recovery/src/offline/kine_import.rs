@@ -70,6 +70,8 @@ pub(super) struct KineImport {
     reader: KineReader,
     /// Describes the source, for the report.
     place: String,
+    /// The directory of k3s's embedded etcd, if it is next to the source.
+    embedded_etcd: Option<PathBuf>,
 }
 
 impl KineImport {
@@ -87,7 +89,7 @@ impl KineImport {
         {
             return Err(ImportTargetError::KineDatabase.into());
         }
-        Ok(Self { reader, place: source.to_string() })
+        Ok(Self { reader, place: source.to_string(), embedded_etcd: source.embedded_etcd() })
     }
 
     /// Replaces this server's data with the source's keys. The data directory must be locked.
@@ -158,7 +160,25 @@ impl KineImport {
         let mut progress = |done, all| (operation.progress)("reading the source", done, all);
         let writing = self.reader.write_etcd_database(&path, operation.control, &mut progress);
         unless_cancelled(operation.control, writing).await?;
+        if !operation.options.force
+            && let Some(suspicion) = self.suspicions().next()
+        {
+            // A file that changes while it is being read can appear to be damaged.
+            self.reader.check_not_written().await?;
+            return Err(suspicion.into());
+        }
         Ok(ConvertedDatabase { path, _dir: dir })
+    }
+
+    /// Returns the reasons to believe that the source lacks some of the cluster's data.
+    fn suspicions(&self) -> impl Iterator<Item = KineError> + use<> {
+        let place = || self.place.clone();
+        let superseded = self
+            .embedded_etcd
+            .as_ref()
+            .map(|etcd| KineError::Superseded { place: place(), etcd: etcd.display().to_string() });
+        let finding = self.reader.damage().integrity.as_ref().map(|finding| finding.replace('\n', " "));
+        superseded.into_iter().chain(finding.map(|finding| KineError::Damaged { place: place(), finding }))
     }
 
     async fn check_held_open(&mut self, operation: &RecoveryOperation<'_>) -> Result<(), KineError> {
@@ -178,6 +198,21 @@ impl KineImport {
 
     /// Turns the report of the restore into the report of a migration from the source.
     fn adjust_report(&self, config: &Config, mut report: RecoveryReport) -> RecoveryReport {
+        report.notes.extend(self.suspicions().map(|suspicion| suspicion.to_string()));
+        if self.reader.damage().has_unused_log {
+            report.notes.push(format!(
+                "part of {}-wal is damaged or incomplete, so the newest writes are missing. If you copied the \
+                 database, stop k3s and copy both files again",
+                self.place
+            ));
+        }
+        if let Some(log) = self.reader.misnamed_log() {
+            report.notes.push(format!(
+                "{} was not used, so the newest writes may be missing. Rename it to {}-wal, and repeat the import",
+                log.display(),
+                self.place
+            ));
+        }
         if self.reader.is_log_missing() {
             report.notes.push(format!(
                 "{0}-shm exists, but {0}-wal does not, so the newest writes may be missing. If you copied the \

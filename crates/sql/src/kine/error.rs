@@ -10,6 +10,9 @@ use crate::remote::error::DatabaseError;
 const SOURCE_FORMS: &str = "set --from to k3s's state.db, which is usually /var/lib/rancher/k3s/server/db/state.db, \
     or to the postgres://… or mysql://… value of k3s's datastore-endpoint";
 
+const SNAPSHOT_ROUTE: &str =
+    "take a snapshot with `k3s etcd-snapshot save`, and restore it as described in docs/migrate.md";
+
 /// The reason why kine's database cannot be imported. `place` and the unnamed fields describe the source.
 #[derive(Debug, thiserror::Error)]
 pub enum KineError {
@@ -27,6 +30,12 @@ pub enum KineError {
     EtcdAddress,
     #[error("{0} is quorate's own SQLite datastore, not a kine database")]
     OwnDatastore(String),
+    #[error("there is no state.db, because this k3s server keeps its data in the embedded etcd in {0}")]
+    OnlyEmbeddedEtcd(String),
+    #[error("{place} is probably outdated, because k3s has switched to the embedded etcd in {etcd}")]
+    Superseded { place: String, etcd: String },
+    #[error("{place} is damaged, so keys may be missing or outdated; SQLite's integrity check reports: {finding}")]
+    Damaged { place: String, finding: String },
     #[error("{0} has a `kine` table, but no keys to import")]
     Empty(String),
     #[error("{place} is still in use, because {holder} has it open")]
@@ -59,7 +68,7 @@ diagnostic! { KineError [Space, Write] {
          itself, use --from"
     ),
     Self::EtcdDatabase(_) => ImportSourceInvalid(
-        "restore it instead: quorate server --cluster-reset --cluster-reset-restore-path=FILE"
+        "restore it instead: quorate restore FILE"
     ),
     Self::EtcdAddress => ImportSourceInvalid(
         "if it is kine's address, set --from to the database behind it. For etcd, restore a snapshot as described in \
@@ -67,6 +76,12 @@ diagnostic! { KineError [Space, Write] {
     ),
     Self::OwnDatastore(_) => ImportSourceInvalid(
         "{SOURCE_FORMS}. To move quorate's own data to another datastore, use --to instead of --from"
+    ),
+    Self::OnlyEmbeddedEtcd(_) => ImportSourceNotFound(SNAPSHOT_ROUTE),
+    Self::Superseded { .. } => ImportSourceSuspect("{SNAPSHOT_ROUTE}. To import this file anyway, add --force"),
+    Self::Damaged { .. } => ImportSourceSuspect(
+        "import an intact backup of the database. To import every row that is still in the table, add --force, and \
+         check the data afterwards"
     ),
     Self::Empty(_) => ImportSourceEmpty(
         "check that this is the database that k3s uses. If you copied state.db, also copy state.db-wal"

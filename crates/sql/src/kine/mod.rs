@@ -15,6 +15,7 @@ mod error;
 mod reader;
 mod source;
 mod sqlite_file;
+mod write_ahead_log;
 
 pub use error::KineError;
 pub use reader::{KineReader, database_exists, has_kine_table};

@@ -3,7 +3,7 @@
 //! There are two checks. A program that has the database open is found immediately, but only where its lock or session
 //! is visible. A program that writes is always found, by watching the source for a quiet period.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_base::datastore_endpoint::DatabaseEndpoint;
@@ -14,7 +14,7 @@ use super::convert::RowConverter;
 use super::database_server::DatabaseServer;
 use super::error::KineError;
 use super::source::KineSource;
-use super::sqlite_file::{FileStamp, SqliteFile};
+use super::sqlite_file::{FileStamp, SourceDamage, SqliteFile};
 
 /// How long the source must stay unchanged. A running kube-apiserver renews its leases about every 10 seconds.
 const QUIET_PERIOD: Duration = Duration::from_secs(15);
@@ -57,6 +57,7 @@ pub struct KineReader {
     place: String,
     mark_at_open: WriteMark,
     opened_at: Instant,
+    damage: SourceDamage,
 }
 
 impl KineReader {
@@ -68,7 +69,7 @@ impl KineReader {
             KineSource::Server(endpoint) => Backend::Server(DatabaseServer::connect(endpoint, &place).await?),
         };
         let mark_at_open = backend.write_mark().await?;
-        Ok(Self { backend, place, mark_at_open, opened_at: clock::monotonic() })
+        Ok(Self { backend, place, mark_at_open, opened_at: clock::monotonic(), damage: SourceDamage::default() })
     }
 
     /// Fails if another program has the source open, even if that program is idle.
@@ -89,6 +90,18 @@ impl KineReader {
         matches!(&self.backend, Backend::File(file) if file.is_log_missing())
     }
 
+    /// Returns the path of a write-ahead log that was renamed, and is therefore not part of the source.
+    #[must_use]
+    pub fn misnamed_log(&self) -> Option<PathBuf> {
+        if let Backend::File(file) = &self.backend { file.misnamed_log() } else { None }
+    }
+
+    /// Returns the damage that [`Self::write_etcd_database`] has noticed.
+    #[must_use]
+    pub fn damage(&self) -> &SourceDamage {
+        &self.damage
+    }
+
     /// Returns the time until the quiet period ends.
     #[must_use]
     pub fn quiet_time_left(&self) -> Duration {
@@ -100,14 +113,18 @@ impl KineReader {
     pub async fn check_unchanged(&mut self) -> Result<(), KineError> {
         loop {
             let time_left = self.quiet_time_left();
-            if self.backend.write_mark().await? != self.mark_at_open {
-                return Err(KineError::Changed(self.place.clone()));
-            }
+            self.check_not_written().await?;
             if time_left.is_zero() {
                 return Ok(());
             }
             tokio::time::sleep(time_left.min(POLL_INTERVAL)).await;
         }
+    }
+
+    /// Fails if the source has been written to since it was opened.
+    pub async fn check_not_written(&mut self) -> Result<(), KineError> {
+        let is_changed = self.backend.write_mark().await? != self.mark_at_open;
+        if is_changed { Err(KineError::Changed(self.place.clone())) } else { Ok(()) }
     }
 
     /// Writes the current keys to a new etcd database at `path`, which has no trailer and is not synced. Temporary
@@ -131,7 +148,7 @@ impl KineReader {
                 {
                     return Err(KineError::Changed(self.place.clone()));
                 }
-                read?;
+                self.damage = read?;
             }
         }
         converter.finish()

@@ -72,13 +72,24 @@ impl KineSource {
         Self::parse(line)
     }
 
+    /// Returns the directory of k3s's embedded etcd, if it is next to this file. k3s then no longer uses the file.
+    #[must_use]
+    pub fn embedded_etcd(&self) -> Option<PathBuf> {
+        if let Self::File(path) = self { embedded_etcd_next_to(path) } else { None }
+    }
+
     fn locate(path: &Path) -> Result<Self, KineError> {
         let file = if path.is_dir() {
-            let found = PATHS_IN_DIRECTORY.iter().map(|name| path.join(name)).find(|file| file.exists());
+            let candidates = || PATHS_IN_DIRECTORY.iter().map(|name| path.join(name));
+            let found = candidates().find(|file| file.exists());
+            let found = found.or_else(|| candidates().find(|file| embedded_etcd_next_to(file).is_some()));
             found.unwrap_or_else(|| path.join(PATHS_IN_DIRECTORY[0]))
         } else {
             path.to_path_buf()
         };
+        if let Some(etcd) = embedded_etcd_next_to(&file).filter(|_| !file.exists()) {
+            return Err(KineError::OnlyEmbeddedEtcd(etcd.display().to_string()));
+        }
         file.canonicalize().map(Self::File).map_err(|source| read_error(&file, source))
     }
 }
@@ -93,6 +104,10 @@ impl fmt::Display for KineSource {
             }
         }
     }
+}
+
+fn embedded_etcd_next_to(file: &Path) -> Option<PathBuf> {
+    Some(file.with_file_name("etcd")).filter(|etcd| etcd.join("member/wal").exists())
 }
 
 fn invalid(why: &str) -> KineError {

@@ -4,6 +4,7 @@
 //! database as immutable. So a database that has a log is copied first, and any other database is read in place.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -22,6 +23,7 @@ use rusqlite::{Connection, OpenFlags, Row};
 use super::convert::{KineRow, RowConverter};
 use super::error::KineError;
 use crate::datastore::open_immutable;
+use crate::kine::write_ahead_log;
 
 /// The first bytes of every SQLite database (sqlite.org/fileformat.html).
 pub(super) const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -30,10 +32,8 @@ const APPLICATION_ID_BYTES: std::ops::Range<usize> = 68..72;
 /// The suffixes of the files that make up a database: the main file, its write-ahead log and its rollback journal.
 const SUFFIXES: [&str; 3] = ["", "-wal", "-journal"];
 
-/// Selects the newest row of each key. In old databases, `name` was an INTEGER column that stored numeric keys as
-/// numbers. After kine changes the column to TEXT, it stores the same key as text, which supersedes the number.
-const NEWEST_IDS: &str = "SELECT MAX(id) FROM kine GROUP BY name HAVING typeof(name) = 'text' OR NOT EXISTS \
-    (SELECT 1 FROM kine AS later WHERE later.name = CAST(kine.name AS TEXT) AND typeof(later.name) = 'text')";
+/// Lists the rows without using an index, because a damaged index would hide rows that are intact.
+const ALL_ROWS: &str = "SELECT id, CAST(name AS BLOB), typeof(name) = 'text' FROM kine NOT INDEXED";
 const ROW_BY_ID: &str = "SELECT name, created, deleted, create_revision, lease, value FROM kine WHERE id = ?1";
 
 /// The identity, size and modification time of a file.
@@ -42,6 +42,15 @@ pub(super) struct FileStamp {
     inode: u64,
     size: u64,
     modified: (i64, i64),
+}
+
+/// The damage that was noticed while a source was read.
+#[derive(Clone, Debug, Default)]
+pub struct SourceDamage {
+    /// The first problem that SQLite's integrity check reported.
+    pub integrity: Option<String>,
+    /// True if the write-ahead log has transactions that SQLite could not use.
+    pub has_unused_log: bool,
 }
 
 /// A SQLite file that may contain kine's table.
@@ -87,6 +96,14 @@ impl SqliteFile {
         with_suffix(&self.path, "-shm").exists() && !with_suffix(&self.path, "-wal").exists()
     }
 
+    /// Returns a write-ahead log that was renamed in such a way that SQLite does not find it, such as
+    /// `state.db-wal.bak` next to `state.db.bak`.
+    pub(super) fn misnamed_log(&self) -> Option<PathBuf> {
+        let (before, after) = self.path.file_name()?.to_str()?.split_once(".db")?;
+        let log = self.path.with_file_name(format!("{before}.db-wal{after}"));
+        (!with_suffix(&self.path, "-wal").exists() && fs::metadata(&log).is_ok_and(|log| log.len() > 0)).then_some(log)
+    }
+
     /// Returns a stamp for each of the database's files, or `None` for a file that is missing or empty.
     pub(super) fn stamps(&self) -> Result<Vec<Option<FileStamp>>, KineError> {
         let stamp = |suffix| match fs::metadata(with_suffix(&self.path, suffix)) {
@@ -101,7 +118,7 @@ impl SqliteFile {
     }
 
     /// Passes the newest row of each key to `converter`. Any temporary copy is made in the directory `scratch`.
-    pub(super) fn read(&self, scratch: &Path, converter: &mut RowConverter<'_>) -> Result<(), KineError> {
+    pub(super) fn read(&self, scratch: &Path, converter: &mut RowConverter<'_>) -> Result<SourceDamage, KineError> {
         let stamps = self.stamps()?;
         if stamps[1..].iter().all(Option::is_none) {
             return self.read_rows(&open_immutable(&self.file).map_err(|error| self.sqlite_error(error))?, converter);
@@ -117,10 +134,19 @@ impl SqliteFile {
             let target = durable::create(&to, durable::PRIVATE_FILE_MODE)?;
             durable::copy(&from, &target, &mut |_| {}).on("copy the source to", &to)?;
         }
-        self.read_rows(&open_copy(&copy).map_err(|error| self.sqlite_error(error))?, converter)
+        let connection = open_copy(&copy).map_err(|error| self.sqlite_error(error))?;
+        let damage = self.read_rows(&connection, converter)?;
+        if stamps[1].is_none() {
+            return Ok(damage);
+        }
+        let used = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.get::<_, i64>(1));
+        let used = u64::try_from(used.map_err(|error| self.sqlite_error(error))?).unwrap_or(0);
+        let log = host::open_file(&with_suffix(&self.path, "-wal"));
+        let has_unused_log = log.and_then(|log| write_ahead_log::has_unused_part(&log, used));
+        Ok(SourceDamage { has_unused_log: has_unused_log.map_err(|error| self.read_error("-wal", error))?, ..damage })
     }
 
-    fn read_rows(&self, connection: &Connection, converter: &mut RowConverter<'_>) -> Result<(), KineError> {
+    fn read_rows(&self, connection: &Connection, converter: &mut RowConverter<'_>) -> Result<SourceDamage, KineError> {
         let failed = |error| self.sqlite_error(error);
         // Without a transaction, SQLite would take and release its locks for every row.
         let _transaction = connection.unchecked_transaction().map_err(failed)?;
@@ -129,13 +155,16 @@ impl SqliteFile {
             let place = self.path.display().to_string();
             return Err(KineError::NotKine { place, why: "it has no table named `kine`" });
         }
+        // Unlike `quick_check`, this compares the table with its indexes, which reveals a lost write to either.
+        let verdict = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
+        let integrity = Some(verdict.map_err(failed)?).filter(|verdict| verdict != "ok");
         let ids = newest_ids(connection).map_err(failed)?;
         converter.expect_rows(ids.len());
         let mut statement = connection.prepare(ROW_BY_ID).map_err(failed)?;
         for id in ids {
             statement.query_row([id], |row| convert_row(id, row, converter)).map_err(failed)??;
         }
-        Ok(())
+        Ok(SourceDamage { integrity, has_unused_log: false })
     }
 
     fn read_error(&self, suffix: &str, source: io::Error) -> KineError {
@@ -160,9 +189,17 @@ fn open_copy(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
+/// Returns the ID of each key's newest row. In old databases, `name` was an INTEGER column that stored numeric keys as
+/// numbers. After kine changes the column to TEXT, it stores the same key as text, which supersedes the number.
 fn newest_ids(connection: &Connection) -> rusqlite::Result<Vec<i64>> {
-    let mut statement = connection.prepare(NEWEST_IDS)?;
-    let mut ids = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<Vec<i64>>>()?;
+    let mut newest: HashMap<Option<Vec<u8>>, (bool, i64)> = HashMap::new();
+    let mut statement = connection.prepare(ALL_ROWS)?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let rank = (row.get(2)?, row.get(0)?);
+        newest.entry(row.get(1)?).and_modify(|best| *best = rank.max(*best)).or_insert(rank);
+    }
+    let mut ids: Vec<i64> = newest.into_values().map(|(_, id)| id).collect();
     ids.sort_unstable();
     Ok(ids)
 }

@@ -1,5 +1,6 @@
 //! Imports of kine's database with `quorate datastore migrate --from`.
 
+mod damage;
 mod fixture;
 mod kubernetes;
 mod shared_target;
@@ -106,8 +107,7 @@ fn sqlite_with_a_log_is_imported_into_etcd_and_left_unchanged() {
     // The imported data is valid as a snapshot, which is not itself a source.
     let snapshot = node.server_dir().join("db/snapshots").join(save(&node));
     node.stop();
-    import(&node, &["--from", text(&snapshot)])
-        .fails(ErrorCode::ImportSourceInvalid, &["--cluster-reset-restore-path"]);
+    import(&node, &["--from", text(&snapshot)]).fails(ErrorCode::ImportSourceInvalid, &["quorate restore"]);
 }
 
 #[test]
