@@ -49,10 +49,22 @@ pub struct ListKeysResponse {
     pub recorded: Option<String>,
     pub items: Vec<ListedKey>,
     pub has_more: bool,
-    /// The number of matching keys on this page and all later pages. It is only known for the live data.
+    /// The number of matching keys on this page and all later pages. For a snapshot, it is only known on the first
+    /// page.
     pub count: Option<u64>,
+    /// The first folders directly below the prefix. They are only listed on the first of several pages.
+    pub folders: Vec<ListedFolder>,
     /// The reason why the keys of a snapshot could not be compared with the live data.
     pub live_failure: Option<ErrorReport>,
+}
+
+/// A prefix that ends with a slash.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListedFolder {
+    pub prefix: String,
+    /// The number of keys with the prefix.
+    pub count: u64,
 }
 
 /// A key in a listing.
@@ -137,6 +149,9 @@ pub struct CopyKeysRequest {
     /// Selects only the key that equals `prefix`.
     #[serde(default)]
     pub exact: bool,
+    /// Selects only the keys that were deleted in the revision after `revision`. The prefix may then be empty.
+    #[serde(default)]
+    pub deleted: bool,
     /// Copies the keys as they were at this revision.
     #[serde(default)]
     pub revision: Option<i64>,

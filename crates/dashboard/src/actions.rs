@@ -44,23 +44,29 @@ pub struct SubjectParameter<'a> {
 
 impl RestoreSubject {
     /// Returns the name that the pages show.
-    pub fn name(&self) -> &str {
+    pub fn name(&self) -> String {
         match self {
-            Self::Snapshot(name) | Self::Moment { name, .. } => name,
-            Self::Undo(_) => "the previous data",
+            Self::Snapshot(name) => name.clone(),
+            Self::Moment { point, .. } => format!("revision {}", point.revision),
+            Self::Undo(_) => "the previous data".to_owned(),
         }
     }
 
     /// Returns the text that the operator has to type to confirm.
     pub fn confirmation(&self) -> &str {
         match self {
-            Self::Snapshot(name) | Self::Moment { name, .. } => name,
+            Self::Snapshot(name) => name,
+            Self::Moment { name, .. } => name.trim_start_matches('@').split(':').next().unwrap_or(name),
             Self::Undo(_) => "undo",
         }
     }
 
-    /// Returns the parameter that identifies the subject in a URL or a form. Its name is also the flag of `quorate etcd
-    /// snapshot-restore`.
+    /// Checks the operator's confirmation. A moment can also be confirmed with its full name.
+    pub fn is_confirmed_by(&self, typed: &str) -> bool {
+        typed == self.confirmation() || matches!(self, Self::Moment { name, .. } if name == typed)
+    }
+
+    /// Returns the parameter that identifies the subject in a URL or a form.
     pub fn parameter(&self) -> SubjectParameter<'_> {
         match self {
             Self::Snapshot(name) | Self::Moment { name, .. } => SubjectParameter { name: "name", value: name },

@@ -186,9 +186,12 @@ fn schedule_chart(
     let Some(due) = due else { return Markup::default() };
     let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
+    // A snapshot that an operator took says nothing about the schedule.
+    let is_on_demand =
+        |row: &CatalogEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == "on-demand");
     let lane = |place: &str| {
-        let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place)).map(|row| row.at);
-        let mut kept: Vec<u64> = kept.collect();
+        let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place));
+        let mut kept: Vec<u64> = kept.filter(|row| !is_on_demand(row)).map(|row| row.at).collect();
         kept.sort_unstable();
         ScheduleRow::match_slots(&due, &kept, week.now)
     };

@@ -49,6 +49,11 @@ fn to_utc(seconds: u64) -> DateTime<chrono::Utc> {
     i64::try_from(seconds).ok().and_then(|seconds| DateTime::from_timestamp(seconds, 0)).unwrap_or_default()
 }
 
+/// Formats the age of the Unix time `at`.
+pub fn format_ago(at: u64, now: u64) -> String {
+    if at >= now { "just now".to_owned() } else { format!("{} ago", format_duration(now - at)) }
+}
+
 /// Formats a Unix time as the time of day, such as `14:31:07`.
 pub fn format_time_of_day(seconds: u64) -> String {
     to_utc(seconds).format("%H:%M:%S").to_string()

@@ -10,10 +10,11 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
 use quorate_api::endpoints;
-use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse};
+use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse, KeySource};
 use quorate_base::error::with_given_flags;
 use quorate_base::shell::quote;
 use quorate_base::text::format_bytes;
+use quorate_plan::archive::moment::Moment;
 use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
 
 use super::context::DashboardContext;
@@ -23,7 +24,7 @@ use super::layout::{self, NavTab, PageLayout, spell_count};
 use super::next_step;
 use super::sessions::BrowserSession;
 
-/// Renders the preview for the parameters `source`, `rev`, `overwrite`, and either `name` or `prefix`.
+/// Renders the preview for the parameters `source`, `rev`, `overwrite`, `deleted`, and either `name` or `prefix`.
 pub async fn page(
     State(dashboard): State<Arc<DashboardContext>>,
     Extension(session): Extension<BrowserSession>,
@@ -48,6 +49,7 @@ fn parse_request(asked: &RequestParams) -> CopyKeysRequest {
         from: key_source::from_params(asked),
         prefix: key_param(asked, selection_param(exact)),
         exact,
+        deleted: asked.get("deleted").is_some(),
         revision: asked.get("rev").and_then(|text| text.parse().ok()),
         overwrite: asked.get("overwrite").is_some(),
         plan: String::new(),
@@ -61,7 +63,13 @@ const fn selection_param(is_exact: bool) -> &'static str {
 /// Returns a link to the page that shows the selected key or keys.
 fn back_link(request: &CopyKeysRequest) -> String {
     let page = if request.exact { "key" } else { "keys" };
-    page_link(page, &request.from, &[(selection_param(request.exact), &request.prefix)])
+    // Deleted keys only exist in the revision before their deletion.
+    let before = key_source::pinned_point(&request.from).zip(request.revision).filter(|_| request.deleted);
+    let before = before.map(|(point, revision)| KeySource {
+        source: Moment::exact(point.timeline, revision).to_string(),
+        handle: String::new(),
+    });
+    page_link(page, before.as_ref().unwrap_or(&request.from), &[(selection_param(request.exact), &request.prefix)])
 }
 
 async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut request: CopyKeysRequest) -> Response {
@@ -95,7 +103,11 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
     let written = summary.copied + summary.overwritten;
     let keys = spell_count(written, "key");
     let revision = request.revision.map(|revision| revision.to_string()).unwrap_or_default();
-    let selection = [(selection_param(request.exact), &*request.prefix), ("rev", &revision)];
+    let selection = [
+        (selection_param(request.exact), &*request.prefix),
+        ("rev", &revision),
+        ("deleted", if request.deleted { "on" } else { "" }),
+    ];
     let with_overwrite =
         |value| page_link("copy-back", &request.from, &[&selection[..], &[("overwrite", value)]].concat());
     let (class, title) = match written {
@@ -106,10 +118,11 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
         section.answer.(class) id="answer" {
             (layout::page_heading(class, &title))
             @if !request.plan.is_empty() { p id="outdated" role="alert" { strong { "Nothing was written, because the data has changed since the preview. This is a new preview." } } }
-            p {
+            @if request.deleted { p { "You have selected exactly the keys that were deleted in revision " (format_revision(preview.revision + 1)) "." } }
+            @else { p {
                 (if request.exact { "You have selected the key " } else { "You have selected the keys with the prefix " })
-                strong.mono { (request.prefix) } " in " strong.mono { (request.from.source) } ", at revision " (format_revision(preview.revision)) "."
-            }
+                strong.mono { (request.prefix) } " in " @if key_source::pinned_point(&request.from).is_some() { "the archive" } @else { strong.mono { (request.from.source) } } ", at revision " (format_revision(preview.revision)) "."
+            } }
         }
         form.stack id="confirm" method="post" action="copy-back" {
             (layout::csrf_field(session))
@@ -137,7 +150,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
                 @if preview.first.iter().any(|planned| planned.key.starts_with(REGISTRY_PREFIX)) {
                     li {
                         "This bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage collected again. To bring back a whole namespace, use "
-                        code { "quorate etcd-snapshot copy-back --namespace" } "."
+                        code { "quorate undelete --namespace" } "."
                     }
                 }
             }

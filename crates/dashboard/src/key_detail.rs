@@ -8,6 +8,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
+use quorate_api::archive_search::ListedRevision;
 use quorate_api::endpoints;
 use quorate_api::keys::{KeyHistoryEntry, KeyHistoryRequest, KeyHistoryResponse, KeySource, KeyVersion};
 use quorate_base::error::{AppError, with_given_flags};
@@ -17,6 +18,7 @@ use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 
 use super::context::DashboardContext;
 use super::document::RequestParams;
+use super::key_archive;
 use super::key_source::{self, format_revision, key_param, page_link};
 use super::layout::{self, NavTab, PageLayout, breakable};
 use super::next_step;
@@ -31,6 +33,8 @@ struct ShownKey {
     from: KeySource,
     /// The source that the value is compared with.
     with: KeySource,
+    /// The key's newest changes in the archive, which has their times.
+    archived: Vec<ListedRevision>,
 }
 
 /// One of two values that are shown side by side.
@@ -57,7 +61,8 @@ pub async fn page(
         Err(error) => return layout::unavailable_page(&session, NavTab::Keys, &error),
     };
     let with = KeySource { source: escape_control(asked.get("with").unwrap_or_default()), handle: String::new() };
-    let mut shown = ShownKey { key: key_param(&asked, "name"), from: key_source::from_params(&asked), with };
+    let mut shown =
+        ShownKey { key: key_param(&asked, "name"), from: key_source::from_params(&asked), with, archived: Vec::new() };
     let read = async |from: KeySource, before, limit| {
         let request = KeyHistoryRequest { from, key: key_param(&asked, "name"), before, limit };
         key_source::call(&dashboard, &status, &request.from, endpoints::KEY_HISTORY, &request).await
@@ -74,14 +79,16 @@ pub async fn page(
     if let Some(Ok(other)) = &other {
         shown.with.source.clone_from(&other.from.source);
     }
-    let suggestions = key_source::render_suggestions(&dashboard).await;
+    let (suggestions, archived) =
+        tokio::join!(key_source::render_suggestions(&dashboard), key_archive::changes_of(&dashboard, &shown.key));
     let last_revision = |found: &KeyHistoryResponse| found.revision.min(before.unwrap_or(i64::MAX).saturating_sub(1));
+    shown.archived = archived;
     let contents = html! {
+        (key_source::render_notice(&session))
         @match &found {
             Ok(found) => (shown.render_answer(found, other.as_ref().and_then(|other| other.as_ref().ok()))),
             Err(error) => (layout::error_heading(&error.to_report())),
         }
-        @if let Some(notice) = session.take_notice() { section id="notice" { p role="status" { strong { (notice) } } } }
         section id="value" {
             form.filter action="key" {
                 input type="hidden" name="name" value=(shown.key);
@@ -179,9 +186,15 @@ impl ShownKey {
         // Each value is addressed by its last revision, because its first revision may have been compacted.
         let old = pane("Old value", change.revision - 1, previous.and_then(|previous| previous.put.as_ref()), absence);
         let new = pane("New value", valid_until, change.put.as_ref(), "The key was deleted.");
+        // Without a revision bump, two timelines can have the same revision.
+        let archived: Vec<_> =
+            self.archived.iter().filter(|one| one.revision == change.revision && !one.is_late).collect();
         html! {
             div.change {
-                h3 { (verb) " at revision " (format_revision(change.revision)) }
+                h3 {
+                    (verb) " at revision " (format_revision(change.revision))
+                    @if let [only] = archived.as_slice() { " " span.note { (key_source::format_recorded(only.time_ms)) } }
+                }
                 (self.render_pair(&old, &new))
             }
         }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
+use quorate_api::archive_search::parse_utc_moment;
 use quorate_api::endpoint::Stream;
 use quorate_api::endpoints;
 use quorate_api::keys::KeySource;
@@ -12,6 +13,8 @@ use quorate_api::status::ServerStatus;
 use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::shell::quote;
 use quorate_base::text::{escape_control, is_control};
+use quorate_plan::archive::moment::{ArchivePosition, is_moment, to_utc};
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_snapshot::display::{escape_key, unescape_key};
 use quorate_snapshot::store::source::suggests_damage;
 use serde::Serialize;
@@ -21,6 +24,7 @@ use super::catalog;
 use super::context::DashboardContext;
 use super::document::{RequestParams, link_with_all};
 use super::layout::{breakable, with_thousands_separators};
+use super::sessions::BrowserSession;
 use super::snapshot_detail::server_with_copy;
 
 /// How long a response may be silent. A working server sends an event every half second.
@@ -47,8 +51,32 @@ pub fn page_link(page: &str, from: &KeySource, more: &[(&str, &str)]) -> String 
 }
 
 /// Returns the name of the source, for use within a sentence.
-pub fn label(from: &KeySource) -> &str {
-    if from.is_live() { "the live data" } else { &from.source }
+pub fn label(from: &KeySource) -> String {
+    match pinned_point(from) {
+        Some(point) => format!("the data at revision {}", format_revision(point.revision)),
+        None if from.is_live() => "the live data".to_owned(),
+        None => from.source.clone(),
+    }
+}
+
+/// Returns the point in the archive, if the source has the form `@REVISION:TIMELINE`.
+pub fn pinned_point(from: &KeySource) -> Option<ArchivePoint> {
+    let moment = parse_utc_moment(&from.source).ok().filter(|_| is_moment(&from.source))?;
+    let ArchivePosition::Revision(revision) = moment.position else { return None };
+    Some(ArchivePoint { timeline: moment.timeline?, revision })
+}
+
+pub fn format_recorded(ms: u64) -> String {
+    to_utc(ms).format("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+/// Renders the result of a copy as the first thing on the page.
+pub fn render_notice(session: &BrowserSession) -> Markup {
+    html! {
+        @if let Some(notice) = session.take_notice() {
+            section.answer.good id="notice" role="status" { h2.marked.good { (notice) } }
+        }
+    }
 }
 
 /// Renders an escaped key for a table. A very long key is shortened, because it would fill the page.

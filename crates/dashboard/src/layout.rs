@@ -13,8 +13,8 @@ use quorate_plan::etcd_advisories::SecurityWarning;
 
 use super::document::document;
 pub use super::formatting::{
-    breakable, capitalize, format_duration, format_time, format_time_of_day, parse_time, spell_count, spell_number,
-    with_thousands_separators,
+    breakable, capitalize, format_ago, format_duration, format_time, format_time_of_day, parse_time, spell_count,
+    spell_number, with_thousands_separators,
 };
 use super::next_step;
 use super::sessions::{BrowserSession, CSRF_FIELD};

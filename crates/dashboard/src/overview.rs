@@ -18,7 +18,7 @@ use quorate_plan::condition::HealthCondition;
 use super::backups::{self, UploadSummary};
 use super::context::DashboardContext;
 use super::layout::{
-    self, DisplayedProblem, HealthLabel, NavTab, PageLayout, condition_class, format_duration, format_time,
+    self, DisplayedProblem, HealthLabel, NavTab, PageLayout, condition_class, format_ago, format_duration, format_time,
     health_label, parse_time, spell_count, spell_number, with_thousands_separators,
 };
 use super::sessions::BrowserSession;
@@ -134,9 +134,7 @@ fn render_key_figure(name: &str, value: &str, more: &str) -> Markup {
 /// Renders the row of key figures.
 fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now: u64) -> Markup {
     let snapshots = &status.snapshots;
-    let ago = |at: Option<u64>| {
-        at.map_or_else(|| "never".to_owned(), |at| format!("{} ago", format_duration(now.saturating_sub(at))))
-    };
+    let ago = |at: Option<u64>| at.map_or_else(|| "never".to_owned(), |at| format_ago(at, now));
     let last = snapshots.last_good.as_ref();
     let last_at = last.and_then(|last| parse_time(&last.created));
     let verified_at = snapshots.last_verified.as_deref().and_then(parse_time);

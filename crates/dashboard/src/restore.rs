@@ -7,21 +7,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::key_source;
 use axum::Extension;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
-use quorate_api::archive_search::parse_utc_moment;
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::keys::KeyHistoryRequest;
+use quorate_api::keys::KeySource;
 use quorate_api::restore_all::{RestorePlan, RestoreRequest};
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
-use quorate_plan::archive::moment::{ArchivePosition, is_moment};
-use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::moment::{Moment, is_moment};
 use quorate_plan::restore_vote::RestoreDecision;
 
 use super::actions::{ActionKind, ActionOutcome, DashboardAction, PlanInputs, RestorePoint, RestoreSubject};
@@ -77,10 +77,8 @@ impl RestoreView {
 
 /// Parses `@REVISION:TIMELINE`. Returns `None` for any other name, including a moment whose meaning can change.
 fn parse_pinned_moment(name: &str) -> Option<RestoreSubject> {
-    let moment = parse_utc_moment(name).ok().filter(|_| is_moment(name))?;
-    let ArchivePosition::Revision(revision) = moment.position else { return None };
-    let name = moment.to_string();
-    Some(RestoreSubject::Moment { name, point: ArchivePoint { timeline: moment.timeline?, revision } })
+    let point = key_source::pinned_point(&KeySource { source: name.to_owned(), handle: String::new() })?;
+    Some(RestoreSubject::Moment { name: Moment::exact(point.timeline.clone(), point.revision).to_string(), point })
 }
 
 fn parse_subject(asked: &RequestParams) -> Option<RestoreSubject> {
@@ -294,7 +292,7 @@ pub async fn submit(
 ) -> Response {
     let ordered = match (form.get("act"), parse_subject(&form)) {
         (Some("cancel"), _) => cancel_restore(&dashboard).await,
-        (_, Some(subject)) if form.get("typed") == Some(subject.confirmation()) => {
+        (_, Some(subject)) if subject.is_confirmed_by(form.get("typed").unwrap_or_default()) => {
             start_restore(&dashboard, subject, &form).await
         }
         (_, Some(subject)) => {

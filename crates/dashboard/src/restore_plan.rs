@@ -74,6 +74,10 @@ pub fn dry_run_progress(action: &DashboardAction, subject: &RestoreSubject) -> M
 /// Renders a failed dry run or restore, with the ways to continue.
 pub fn render_failure(status: &ServerStatus, inputs: &PlanInputs, report: &ErrorReport) -> Markup {
     let SubjectParameter { name, value } = inputs.subject.parameter();
+    let command = match inputs.subject {
+        RestoreSubject::Undo(_) => format!("quorate etcd snapshot-restore --undo {}", quote(value)),
+        _ => format!("quorate restore {}", quote(value)),
+    };
     let others: Vec<&str> =
         status.servers.iter().filter(|server| !server.is_self).map(|server| server.node.as_str()).collect();
     html! {
@@ -93,7 +97,7 @@ pub fn render_failure(status: &ServerStatus, inputs: &PlanInputs, report: &Error
                 }
             }
             p { "To use other options, add them to this command:" }
-            (next_step::render_command(&with_given_flags(&format!("quorate etcd snapshot-restore --{name} {}", quote(value)))))
+            (next_step::render_command(&with_given_flags(&command)))
         }
     }
 }
@@ -133,6 +137,9 @@ impl RestoreConfirmation<'_> {
                         li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
                         li { "Watches end with the error " code { "compacted" } ", so clients list their keys again." }
                         li { "The current data is kept, so you can undo this." }
+                        @if let RestoreSubject::Snapshot(name) | RestoreSubject::Moment { name, .. } = &self.inputs.subject {
+                            li { "If only some keys were lost, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
+                        }
                         @for note in plan.notes.iter().filter(|note| !plan.kubernetes || *note != STOP_CONTROLLERS) { li { (capitalize(note.trim_end_matches('.'))) "." } }
                     }
                 }

@@ -50,7 +50,7 @@ pub fn render_restored(status: &ServerStatus, subject: &RestoreSubject, plan: &R
     html! {
         section.answer.good id="answer" {
             (render_steps(3))
-            h1.marked.good { (capitalize(subject.name())) " has been restored " (describe_scope(plan)) "." }
+            h1.marked.good { (capitalize(&subject.name())) " has been restored " (describe_scope(plan)) "." }
             p { "The data that it replaced has been kept." }
             @if !left_out.is_empty() { p { "Start " (listed(&left_out)) " when you can. Each server then copies the restored data automatically." } }
         }

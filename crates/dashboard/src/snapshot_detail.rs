@@ -31,8 +31,7 @@ use super::context::DashboardContext;
 use super::deletion::{CONFIRM_PARAMETER, DeletionScope};
 use super::document::{RequestParams, link, link_with_all};
 use super::layout::{
-    self, NavTab, PageLayout, breakable, format_duration, format_time, parse_time, spell_count,
-    with_thousands_separators,
+    self, NavTab, PageLayout, breakable, format_ago, format_time, parse_time, spell_count, with_thousands_separators,
 };
 use super::sessions::BrowserSession;
 use super::snapshot_list::status_badge;
@@ -135,6 +134,9 @@ fn heading(row: &CatalogEntry) -> (&'static str, &'static str) {
         Some(SnapshotStatus::Good) if row.protection.as_ref().is_some_and(|found| found.warning_label().is_some()) => {
             ("attention", "This snapshot is intact, but its origin cannot be confirmed.")
         }
+        Some(SnapshotStatus::Good) if row.keys == Some(0) => {
+            ("", "This snapshot is good, but has no keys. Restoring it needs --allow-empty.")
+        }
         Some(SnapshotStatus::Good) => ("good", "This snapshot is good and can be restored."),
         Some(SnapshotStatus::Unverified) => {
             ("", "This snapshot has not been verified yet. It will be verified before a restore.")
@@ -163,7 +165,7 @@ fn render_details(
         section.answer.(class) id="answer" {
             (layout::page_heading(class, title))
             p {
-                strong.mono { (row.name) } ", taken " (format_duration(now.saturating_sub(row.at))) " ago (" (format_time(row.at, now)) ")."
+                strong.mono { (row.name) } ", taken " (format_ago(row.at, now)) " (" (format_time(row.at, now)) ")."
                 @match writes {
                     Some(0) => " Nothing has been written since then.",
                     Some(1) => " It is 1 revision behind the current data.",
@@ -212,7 +214,7 @@ fn restore_command(status: &ServerStatus, name: &str) -> String {
     let name = quote(name);
     match status.external {
         Some(_) => format!("quorate etcd-snapshot restore {name} --members-out DIR --identity FILE"),
-        None => format!("quorate etcd snapshot-restore --name {name} --identity FILE"),
+        None => format!("quorate restore {name} --identity FILE"),
     }
 }
 

@@ -114,6 +114,14 @@ fn heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
     let unverified = rows.len() - of(SnapshotStatus::Good);
     match (rows.len(), unverified) {
         (0, _) => ("attention", "There are no snapshots yet.".into(), "Take your first snapshot below.".into()),
+        (_, 0) if rows.iter().all(|row| row.keys == Some(0)) => {
+            let title = if rows.len() == 1 {
+                "The only snapshot is good, but has no keys.".into()
+            } else {
+                format!("All {all} are good, but have no keys.")
+            };
+            ("good", title, "Restoring an empty snapshot needs --allow-empty.".into())
+        }
         (1, 0) => ("good", "The only snapshot is good and can be restored.".into(), String::new()),
         (2, 0) => ("good", "Both snapshots are good and can be restored.".into(), String::new()),
         (_, 0) => ("good", format!("All {all} are good and can be restored."), String::new()),

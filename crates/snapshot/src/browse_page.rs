@@ -2,7 +2,7 @@
 //!
 //! A snapshot stores its changes in the order of their revisions, so every page requires a scan of the database.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use crate::browse::{BrowseError, KeyEvent, SnapshotValue, ValueDetail, for_each_change, sha256};
 use crate::file::SnapshotFile;
@@ -39,6 +39,50 @@ pub fn first_keys<T>(
         scan(&mut window)?;
     }
     Ok(window.into_page())
+}
+
+/// Returns the folder directly below `prefix` that contains `key`. A slash right after the prefix does not end a
+/// folder, so the folders of the empty prefix are `/app/` and `/registry/`, and not just `/`.
+#[must_use]
+pub fn folder_of<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    let start = prefix.len() + usize::from(prefix.last().is_none_or(|last| *last == b'/'));
+    Some(&key[..=start + key.get(start..)?.iter().position(|byte| *byte == b'/')?])
+}
+
+/// The number of keys with a prefix, in total and in each folder.
+#[derive(Debug, Default)]
+pub struct FolderCounts {
+    pub total: u64,
+    pub folders: BTreeMap<Vec<u8>, u64>,
+}
+
+/// Counts the keys with `prefix`. This needs a few dozen bytes for each key.
+pub fn count_by_folder(snapshot: &SnapshotFile, prefix: &[u8]) -> Result<FolderCounts, BrowseError> {
+    let (mut existing, mut folders) = (HashSet::new(), BTreeMap::<Vec<u8>, u64>::new());
+    for_each_change(snapshot, None, |change| {
+        let (key, is_deletion) = (change.record.key, change.record.is_tombstone);
+        if !key.starts_with(prefix) {
+            return;
+        }
+        let is_change = if is_deletion { existing.remove(&key_hash(key)) } else { existing.insert(key_hash(key)) };
+        if let Some(folder) = folder_of(key, prefix).filter(|_| is_change) {
+            let count = folders.entry(folder.to_vec()).or_default();
+            *count = count.saturating_add_signed(if is_deletion { -1 } else { 1 });
+        }
+    })?;
+    folders.retain(|_, count| *count > 0);
+    Ok(FolderCounts { total: existing.len() as u64, folders })
+}
+
+/// Returns a test for the keys that `revision` has deleted.
+pub fn deleted_in(snapshot: &SnapshotFile, revision: i64) -> Result<impl Fn(&[u8]) -> bool + use<>, BrowseError> {
+    let mut deleted = HashSet::new();
+    for_each_change(snapshot, Some(revision), |change| {
+        if change.record.is_tombstone && change.record.revision.main == revision {
+            deleted.insert(key_hash(change.record.key));
+        }
+    })?;
+    Ok(move |key: &[u8]| deleted.contains(&key_hash(key)))
 }
 
 /// Collects the smallest keys that exist after a sequence of changes.

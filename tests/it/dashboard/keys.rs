@@ -147,7 +147,7 @@ fn times_are_in_utc_and_links_keep_the_data_that_the_page_showed() {
     put(&node, b"/k", b"good");
     let pages = Pages::open(&node, &browser);
     let link_in = |source: &str| {
-        browser.open(&format!("{}keys?prefix=/k&source={source}", pages.address));
+        browser.open(&format!("{}keys?values=on&prefix=/k&source={source}", pages.address));
         browser.wait("#keys tbody", "good");
         browser.script("return document.querySelector('#keys tbody a').href").as_str().unwrap().to_owned()
     };
@@ -155,7 +155,7 @@ fn times_are_in_utc_and_links_keep_the_data_that_the_page_showed() {
     let mut links = vec![link_in("latest"), link_in("@latest"), link_in("now")];
     let utc = quorate_plan::archive::moment::to_utc(clock::unix_millis(clock::now()));
     links.push(link_in(&utc.format("@%Y-%m-%dT%H:%M:%S%.3f").to_string()));
-    browser.wait("#answer", "recorded at");
+    browser.wait("#answer h1", " UTC");
 
     put(&node, b"/k", b"bad");
     save(&node, "second");
@@ -211,7 +211,7 @@ fn history_shows_old_and_new_values_and_binary_keys_are_copied_exactly() {
     browser.wait("#answer", "different values");
     assert_eq!(texts(&browser, "#value mark").last().unwrap(), "host: wrong");
 
-    browser.open(&format!("{}keys?source={first}&prefix=/odd/", pages.address));
+    browser.open(&format!("{}keys?source={first}&prefix=/odd/&values=on", pages.address));
     let listed = browser.wait("#keys tbody", "ConfigMap shop/settings (v1");
     assert!(listed.contains("encrypted at rest") && listed.contains(r"<img src=x>\x1b\xff\x20"), "{listed}");
     assert_page_is_safe(&browser, "binary-keys");
@@ -267,7 +267,7 @@ fn external_etcd_is_browsed_but_never_written() {
     cluster.put("/it's", "current");
     let pages = Pages::of(&node);
     browser.open(&pages.first);
-    browser.click("nav a[href=keys]");
+    browser.open(&format!("{}keys?values=on", pages.address));
     browser.wait("#keys tbody", "current");
     browser.open(&format!("{}key?source=latest&name=/it's", pages.address));
     assert_eq!(texts(&browser, "#value pre"), ["saved", "current"]);

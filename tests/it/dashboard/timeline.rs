@@ -74,7 +74,8 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
     browser.assert_readable("timeline");
 
     browser.click("#list a[href^=restore]");
-    assert_eq!(browser.wait("#typed-note strong", "@"), before);
+    browser.wait("#typed-note strong", &before[1..before.find(':').unwrap()]);
+    browser.wait("#instead", "copy those keys back");
     let lost = || {
         let sentence = browser.wait("#confirmation h2", "revisions");
         sentence.split(' ').find_map(|word| word.parse::<u64>().ok()).unwrap()
@@ -195,5 +196,51 @@ fn an_external_etcd_needs_the_archive_turned_on_and_shows_commands() {
     let moment = command.split([' ', '\'']).find(|word| word.starts_with('@')).unwrap();
     let file = node.dir.path().join("snapshot.db");
     node.quorate(&["etcd-snapshot", "export", moment, file.to_str().unwrap()]).succeeds();
+    node.stop();
+}
+
+#[test]
+fn a_deletion_leads_to_exactly_its_keys() {
+    let _timed = Timed::start();
+    let Some(browser) = Browser::start() else { return };
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    node.wait_event("archive-base-saved", &[]);
+    for key in (0..60).map(|number| format!("/shop/{}/{number}", ["carts", "orders"][number % 2])) {
+        node.access().put_value(&key, "hunter2").unwrap();
+    }
+    node.access().put_value("/users/1", "1").unwrap();
+    node.access().put_value("/users/10", "1").unwrap();
+    let pages = Pages::open(&node, &browser);
+    browser.open(&format!("{}keys", pages.address));
+    browser.click("#folders a[href$='shop%2F']");
+    assert!(browser.wait("#folders", "/shop/orders/").contains("30"));
+    assert!(!browser.wait("#keys", "/shop/carts/0").contains("hunter2"));
+    browser.click("[name=values]");
+    browser.click("#keys form button");
+    browser.wait("#keys", "hunter2");
+    browser.assert_readable("keys-folders");
+
+    node.etcdctl(&["del", "/users/1"]);
+    node.etcdctl(&["del", "/users/10"]);
+    node.etcdctl(&["del", "--prefix", "/shop/"]);
+    browser.open(&format!("{}keys?prefix=/shop/", pages.address));
+    browser.wait("#deletion", "60 keys were deleted here");
+    browser.click("#deletion a");
+    browser.wait("#missing", "60 keys are missing");
+    browser.wait("#folders", "/shop/orders/");
+    browser.assert_readable("keys-before-deletion");
+
+    browser.open(&format!("{}timeline?deleted=on", pages.address));
+    browser.wait("#list li:first-child .links a:first-child", "Copy these 60 keys back");
+    browser.assert_readable("timeline-deletions");
+    browser.click("#list li:nth-child(3) .copy-back");
+    browser.wait("h1", "Copy one key");
+    browser.click("#confirm button");
+    browser.wait("#notice.good", "1 key");
+    browser.assert_readable("keys-copied");
+    assert_eq!(node.etcdctl(&["get", "--prefix", "/users/", "--keys-only"]).trim(), "/users/1");
+    browser.open(&format!("{}key?name=/users/1", pages.address));
+    browser.wait("#history h3", "UTC");
     node.stop();
 }

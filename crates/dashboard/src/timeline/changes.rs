@@ -11,7 +11,7 @@ use quorate_plan::archive::name::Timeline;
 
 use super::query::{ListPosition, TimelineQuery};
 use super::summary::{format_exact_time, window_before};
-use crate::document::link;
+use crate::document::{link, link_with_all};
 use crate::layout::{capitalize, with_thousands_separators};
 use crate::{external, layout};
 
@@ -45,7 +45,7 @@ fn render_form(query: &TimelineQuery) -> Markup {
     html! {
         form.filter role="search" action="timeline#changes" {
             label { "Time (UTC) or revision " input name="at" value=[&query.at] placeholder="14:03, -15m or 8812043" maxlength="100" autocomplete="off"; }
-            label { "Key prefix " input name="prefix" value=(query.prefix) placeholder="/prod/" maxlength="1024" autocapitalize="none" spellcheck="false"; }
+            label { "Key prefix " input name="prefix" value=(query.prefix) placeholder="All keys" maxlength="1024" autocapitalize="none" spellcheck="false"; }
             label.tick { input type="checkbox" name="deleted" checked[query.only_deletions]; "deletions only" }
             @if let Some(ms) = query.from_ms { input type="hidden" name="from" value=(ms); }
             @if let Some(ms) = query.to_ms { input type="hidden" name="to" value=(ms); }
@@ -156,7 +156,9 @@ fn render_keys(keys: &ListedKeys) -> Markup {
 
 fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: bool) -> Markup {
     let [before, after] = [change.revision - 1, change.revision].map(|at| moment_name(&change.timeline, at));
-    let has_deletion = change.keys.iter().any(|keys| keys.how == "deleted");
+    let deleted = change.keys.iter().find(|keys| keys.how == "deleted").map(|keys| keys.count);
+    let (has_deletion, revision) = (deleted.is_some(), (change.revision - 1).to_string());
+    let copy = [("source", after.as_str()), ("prefix", &change.prefix), ("rev", &revision), ("deleted", "on")];
     html! {
         li {
             div {
@@ -165,6 +167,11 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
             }
             div { @for keys in &change.keys { (render_keys(keys)) } }
             div.links {
+                @if let Some(count) = deleted.filter(|_| change.is_restorable && change.is_previous_restorable && !is_external) {
+                    a.copy-back href=(link_with_all("copy-back", &copy)) {
+                        @if count == 1 { "Copy this key back…" } @else { "Copy these " (with_thousands_separators(count)) " keys back…" }
+                    }
+                }
                 @if change.is_previous_restorable {
                     a href=(link("restore", "name", &before)) {
                         @if is_external { "Commands to restore to just before this" } @else { "Restore to just before this…" }

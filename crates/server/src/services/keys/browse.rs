@@ -7,7 +7,7 @@ use aws_lc_rs::digest;
 use etcd_client::KeyValue;
 use quorate_api::keys::{
     KeyHistoryEntry, KeyHistoryRequest, KeyHistoryResponse, KeySource, KeyVersion, ListKeysRequest, ListKeysResponse,
-    ListedKey, LiveState,
+    ListedFolder, ListedKey, LiveState,
 };
 use quorate_base::error::{AppError, diagnostic};
 use quorate_etcd::browse::KeyAtRevision;
@@ -21,6 +21,9 @@ use super::open_snapshot::{self, KeysUnreadable, OpenSnapshot};
 use crate::services::keys::service::KeyService;
 
 const PAGE_KEYS: usize = 50;
+const MAX_FOLDERS: usize = 100;
+/// The number of keys that one request of a search for folders reads, without their values.
+const FOLDER_SEARCH_KEYS: usize = 1000;
 /// The maximum number of changes in one response.
 const MAX_CHANGES: usize = 20;
 /// How much of a value is shown in a listing.
@@ -44,9 +47,12 @@ pub async fn list(service: &KeyService, request: ListKeysRequest) -> Result<List
     let read = move |snapshot: &OpenSnapshot| {
         let is_selected = |key: &[u8]| key.starts_with(&prefix) && key > after.as_slice();
         let keep = |saved, value: &[u8]| (saved, preview(value));
-        Ok(browse_page::first_keys(&snapshot.file, is_selected, None, PAGE_KEYS, keep).map_err(KeysUnreadable)?)
+        let page =
+            browse_page::first_keys(&snapshot.file, is_selected, None, PAGE_KEYS, keep).map_err(KeysUnreadable)?;
+        let counts = (page.has_more && after.is_empty()).then(|| browse_page::count_by_folder(&snapshot.file, &prefix));
+        Ok((page, counts.transpose().map_err(KeysUnreadable)?))
     };
-    let page = snapshot.read(&service.snapshots, read).await?;
+    let (page, counts) = snapshot.read(&service.snapshots, read).await?;
     let (mut items, mut digests) = (Vec::new(), BTreeMap::new());
     for (key, (SnapshotValue { mod_revision, length, content, .. }, preview)) in page.keys {
         items.push(ListedKey { key: escape_key(&key), mod_revision, size: length, preview, live: None });
@@ -62,9 +68,36 @@ pub async fn list(service: &KeyService, request: ListKeysRequest) -> Result<List
         revision: snapshot.revision,
         items,
         has_more: page.has_more,
-        count: None,
+        count: counts.as_ref().map(|counts| counts.total),
+        folders: to_listed_folders(counts.unwrap_or_default().folders),
         live_failure: compared.err().map(|failure| failure.to_report()),
     })
+}
+
+fn to_listed_folders(folders: BTreeMap<Vec<u8>, u64>) -> Vec<ListedFolder> {
+    let first = folders.into_iter().take(MAX_FOLDERS);
+    first.map(|(prefix, count)| ListedFolder { prefix: escape_key(&prefix), count }).collect()
+}
+
+/// Finds the first folders below `prefix`. A large folder is counted by etcd and then skipped, so it is never read.
+async fn live_folders(client: &EtcdClient, prefix: &[u8]) -> Result<BTreeMap<Vec<u8>, u64>, LiveReadError> {
+    let (mut folders, mut after) = (BTreeMap::<Vec<u8>, u64>::new(), Vec::new());
+    for _ in 0..MAX_FOLDERS {
+        let page = client.list_page(prefix, &after, FOLDER_SEARCH_KEYS).await?;
+        for folder in page.keys.iter().filter_map(|key| browse_page::folder_of(key, prefix)) {
+            *folders.entry(folder.to_vec()).or_default() += 1;
+        }
+        let Some(last) = page.keys.last().filter(|_| page.count > page.keys.len() as u64) else { break };
+        after.clone_from(last);
+        if let Some(folder) = browse_page::folder_of(last, prefix) {
+            folders.insert(folder.to_vec(), client.list_page(folder, &[], 1).await?.count);
+            after = after.max([folder, &[0xff; 16]].concat());
+        }
+        if folders.len() >= MAX_FOLDERS {
+            break;
+        }
+    }
+    Ok(folders)
 }
 
 fn preview(value: &[u8]) -> String {
@@ -74,6 +107,8 @@ fn preview(value: &[u8]) -> String {
 async fn list_live(client: EtcdClient, prefix: Vec<u8>, after: Vec<u8>) -> Result<ListKeysResponse, LiveReadError> {
     // The values are read separately, because a page of large values would not fit into one response.
     let page = client.list_page(&prefix, &after, PAGE_KEYS).await?;
+    let has_more = page.count > page.keys.len() as u64;
+    let folders = if has_more && after.is_empty() { live_folders(&client, &prefix).await? } else { BTreeMap::new() };
     let to_item = |pair: &KeyValue| ListedKey {
         key: escape_key(pair.key()),
         mod_revision: pair.mod_revision(),
@@ -84,7 +119,8 @@ async fn list_live(client: EtcdClient, prefix: Vec<u8>, after: Vec<u8>) -> Resul
     Ok(ListKeysResponse {
         revision: page.revision,
         items: live::read_keys(&client, &page.keys, page.revision, to_item).await?.into_iter().flatten().collect(),
-        has_more: page.count > page.keys.len() as u64,
+        has_more,
+        folders: to_listed_folders(folders),
         count: Some(page.count),
         ..ListKeysResponse::default()
     })

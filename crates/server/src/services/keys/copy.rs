@@ -62,7 +62,7 @@ diagnostic! { CopyKeysError {
 /// Returns a preview of the copy, or carries it out if the request confirms the current plan.
 pub async fn run(service: &KeyService, request: CopyKeysRequest) -> Result<CopyKeysResponse, AppError> {
     let prefix = unescape_key(&request.prefix);
-    if request.from.is_live() || prefix.is_empty() {
+    if request.from.is_live() || (prefix.is_empty() && !request.deleted) {
         return Err(CopyKeysError::NoSelection.into());
     }
     if prefix.starts_with(QUORATE_KEY_PREFIX.as_bytes()) {
@@ -88,9 +88,15 @@ fn select_keys(snapshot: &OpenSnapshot, prefix: &[u8], request: &CopyKeysRequest
         // Do not require a checksum, because a raw copy of a database has none.
         verify::verify(&snapshot.file.path, VerifyOptions { skip_hash: true }, &mut |_, _| CONTINUE)?;
     }
+    let deletion =
+        request.revision.filter(|_| request.deleted).map_or(snapshot.revision, |before| before.saturating_add(1));
+    let is_deleted = request.deleted.then(|| browse_page::deleted_in(&snapshot.file, deletion));
+    let is_deleted = is_deleted.transpose().map_err(KeysUnreadable)?;
     let is_selected = |key: &[u8]| {
         let is_match = if request.exact { key == prefix } else { key.starts_with(prefix) };
-        is_match && !key.starts_with(QUORATE_KEY_PREFIX.as_bytes())
+        is_match
+            && is_deleted.as_ref().is_none_or(|is_deleted| is_deleted(key))
+            && !key.starts_with(QUORATE_KEY_PREFIX.as_bytes())
     };
     let page = browse_page::first_keys(&snapshot.file, is_selected, request.revision, MAX_KEYS, |saved, _| saved);
     match page.map_err(KeysUnreadable)? {
