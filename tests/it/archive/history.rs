@@ -278,12 +278,13 @@ fn a_rehearsal_that_has_replaced_its_original_can_be_abandoned() {
         copy.start_ready();
         put(&copy, "key", "rehearsed");
         wait_uploaded(&copy);
-        let during = eventually("a time that the archive can restore", || {
-            let now = now_plus(0);
-            get(&copy, &now, "key").out.contains("rehearsed").then_some(now)
-        });
         let rehearsed = timeline(&copy);
         wait_record(&store, &[&rehearsed, "restored"]);
+        // The copy's own disk can have changes that date the start of its timeline earlier than the bucket does.
+        let during = eventually("a time that the bucket can restore", || {
+            let now = now_plus(0);
+            copy.quorate(&["etcd-snapshot", "get", &now, "key", "--s3"]).out.contains("rehearsed").then_some(now)
+        });
         copy.stop();
         (rehearsed, during)
     };
