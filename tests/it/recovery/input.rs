@@ -9,6 +9,7 @@ use std::process::Stdio;
 use quorate_base::error::ErrorCode;
 
 use crate::archive::{archiving, put, start_archiving};
+use crate::encryption::AgeKey;
 use crate::kit::external::{ExternalCluster, snapshot_command};
 use crate::kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
 use crate::kit::{Etcd, Node, Ran, TOKEN, Timed};
@@ -119,4 +120,23 @@ fn a_comment_in_the_s3_file_is_refused_unless_a_server_already_relies_on_it() {
     node.quorate(&["backup"]).exits(0, &["s3.env:1"]);
     assert_eq!(store.objects("prod # main site").len(), 1);
     node.stop();
+}
+
+#[test]
+fn several_identities_and_a_relative_data_directory_are_accepted() {
+    let _timed = Timed::start();
+    let (key, other) = (AgeKey::generate(), AgeKey::generate());
+    let mut node = Node::new(&Etcd::usual()).config(&key.config("recipients"));
+    node.start_ready();
+    put(&node, "key", "value");
+    node.quorate(&["backup"]).succeeds();
+    let identities = ["--identity", &other.identity(), "--identity", &key.identity()];
+    let read = node.quorate(&[&["etcd-snapshot", "get", "latest", "key"], &identities[..]].concat());
+    assert_eq!(read.succeeds(), "value\n");
+    node.stop();
+
+    fs::rename(node.etcd_dir(), node.dir.path().join("copy")).unwrap();
+    let mut command = node.quorate_command(&["etcd-snapshot", "get", "./copy", "key"]);
+    command.current_dir(node.dir.path()).env("QUORATE_ETCD_BINARY", Etcd::usual().binary());
+    assert_eq!(Ran::of(&command.output().unwrap()).succeeds(), "value\n");
 }

@@ -234,12 +234,14 @@ mod tests {
             ("ssh-ed25519 AAAA me".to_owned(), KeyListError::Unsupported(1)),
             ("age1yubikey1qwerty".to_owned(), KeyListError::Unsupported(1)),
             (public[..public.len() - 1].to_owned(), KeyListError::Malformed(1)),
+            (format!("{public},{public}"), KeyListError::Several(1)),
             (format!("{public}\n{quantum}"), KeyListError::Mixed),
         ] {
             assert_eq!(parse_recipients(&text), Err(error));
         }
         let untidy = format!("# public key: {public}\r\n {}\r\n", private.to_lowercase());
         assert_eq!(parse_identities(&untidy).unwrap(), [key.identity().clone()]);
+        assert_eq!(parse_identities(&format!("AGE-PLUGIN-YUBIKEY-1X\n{private}")).unwrap().len(), 1);
         assert_eq!(parse_identities(public), Err(KeyListError::PublicKey(1)));
     }
 }
