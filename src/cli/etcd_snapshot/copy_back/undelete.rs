@@ -110,9 +110,9 @@ enum UndeleteError {
 diagnostic! { UndeleteError {
     Self::OwnKeys => Usage("choose another prefix"),
     Self::NoDeletion(_) => KeyNotFound(
-        "check the spelling, and list the recent deletions: quorate etcd-snapshot changes --deleted. If the keys were \
-         deleted before the archive begins, copy them from a snapshot: quorate etcd-snapshot copy-back SNAPSHOT \
-         --prefix PREFIX"
+        "check the spelling, and list the recent deletions: quorate etcd-snapshot changes --deleted. If this server \
+         crashed or was stopped at the time, run this command on another server. If the keys were deleted before the \
+         archive begins, copy them from a snapshot: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
     ),
     Self::NoMissingKeys(..) => KeyNotFound("check the spelling, and list the snapshots: quorate backups"),
     Self::NoArchive => NoArchive("omit these flags, or choose a snapshot: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"),
@@ -209,7 +209,10 @@ impl DeletionSearch<'_> {
         let locator = self.context.locator(StoreSelection::default());
         let (list, notes) = block_on(async {
             let mut reader = ArchiveReader::open(&locator).await?;
-            Ok::<_, AppError>((reader.changes(filter).await?, reader.notes()))
+            let list = reader.changes(filter).await?;
+            let mut notes = reader.notes();
+            notes.extend(list.undo.as_ref().and_then(|(timeline, _)| ended_timeline_note(&reader, filter, timeline)));
+            Ok::<_, AppError>((list, notes))
         })??;
         let unknown: Vec<String> = notes.into_iter().filter(|note| !self.notes.contains(note)).collect();
         self.notes.extend(unknown);
@@ -348,6 +351,21 @@ impl DeletionSearch<'_> {
         let searched = format!("cluster's newest {}", plural(snapshots.len(), "snapshot"));
         Err(UndeleteError::NoMissingKeys(searched, args.describe_selection()).into())
     }
+}
+
+/// Returns a warning if the deletion is on a timeline that a reset or restore has ended. A server that crashed has not
+/// archived its last changes, so it can mistake an earlier deletion for the last one.
+fn ended_timeline_note(reader: &ArchiveReader, filter: &ChangeFilter, timeline: &Timeline) -> Option<String> {
+    let has_ended = reader.catalog.choice.chosen().is_some_and(|history| history.head != *timeline);
+    let end_ms = reader.catalog.facts.index.last_written_ms(timeline);
+    (has_ended && filter.timeline.is_none() && *filter.times.end() > end_ms).then(|| {
+        format!(
+            "this deletion is from before a reset or restore, and the archive of that timeline ends at {}. If the keys \
+             were written and deleted again after that, these values are outdated. Another server may have archived \
+             more, so compare with --dry-run there",
+            zoned_second(end_ms)
+        )
+    })
 }
 
 impl DeletedKeys {
