@@ -204,7 +204,7 @@ mod tests {
         cli.build();
         let restore = cli.find_subcommand_mut("etcd-snapshot").unwrap().find_subcommand_mut("restore").unwrap();
         for help in [restore.render_help().to_string(), restore.render_long_help().to_string()] {
-            assert!(help.contains("quorate restore"), "{help}");
+            assert!(help.contains("  quorate restore SNAPSHOT\n"), "{help}");
         }
     }
 }

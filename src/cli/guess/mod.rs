@@ -210,6 +210,8 @@ mod tests {
         assert_suggestions(&[
             ("restore --name latest", &[RESTORE]),
             ("server --restore latest", &[RESTORE]),
+            ("server --cluster-reset latest", &["quorate server --cluster-reset --cluster-reset-restore-path=latest"]),
+            ("etcd snapshot-restore latest", &["quorate etcd snapshot-restore --name=latest"]),
             ("etcd-snapshot restore latest", &[RESTORE, OTHER_ETCD]),
             ("snapshot restore latest", &[RESTORE, OTHER_ETCD]),
             ("backup list", &["quorate backups"]),

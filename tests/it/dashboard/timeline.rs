@@ -74,7 +74,8 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
     browser.assert_readable("timeline");
 
     browser.click("#list a[href^=restore]");
-    browser.wait("#typed-note strong", &before[1..before.find(':').unwrap()]);
+    let revision = &before[1..before.find(':').unwrap()];
+    assert_eq!(browser.wait("#typed-note strong", revision), revision);
     browser.wait("#instead", "copy those keys back");
     let lost = || {
         let sentence = browser.wait("#confirmation h2", "revisions");
