@@ -17,7 +17,7 @@ use quorate_config::{Config, OptionOrigin, RawOptions, options};
 use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_plan::timeout;
 use quorate_recovery::offline;
-use quorate_recovery::options::Caller;
+use quorate_recovery::options::RecoveryProcess;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -39,7 +39,7 @@ pub(super) enum RecoveryHost {
     Command(Box<Config>),
 }
 
-/// Checks whether a server holds `data` and accepts recovery requests, which versions before 0.4.0 do not.
+/// Checks whether a server holds `data` and accepts recovery requests, which version 0.3.0 does not.
 pub(super) fn accepts_requests(data: &DataDir) -> bool {
     lock::is_taken(data) && LocalSocket::Recovery.path(data).exists()
 }
@@ -86,7 +86,7 @@ impl RecoveryHost {
         let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::new("preparing")));
         interrupt::cancel_on_first_signal(&job);
         let progress = Arc::new(move |what: &'static str, done, all| progress.lock().set_step(what, done, all));
-        let done = run_here(Box::pin(offline::run_request(config, request, Caller::Command, &job, progress)));
+        let done = run_here(Box::pin(offline::run_request(config, request, RecoveryProcess::Command, &job, progress)));
         interrupt::forget_job();
         done
     }

@@ -14,7 +14,7 @@ use quorate_plan::command::CliInvocation;
 use quorate_plan::rejoin::stopped;
 use quorate_recovery::journal::OperationKind;
 use quorate_recovery::offline;
-use quorate_recovery::options::{Caller, RecoveryOptions};
+use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_recovery::report::{ProgressReporter, RecoveryReport};
 use quorate_server::launcher::signals::{SignalAction, SignalListener};
 use quorate_snapshot::kubernetes;
@@ -88,7 +88,7 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
         output::print_stderr("The server is starting a new, empty cluster.\n");
         return Ok(AppExitCode::Done);
     }
-    print_report(&report, &RecoveryOptions::of_request(&request, Caller::Server), config.log_format)
+    print_report(&report, &RecoveryOptions::of_request(&request, RecoveryProcess::Server), config.log_format)
 }
 
 /// Runs the operation, and cancels it at the first signal. After a second signal, the rollback is left to the next
@@ -193,7 +193,7 @@ fn format_rejoin(report: &RecoveryReport, options: &RecoveryOptions) -> String {
             "Dry run: nothing was changed. This server's data would be retired, and the server would join {nodes} \
              at its next start."
         )
-    } else if options.caller == Caller::Server {
+    } else if options.caller == RecoveryProcess::Server {
         format!(
             "The server is starting again, and will join {nodes}. To follow it: quorate status{}",
             report.invocation.common
@@ -212,7 +212,7 @@ fn format_rejoin(report: &RecoveryReport, options: &RecoveryOptions) -> String {
 }
 
 /// Formats the report of a completed operation.
-fn format_done(report: &RecoveryReport, caller: Caller) -> String {
+fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
     let mut text = String::new();
     let mut line = |words: String| {
@@ -261,7 +261,7 @@ fn format_done(report: &RecoveryReport, caller: Caller) -> String {
 }
 
 /// Formats the details of a completed operation as a labelled table, like the table of a dry run.
-fn format_details(report: &RecoveryReport, act: OperationKind, caller: Caller) -> String {
+fn format_details(report: &RecoveryReport, act: OperationKind, caller: RecoveryProcess) -> String {
     let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, value));
     if let Some(from) = report.from.as_deref().filter(|_| act != OperationKind::Reset) {
@@ -291,7 +291,7 @@ fn format_details(report: &RecoveryReport, act: OperationKind, caller: Caller) -
     }
     if report.old.is_some() {
         let etcd = if report.needed_etcd.is_some() { String::new() } else { report.invocation.etcd.clone() };
-        let flags = if caller == Caller::Server { "--undo-reset --yes" } else { "--undo-reset" };
+        let flags = if caller == RecoveryProcess::Server { "--undo-reset --yes" } else { "--undo-reset" };
         row("to undo", &CliInvocation { etcd, ..report.invocation.clone() }.server(flags));
     }
     let warning = report.has_kubernetes_keys.then_some(kubernetes::STOP_CONTROLLERS_BEFORE_START);
@@ -302,14 +302,14 @@ fn format_details(report: &RecoveryReport, act: OperationKind, caller: Caller) -
 }
 
 /// Returns the paragraphs that end the report of a completed operation, which say what to do next.
-fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Caller) -> Vec<String> {
+fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: RecoveryProcess) -> Vec<String> {
     // Data from a cluster of several members cannot serve clients without a quorum of them.
     let is_alone = act == OperationKind::Undo && report.members_before > 1 && report.serving.is_empty();
     let has_others = report.members_before > 1 && !report.has_new_cas && !report.datastore.is_shared();
     // In this case, the note on the other servers covers a partition, and the undo command was already printed.
     let is_partition_covered = is_alone && has_others && report.old.is_some();
     let mut paragraphs: Vec<String> = partition_warning(report).filter(|_| !is_partition_covered).into_iter().collect();
-    if caller == Caller::Server {
+    if caller == RecoveryProcess::Server {
         paragraphs.push(if is_alone {
             let reset = report.invocation.server("--cluster-reset --yes");
             format!("This data has no quorum without the other servers. To make this server the only member: {reset}")

@@ -13,7 +13,7 @@ use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions};
 use quorate_etcd::rehearsal;
-use quorate_recovery::options::{Caller, RecoveryOptions};
+use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_server::launcher;
 use quorate_server::launcher::ExitAction;
 use quorate_server::launcher::reload::ConfigReloader;
@@ -227,7 +227,11 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         }
     }
     if is_reset {
-        return reset::run_and_report(&config, &warnings, &RecoveryOptions::of_request(&request, Caller::Command));
+        return reset::run_and_report(
+            &config,
+            &warnings,
+            &RecoveryOptions::of_request(&request, RecoveryProcess::Command),
+        );
     }
     warnings.extend(quorate_config::secrets_in_flags(&given, &resolved));
     let (logging, last_lines) = process::start_log(&config, &warnings)?;

@@ -102,7 +102,7 @@ pub enum RequestedRecovery {
 /// The request for `POST /v1/recovery`. Most fields stand for the flag of `quorate server` with the same name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
+#[allow(clippy::struct_excessive_bools, reason = "each field is a separate command-line flag")]
 pub struct RecoverRequest {
     pub action: RequestedRecovery,
     pub access: BackupAccess,

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use quorate_base::secret;
+
 use crate::merge::FileValues;
 use crate::options::{OPTIONS, OptionKind, OptionSpec};
-use crate::problem::ProblemKind;
-use crate::problem::{ConfigProblem, OptionOrigin};
+use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::raw_options::{RawOptions, ValueSource, check_value, split_values};
 use crate::rke1::{POLICY_OPTION, RETENTION_OPTION, SCHEDULE_OPTION};
 use crate::rke1_nodes::Rke1Node;
 use crate::value_types::parse_switch;
 use crate::{kubernetes, options, rke1, suggest};
-use quorate_base::secret;
 
 /// The effective values of all options, as text, each with its origin. Options that are not set have their default
 /// value.

@@ -20,6 +20,7 @@ use quorate_base::text::format_bytes;
 use quorate_config::options;
 use quorate_plan::health::QUOTA_WARNING_PERCENT;
 use quorate_plan::schedule::Schedule;
+use quorate_plan::snapshot_name::ON_DEMAND;
 
 use super::catalog::{self, BUCKET_LABEL, CatalogEntry};
 use super::context::DashboardContext;
@@ -187,8 +188,7 @@ fn schedule_chart(
     let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
     // A snapshot that an operator took says nothing about the schedule.
-    let is_on_demand =
-        |row: &CatalogEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == "on-demand");
+    let is_on_demand = |row: &CatalogEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == ON_DEMAND);
     let lane = |place: &str| {
         let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place));
         let mut kept: Vec<u64> = kept.filter(|row| !is_on_demand(row)).map(|row| row.at).collect();

@@ -64,7 +64,7 @@ const fn selection_param(is_exact: bool) -> &'static str {
 fn back_link(request: &CopyKeysRequest) -> String {
     let page = if request.exact { "key" } else { "keys" };
     // Deleted keys only exist in the revision before their deletion.
-    let before = key_source::pinned_point(&request.from).zip(request.revision).filter(|_| request.deleted);
+    let before = key_source::pinned_point(&request.from.source).zip(request.revision).filter(|_| request.deleted);
     let before = before.map(|(point, revision)| KeySource {
         source: Moment::exact(point.timeline, revision).to_string(),
         handle: String::new(),
@@ -121,7 +121,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
             @if request.deleted { p { "You have selected exactly the keys that were deleted in revision " (format_revision(preview.revision + 1)) "." } }
             @else { p {
                 (if request.exact { "You have selected the key " } else { "You have selected the keys with the prefix " })
-                strong.mono { (request.prefix) } " in " @if key_source::pinned_point(&request.from).is_some() { "the archive" } @else { strong.mono { (request.from.source) } } ", at revision " (format_revision(preview.revision)) "."
+                strong.mono { (request.prefix) } " in " @if key_source::pinned_point(&request.from.source).is_some() { "the archive" } @else { strong.mono { (request.from.source) } } ", at revision " (format_revision(preview.revision)) "."
             } }
         }
         form.stack id="confirm" method="post" action="copy-back" {

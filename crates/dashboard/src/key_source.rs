@@ -52,7 +52,7 @@ pub fn page_link(page: &str, from: &KeySource, more: &[(&str, &str)]) -> String 
 
 /// Returns the name of the source, for use within a sentence.
 pub fn label(from: &KeySource) -> String {
-    match pinned_point(from) {
+    match pinned_point(&from.source) {
         Some(point) => format!("the data at revision {}", format_revision(point.revision)),
         None if from.is_live() => "the live data".to_owned(),
         None => from.source.clone(),
@@ -60,8 +60,8 @@ pub fn label(from: &KeySource) -> String {
 }
 
 /// Returns the point in the archive, if the source has the form `@REVISION:TIMELINE`.
-pub fn pinned_point(from: &KeySource) -> Option<ArchivePoint> {
-    let moment = parse_utc_moment(&from.source).ok().filter(|_| is_moment(&from.source))?;
+pub fn pinned_point(source: &str) -> Option<ArchivePoint> {
+    let moment = parse_utc_moment(source).ok().filter(|_| is_moment(source))?;
     let ArchivePosition::Revision(revision) = moment.position else { return None };
     Some(ArchivePoint { timeline: moment.timeline?, revision })
 }

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::key_source;
 use axum::Extension;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
@@ -15,7 +14,6 @@ use maud::{Markup, html};
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::keys::KeyHistoryRequest;
-use quorate_api::keys::KeySource;
 use quorate_api::restore_all::{RestorePlan, RestoreRequest};
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
@@ -31,7 +29,7 @@ use super::document::{RequestParams, link};
 use super::layout::{self, NavTab, PageLayout};
 use super::restore_plan::{self, EXCLUDE_PARAMETER, WITHOUT_QUORUM_FIELD};
 use super::sessions::BrowserSession;
-use super::{external, restore_progress, undo};
+use super::{external, key_source, restore_progress, undo};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many seconds, opening the page makes a new plan.
@@ -77,7 +75,7 @@ impl RestoreView {
 
 /// Parses `@REVISION:TIMELINE`. Returns `None` for any other name, including a moment whose meaning can change.
 fn parse_pinned_moment(name: &str) -> Option<RestoreSubject> {
-    let point = key_source::pinned_point(&KeySource { source: name.to_owned(), handle: String::new() })?;
+    let point = key_source::pinned_point(name)?;
     Some(RestoreSubject::Moment { name: Moment::exact(point.timeline.clone(), point.revision).to_string(), point })
 }
 

@@ -147,6 +147,12 @@ pub fn check(
     Ok(())
 }
 
+/// Returns the sorted names of all other servers in `record`, in the same form as [`silent`].
+#[must_use]
+pub fn other_nodes(record: &ClusterRecord) -> Vec<String> {
+    silent(record, |_| false)
+}
+
 /// Returns the sorted node names of the other servers in `record` that did not respond. `has_answered` is called with
 /// each control URL. A server without a known name is listed by its control URL, or else by its member ID.
 pub fn silent(record: &ClusterRecord, has_answered: impl Fn(&str) -> bool) -> Vec<String> {

@@ -19,7 +19,7 @@ use crate::build::DroppedLeases;
 use crate::error::ResetError;
 use crate::journal::{OperationKind, RecoveryPaths};
 use crate::operation::{RESERVED_FREE_BYTES, RecoveryOperation};
-use crate::options::Caller;
+use crate::options::RecoveryProcess;
 use crate::report::RecoveryReport;
 use crate::{authentication, replay, retired};
 
@@ -30,7 +30,7 @@ impl RecoveryOperation<'_> {
         kind: OperationKind,
         snapshot: Option<&Path>,
     ) -> Result<RecoveryReport, AppError> {
-        let is_own_lock = self.options.caller == Caller::Server;
+        let is_own_lock = self.options.caller == RecoveryProcess::Server;
         if is_own_lock && kind == OperationKind::Reset {
             return self.outline_reset();
         }

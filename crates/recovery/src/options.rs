@@ -70,12 +70,12 @@ pub struct RecoveryOptions {
     pub keeps_identity: bool,
     /// Proceed even if the server has not been started since the last reset or restore.
     pub ignores_reset_flag: bool,
-    pub caller: Caller,
+    pub caller: RecoveryProcess,
 }
 
 /// The process that runs an operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Caller {
+pub enum RecoveryProcess {
     #[default]
     Command,
     /// The server that uses the data directory. It holds the lock during a dry run, and stops etcd for a real run.
@@ -85,7 +85,7 @@ pub enum Caller {
 impl RecoveryOptions {
     /// Returns the options for `request`, which must not be a request for a new cluster.
     #[must_use]
-    pub fn of_request(request: &RecoverRequest, caller: Caller) -> Self {
+    pub fn of_request(request: &RecoverRequest, caller: RecoveryProcess) -> Self {
         Self {
             action: match &request.action {
                 RequestedRecovery::Reset | RequestedRecovery::NewCluster => RecoveryAction::Reset,

@@ -170,7 +170,7 @@ impl RecoveryOperation<'_> {
             DataState::Absent | DataState::NeverInitialized => {
                 let (etcd, invocation) = (self.data.etcd(), Box::new(self.config.invocation.clone()));
                 let newest = self.newest.clone().map(Box::new);
-                let others = before.map(|record| reset_check::silent(record, |_| false)).unwrap_or_default();
+                let others = before.map(reset_check::other_nodes).unwrap_or_default();
                 return Err(ResetError::NoData { etcd, invocation, newest, others }.into());
             }
             DataState::MissingWal => return Err(ResetError::MissingWal(self.data.etcd()).into()),

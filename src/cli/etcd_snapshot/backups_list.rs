@@ -103,7 +103,7 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
     windows.sort_by_key(|window| std::cmp::Reverse((window.to, window.last_revision)));
     HistoryItem {
         timeline: history.head.clone(),
-        is_selected: catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head),
+        is_selected: is_selected(catalog, history),
         servers: catalog.graph.nodes(history).into_iter().map(str::to_owned).collect(),
         replaced: history.past.iter().skip(1).cloned().collect(),
         newest: catalog.newest(history).as_ref().map(PointItem::of),
@@ -138,6 +138,10 @@ fn list_rows(label: &str, values: &[String], rest: &str) -> String {
     rows.map(|(index, value)| labelled_row(if index == 0 { label } else { "" }, value)).collect()
 }
 
+fn is_selected(catalog: &Catalog, history: &History) -> bool {
+    catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head)
+}
+
 fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
     let label = if item.is_selected { "selected" } else { "other" };
     let mut text = labelled_row(label, &catalog.describe_timeline(&history.head));
@@ -167,13 +171,13 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
 }
 
 pub(super) fn print(catalog: &Catalog, windows: &[ArchiveWindow], format: OutputFormat) -> Result<(), AppError> {
-    let is_selected = |history: &History| catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head);
     let mut histories = catalog.graph.histories();
     // A running server selects its own timeline even if a copy has claimed to replace it.
     let own = catalog.choice.chosen().filter(|own| !histories.contains(own) && catalog.newest(own).is_some());
     histories.extend(own.cloned());
-    histories
-        .sort_by_key(|history| std::cmp::Reverse((is_selected(history), catalog.graph.summary(&history.head).last_ms)));
+    histories.sort_by_key(|history| {
+        std::cmp::Reverse((is_selected(catalog, history), catalog.graph.summary(&history.head).last_ms))
+    });
     let items: Vec<HistoryItem> = histories.iter().map(|history| describe(catalog, history, windows)).collect();
     if output::print_structured(&serde_json::json!({ "histories": items }), format)? {
         return Ok(());

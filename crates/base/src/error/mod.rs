@@ -75,6 +75,12 @@ impl ErrorReport {
         (!self.because.is_empty()).then(|| self.because.join(": "))
     }
 
+    /// Returns the message, followed by its causes.
+    #[must_use]
+    pub fn message_with_causes(&self) -> String {
+        self.because_line().map_or_else(|| self.message.clone(), |because| format!("{}: {because}", self.message))
+    }
+
     /// Replaces `from` with `to` in the message, the causes and the next step, for example to hide an internal path.
     #[must_use]
     pub fn renamed(self, from: &str, to: &str) -> Self {

@@ -157,7 +157,7 @@ async fn assess_cluster(
         undo: previous.as_ref().map(|(_, facts)| *facts),
         ..RestoreSituation::default()
     };
-    found.other_nodes = reset_check::silent(&record, |_| false);
+    found.other_nodes = reset_check::other_nodes(&record);
     found.previous = previous.map(|(old, _)| old);
     found.revision = revision::revision_in_use(data);
     (found.responding, found.cluster_id) = (responding, record.cluster_id);
@@ -210,7 +210,7 @@ async fn check_data(config: &Config, data: &DataDir, found: &mut RecoveryAssessm
         let of_data = data.clone();
         match blocking(move || read_all(&of_data)).await? {
             Ok(()) => {}
-            // A full disk or wrong permissions say nothing about the data.
+            // A full disk or a file that is in use says nothing about the data.
             Err(failure) if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse => {
                 return Err(failure);
             }

@@ -42,7 +42,7 @@ use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
 use crate::offline::peers::{NotifiedPeers, PeerCheck};
 use crate::operation::RecoveryOperation;
-use crate::options::{Caller, RecoveryAction, RecoveryOptions};
+use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess};
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
@@ -80,7 +80,7 @@ pub async fn run(
 pub async fn run_request(
     config: &Config,
     request: &RecoverRequest,
-    caller: Caller,
+    caller: RecoveryProcess,
     control: &JobControl,
     progress: ProgressReporter,
 ) -> Result<RecoveryReport, AppError> {
@@ -197,7 +197,7 @@ async fn run_operation(
 /// Retires this server's data, so that it takes the cluster's data at its next start.
 async fn run_rejoin(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<RecoveryReport, AppError> {
     // A server already holds the lock during a dry run, and has its CAs if they can be recovered.
-    let needs_lock = !options.dry_run || options.caller == Caller::Command;
+    let needs_lock = !options.dry_run || options.caller == RecoveryProcess::Command;
     let _lock = if needs_lock { Some(lock_data(config, data, binary::stop_timeout()).await?) } else { None };
     if needs_lock {
         ca_recovery::recover(config, data).await?;

@@ -27,7 +27,7 @@ use quorate_plan::reset_check;
 use quorate_plan::reset_check::{AnnounceRequest, ResetRefusal};
 
 use crate::journal::OperationKind;
-use crate::options::{Caller, RecoveryAction, RecoveryOptions};
+use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess};
 use crate::survey;
 use crate::survey::ClusterSurvey;
 
@@ -99,7 +99,7 @@ fn forced_command(config: &Config, options: &RecoveryOptions) -> String {
         RecoveryAction::Undo { to: None } => "--undo-reset".to_owned(),
         RecoveryAction::Rejoin => "--rejoin".to_owned(),
     };
-    let yes = if options.caller == Caller::Server { " --yes" } else { "" };
+    let yes = if options.caller == RecoveryProcess::Server { " --yes" } else { "" };
     config.invocation.server(&format!("{act}{} --force{yes}", options.flags()))
 }
 

@@ -155,7 +155,7 @@ pub(super) async fn cluster_id_in(database: &DatabaseHandle) -> Result<Option<u6
 pub(super) async fn log_and_pause(failure: &SharedAccessError, waiting: &mut LogThrottle) {
     let report = ErrorReport::of(failure);
     if waiting.should_log(report.code.name()) {
-        let why = report.because_line().map_or(report.message.clone(), |why| format!("{}: {why}", report.message));
+        let why = report.message_with_causes();
         tracing::warn!(event = "database-waiting", next = report.next_step(), "waiting for the database: {why}");
         systemd::waiting_for(&format!("waiting for the database: {why}"), report.next.as_deref());
     }

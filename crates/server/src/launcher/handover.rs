@@ -12,7 +12,7 @@ use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
 use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
 use quorate_recovery::offline;
-use quorate_recovery::options::Caller;
+use quorate_recovery::options::RecoveryProcess;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -57,6 +57,7 @@ impl Drop for RecoveryListener {
     fn drop(&mut self) {
         // Another launcher may already have taken the directory, and bound its own socket.
         if !self.serving.lock().is_empty() && !lock::is_taken(&self.data) {
+            // A socket that is left behind is harmless, because the next server replaces it.
             let _ = durable::remove_file(&LocalSocket::Recovery.path(&self.data));
         }
     }
@@ -113,8 +114,7 @@ pub(super) async fn wait_after_refusal(
     if held.is_ok() {
         listener.listen(config);
     }
-    let why = refusal.because_line().map(|why| format!(": {why}")).unwrap_or_default();
-    let status = format!("refusing to start ({}): {}{why}", refusal.code, refusal.message);
+    let status = format!("refusing to start ({}): {}", refusal.code, refusal.message_with_causes());
     systemd::waiting_for(&status, refusal.next.as_deref());
     let waiting = tokio::time::timeout(faults::tunable("QUORATE_TEST_REFUSAL_MS", RETRY_INTERVAL), requests.recv());
     match stay_alive(config, signals, waiting).await {
@@ -129,12 +129,13 @@ pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: 
     let PendingRecovery { request, job, progress, .. } = &pending;
     tracing::warn!(event = "recovery-requested", action = ?request.action, "running a recovery for a local command");
     if request.action == RequestedRecovery::NewCluster {
+        // The command may have been interrupted. Its request was confirmed, so it still applies.
         let _ = pending.reply.send(Ok(RecoveryReport::default()));
         return NextStep::StartNewCluster;
     }
     systemd::status("running a reset or restore");
     let (done, next) = {
-        let mut work = Box::pin(offline::run_request(config, request, Caller::Server, job, progress.clone()));
+        let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, job, progress.clone()));
         if let Some(done) = stay_alive(config, signals, &mut work).await {
             (done, NextStep::Start)
         } else {

@@ -14,7 +14,7 @@ use quorate_base::job::{CancelOnDrop, JobControl, blocking};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::restore::method::{LocalData, RestoreSituation, ServerActivity};
 use quorate_recovery::offline;
-use quorate_recovery::options::Caller;
+use quorate_recovery::options::RecoveryProcess;
 use quorate_recovery::report::ProgressReporter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -90,12 +90,12 @@ impl RecoveryService {
         let assessment = AssessRequest { access: request.access.clone(), ..AssessRequest::default() };
         check(&request, &offline::assess(&config, &assessment).await?.situation)?;
         if request.dry_run {
-            return offline::run_request(&config, &request, Caller::Server, &job.0, progress).await;
+            return offline::run_request(&config, &request, RecoveryProcess::Server, &job.0, progress).await;
         }
         if request.action == RequestedRecovery::Rejoin {
             // Do not stop etcd for a rejoin that has no cluster to join.
             let trial = RecoverRequest { dry_run: true, ..request.clone() };
-            offline::run_request(&config, &trial, Caller::Server, &job.0, progress.clone()).await?;
+            offline::run_request(&config, &trial, RecoveryProcess::Server, &job.0, progress.clone()).await?;
         }
         let (reply, replied) = oneshot::channel();
         let pending = PendingRecovery { request, job: job.0.clone(), progress, reply, _permit: permit };

@@ -162,7 +162,7 @@ impl ArchiveState {
             gaps: (windows().count() + usize::from(is_base_missing)).saturating_sub(1),
             is_base_missing,
             windows: store.windows.clone(),
-            last_failure: store.failure.as_ref().map(in_one_line),
+            last_failure: store.failure.as_ref().map(ErrorReport::message_with_causes),
         }
     }
 
@@ -176,7 +176,7 @@ impl ArchiveState {
         // The bucket also lacks the changes that are not on disk yet.
         let behind = [self.local.behind_since_ms, self.bucket.behind_since_ms, users.map(|upload| upload.since_ms)];
         let mut status = self.store_status(&self.bucket, None, behind.into_iter().flatten().min());
-        status.last_failure = status.last_failure.or_else(|| users.map(|upload| in_one_line(&upload.failure)));
+        status.last_failure = status.last_failure.or_else(|| users.map(|upload| upload.failure.message_with_causes()));
         status
     }
 }
@@ -285,9 +285,4 @@ impl ArchiveService {
             bucket_prune_failure: state.bucket.prune_failure.clone().filter(|_| config.uploads_archive()),
         }
     }
-}
-
-/// Returns the message of a failure, followed by its causes.
-fn in_one_line(failure: &ErrorReport) -> String {
-    [std::slice::from_ref(&failure.message), &failure.because].concat().join(": ")
 }
