@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda checker clean
+.PHONY: help run build dist image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -212,6 +212,15 @@ conda:
 	packaging/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
 	packaging/conda.sh target/tools/kubernetes kubernetes-server=1.34 kubernetes-client=1.34 || [ $$? = 3 ]
 	packaging/conda.sh target/tools/seaweedfs seaweedfs || [ $$? = 3 ]
+
+# Helm, CoreDNS and a container runtime, which tests/containers/node.sh combines with Kubernetes into a node that runs
+# pods. Without them, their tests are reported as skipped.
+container-tools: conda
+	packaging/conda.sh target/tools/helm kubernetes-helm=4 || [ $$? = 3 ]
+	packaging/conda.sh target/tools/cluster-dns coredns || [ $$? = 3 ]
+	packaging/unpack.sh target/tools/containerd 'containerd containerd-shim-runc-v2 ctr runc busybox nft bridge host-local loopback' \
+	    containerd runc libseccomp2 busybox-static containernetworking-plugins \
+	    nftables libnftables1 libnftnl11 libjansson4 libmnl0 libxtables12 libedit2 libbsd0 || [ $$? = 3 ]
 
 # etcd's robustness checker. Without Go, its tests are reported as skipped.
 checker: pinned-etcd

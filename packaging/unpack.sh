@@ -34,6 +34,9 @@ download() {
     ls "$work"/*.deb >/dev/null 2>&1
 }
 
+# Some programs fail after printing their help. Only the exit codes from 126 mean that a program could not be loaded.
+runs() { LD_LIBRARY_PATH="$work/new/lib" "$1" --help >/dev/null 2>&1 || [ $? -lt 126 ]; }
+
 if ! download "$@" && ! { apt-get -q update >/dev/null 2>&1 && download "$@"; }; then
     tail -n 1 "$work/log" >&2
     say "cannot download any of the packages, so the tests that need $programs are skipped"
@@ -46,8 +49,8 @@ for package in "$work"/*.deb; do
 done
 find "$work/packages" -name 'lib*.so*' -exec mv -t "$work/new/lib" {} +
 for program in $programs; do
-    found=$(find "$work/packages" -path "*/*bin/$program" | head -n 1)
-    if ! LD_LIBRARY_PATH="$work/new/lib" "${found:-false}" --version >/dev/null 2>&1; then
+    found=$(find "$work/packages" -path "*/*bin/$program" -o -path "*/usr/lib/*/$program" -type f | head -n 1)
+    if [ -z "$found" ] || ! runs "$found"; then
         say "$program is missing or does not run on this machine, so the tests that need it are skipped"
         exit 3
     fi
