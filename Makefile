@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist image test test-quick test-all lint bench soak soak-containers proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -24,10 +24,10 @@ BUILD_TIME := target/test-build-time
 # servers that run at the same time.
 export RUST_TEST_THREADS ?= 16
 # Tests fail instead of being skipped if one of these is missing; tests/README.md lists the names. CI requires
-# every etcd version, Debian's databases, PgBouncer, the browser and the robustness checker, and also the programs from
-# conda-forge if micromamba is installed.
+# every etcd version, Debian's databases, PgBouncer, the browser, the robustness checker and containerd, and also the
+# programs from conda-forge if micromamba is installed.
 ifdef CI
-export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser,checker$(shell command -v micromamba >/dev/null && echo ,conda)
+export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser,checker,containerd$(shell command -v micromamba >/dev/null && echo ,conda)
 endif
 # SOAK and FUZZ are durations in seconds. SAVES and MUTANTS are the numbers of snapshots that `make proof` tests.
 SOAK ?= 1800
@@ -36,7 +36,7 @@ MUTANTS ?= 2000
 FUZZ ?= 300
 
 help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 24
 
 run: setup ## Build quickly, embed etcd and start a server under ./data
 	packaging/fetch-etcd.sh any $(EMBED) & fetching=$$!; cargo build --profile quick --locked; wait $$fetching
@@ -90,8 +90,8 @@ test-quick:
 	echo 'PostgreSQL, MySQL, Kubernetes, the browser and the packages. To run them, which takes an hour: make test ALL=1'; \
 	exit $$status
 
-test-all: setup-test matrix embedded dist-test test-root pypi debian-tools conda checker
-	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/*
+test-all: setup-test matrix embedded dist-test test-root pypi debian-tools conda container-tools checker
+	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/* tests/containers/*.sh
 	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
 	$(CARGO_TEST) -- $(addprefix --skip ,$(SOAK_ONLY)) || status=$$?; \
 	$(SUMMARY); \
@@ -109,16 +109,17 @@ lint: setup-test ## Check formatting, clippy, rustdoc and dependencies, with war
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(WITHOUT_FAULTS)
 	packaging/check-dependencies.sh
 
-# Benchmarks use the release executable without its embedded etcd, because each benchmark chooses its own etcd.
-# `cargo bench` overwrites the release executable, so it is put back afterwards.
-bench: build matrix conda ## Benchmark quorate against plain etcd, etcdctl, kine, zip, age, openssl and rclone
+# Benchmarks use the release executable without its embedded etcd, because each benchmark chooses its own etcd. Only the
+# pods need the complete executable. `cargo bench` overwrites the release executable, so it is put back afterwards.
+bench: build matrix conda container-tools ## Benchmark quorate against plain etcd, etcdctl, kine, zip, age, openssl and rclone
 	packaging/setup.sh bench
 	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	objcopy --remove-section .quorate.etcd target/release/quorate target/release/measured
 	cp target/release/quorate target/release/embedded; trap 'mv target/release/embedded target/release/quorate' EXIT; \
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/measured) $(SAME_BYTES) cargo bench --locked \
 	    --bench launch --bench cluster --bench snapshot --bench restore --bench import --bench s3 --bench datastore --bench shared --bench dashboard \
-	    --bench relay --bench archive
+	    --bench relay --bench archive; \
+	QUORATE_TEST_EXECUTABLE=$(abspath target/release/embedded) $(SAME_BYTES) cargo bench --locked --bench pods
 
 soak: setup-test matrix embedded debian-tools conda checker ## Inject random faults, run the slow tests and all etcd versions, then repeat tests for SOAK seconds
 	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
@@ -139,11 +140,15 @@ soak: setup-test matrix embedded debian-tools conda checker ## Inject random fau
 	    --test it -- --nocapture datastore::
 	cargo test --locked --features fault-injection --test it -- $(SOAK_ONLY)
 	QUORATE_TEST_ALL_MINORS=1 cargo test --locked --features fault-injection --test it -- ::v3_
+	$(MAKE) --no-print-directory soak-containers
 	end=$$(( $$(date +%s) + $(SOAK) )); runs=0; \
 	while [ $$(date +%s) -lt $$end ]; do \
 	    cargo test --locked --features fault-injection --test it -q -- launch:: snapshot:: restore::; \
 	    runs=$$((runs + 1)); echo "soak: $$runs runs without a failure"; \
 	done
+
+soak-containers: setup-test embedded container-tools ## Run the slow tests of the Helm chart and the Compose files in real containers
+	cargo test --locked --features fault-injection --test containers -- --ignored --nocapture --test-threads=1
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
 	QUORATE_PROOF_MUTANTS=$(MUTANTS) $(SAME_BYTES) cargo test --locked --release --features fault-injection --test it \

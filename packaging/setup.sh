@@ -64,6 +64,15 @@ if [ "$what" = test ]; then
     fi
 fi
 
+# For the nodes on which the tests and the benchmarks run containers, and for their image.
+if [ "$what" = test ] || [ "$what" = bench ]; then
+    need ip iproute2
+    need iptables iptables
+    need pgrep procps
+    need openssl openssl
+    need /usr/share/zoneinfo/UTC tzdata
+fi
+
 if [ "$what" = dist ]; then
     need dpkg-deb dpkg
     need dpkg-shlibdeps dpkg-dev
@@ -72,7 +81,6 @@ fi
 if [ "$what" = bench ]; then
     need age age
     need zip zip
-    need openssl openssl
     need rclone rclone
 fi
 

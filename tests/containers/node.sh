@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# A node for running containers in tests, with a real one-node Kubernetes. It needs root, openssl, iproute2 and
+# A real one-node Kubernetes with running pods, for tests and benchmarks. It needs root, openssl, iproute2 and
 # util-linux 2.38 or later, but no registry and no network. `make container-tools` fetches the other programs.
 #
-#   node.sh up [bare]               starts the node, and returns when pods can run; a bare node has no Kubernetes
-#   node.sh hold [bare]             does the same, prints "ready", and removes the node when standard input is closed
+#   node.sh up                      starts the node, and returns when pods can run
+#   node.sh hold                    does the same, prints "ready", and removes the node when standard input is closed
 #   node.sh run COMMAND…            runs a command on the node, with kubectl, helm, ctr and etcdctl set up
 #   node.sh image NAME ROOT CONFIG  imports the directory ROOT as an image; CONFIG is the JSON of the image's
 #                                   configuration, such as '{"Entrypoint":["/usr/bin/quorate"]}'
@@ -15,8 +15,8 @@
 #
 # The node has its own network, mount, PID, IPC, UTS and cgroup namespaces, and no route to anything else. It sees one
 # empty version 2 cgroup without controllers, so resource limits are not enforced. Apart from the network's settings,
-# /proc/sys is read-only, and so is /sys. Changes to /etc, /run, /var/lib and /var/log stay on the node. The address of
-# a node with Kubernetes is 10.244.0.1, and its logs are in $STATE/log.
+# /proc/sys is read-only, and so is /sys. Changes to /etc, /run, /var/lib and /var/log stay on the node. The node's
+# address is 10.244.0.1, and its logs are in $STATE/log.
 #
 # Exit codes: 0 on success, 3 if this machine cannot run the node, 1 for other failures.
 set -euo pipefail
@@ -226,7 +226,7 @@ init() {
     trap 'echo init >>exited' EXIT
     isolate
     touch isolated
-    [ "$1" = bare ] || start_kubernetes
+    start_kubernetes
     while :; do sleep 3600 & wait $! || true; done
 }
 
@@ -246,7 +246,7 @@ wait_for_kubernetes() {
 record_pid() { pgrep -P "$1" >"$STATE/pid"; }
 
 up() {
-    local kind=${1:-kubernetes} hierarchy cgroup
+    local hierarchy cgroup
     hierarchy=$(findmnt -n -t cgroup2 -o TARGET | head -n 1) || true
     [ "$(id -u)" = 0 ] || unsupported 'a node for containers needs root'
     [ -n "$hierarchy" ] || unsupported 'a node for containers needs a version 2 cgroup hierarchy'
@@ -265,19 +265,19 @@ CONTAINERD_NAMESPACE=k8s.io
 LD_LIBRARY_PATH=$tools/containerd/lib
 AWS_EC2_METADATA_DISABLED=true
 END
-    [ "$kind" = bare ] || (configure_kubernetes)
+    (configure_kubernetes)
     exec_in_cgroup setsid unshare --net --mount --pid --uts --ipc --cgroup --fork --kill-child --mount-proc \
-        --propagation private bash "$self" init "$kind" </dev/null >"$STATE/log/init.log" 2>&1 &
+        --propagation private bash "$self" init </dev/null >"$STATE/log/init.log" 2>&1 &
     within 60 'the first process' record_pid $! || unsupported 'cannot set up the namespaces'
     within 60 'the mounts' test -e "$STATE/isolated" || unsupported 'cannot set up the namespaces'
-    [ "$kind" = bare ] || wait_for_kubernetes
+    wait_for_kubernetes
 }
 
 # Standard input is closed however the caller ends, so even a test that is killed leaves no node behind.
 hold() {
     [ ! -e "$STATE" ] || { say "$STATE exists already"; return 1; }
     trap down EXIT
-    up "$@"
+    up
     echo ready
     cat >/dev/null
 }
@@ -297,6 +297,6 @@ down() {
 
 case ${1:-} in
     up | hold | run | image | volumes | down) "$@" ;;
-    init) [ $$ = 1 ] && "$@" ;;
-    *) say 'usage: node.sh up [bare] | hold [bare] | run COMMAND… | image NAME ROOT CONFIG | volumes N | down'; exit 1 ;;
+    init) [ $$ = 1 ] && init ;;
+    *) say 'usage: node.sh up | hold | run COMMAND… | image NAME ROOT CONFIG | volumes N | down'; exit 1 ;;
 esac

@@ -1,0 +1,148 @@
+//! Checks of the Helm chart that need no Kubernetes.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::kit::{Ran, executable, has, repository};
+
+const HELM: &str = "target/tools/helm/bin/helm";
+const EVERY_FEATURE: &str = "clients=password,s3.bucket=backups,s3.endpoint=s3.example.com,s3.region=eu-west-1,\
+     s3.existingSecret=s3,monitoring.podMonitor=true,monitoring.alerts=true,monitoring.labels.release=prometheus,\
+     storageClass=fast,nodeSelector.disk=ssd,tolerations[0].operator=Exists,imagePullSecrets[0].name=registry";
+
+fn has_helm() -> bool {
+    has("conda", &repository(HELM))
+}
+
+fn helm(arguments: &[&str], chart: &Path) -> Ran {
+    Ran::of(Command::new(repository(HELM)).args(arguments).arg(chart).env_clear())
+}
+
+/// Renders the chart as the release `etcd`, with `values` in the format of `helm --set`.
+fn render(values: &str) -> Ran {
+    helm(&["template", "etcd", &format!("--set={values}")], &repository("packaging/helm"))
+}
+
+fn objects<'a>(manifest: &'a str, kind: &str) -> Vec<&'a str> {
+    manifest.split("\n---\n").filter(|object| object.contains(&format!("\nkind: {kind}\n"))).collect()
+}
+
+/// Returns the lines that are nested under the line `header`, without their common indentation.
+fn block(object: &str, header: &str) -> String {
+    let indentation = " ".repeat(header.len() - header.trim_start().len() + 2);
+    let lines = object.lines().skip_while(|line| *line != header).skip(1);
+    let nested = lines.map_while(|line| line.strip_prefix(&indentation).or(line.is_empty().then_some("")));
+    nested.map(|line| format!("{line}\n")).collect()
+}
+
+fn first_pod_config(values: &str) -> String {
+    block(&render(values).succeeds(), "  etcd-0.yaml: |")
+}
+
+#[test]
+fn chart_has_the_version_of_quorate() {
+    let chart = fs::read_to_string(repository("packaging/helm/Chart.yaml")).unwrap();
+    for field in ["version", "appVersion"] {
+        assert!(chart.contains(&format!("\n{field}: {}\n", env!("CARGO_PKG_VERSION"))), "update {field} in Chart.yaml");
+    }
+}
+
+#[test]
+fn chart_passes_lint_and_quorate_accepts_its_configuration() {
+    if !(has_helm() && has("embedded", &executable())) {
+        return;
+    }
+    for values in ["", "replicas=1,clients=open,size=1Gi", "replicas=5,config.restore-if-new=true", EVERY_FEATURE] {
+        helm(&["lint", "--strict", &format!("--set={values}")], &repository("packaging/helm")).succeeds();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, first_pod_config(values)).unwrap();
+        let mut quorate = Command::new(executable());
+        quorate.args(["server", "--print-config", "--config"]).arg(file.path()).env_clear();
+        assert!(Ran::of(&mut quorate).succeeds().contains("etcd-0.etcd-headless.default.svc.cluster.local"));
+    }
+}
+
+#[test]
+fn invalid_values_are_rejected() {
+    if !has_helm() {
+        return;
+    }
+    for (values, fact) in [
+        ("replicas=2", "replicas"),
+        ("replicaCount=3", "replicaCount"),
+        ("clients=none", "clients"),
+        ("size=500Mi", "size"),
+        ("s3.buckt=backups", "buckt"),
+        ("config.server=https://other:9345", "server"),
+        ("config.new-cluster=true", "restore-if-new"),
+        ("fullnameOverride=my.etcd", "fullnameOverride"),
+    ] {
+        render(values).fails(fact);
+    }
+}
+
+#[test]
+fn server_lists_every_replica_and_scaling_keeps_the_pod_template() {
+    if !has_helm() {
+        return;
+    }
+    let template = |manifest: &str| block(objects(manifest, "StatefulSet")[0], "  template:");
+    let usual = template(&render("").succeeds());
+    assert!(usual.contains("checksum/config"));
+    for (replicas, urls) in [(1, 0), (3, 3), (5, 5)] {
+        let values = format!("replicas={replicas}");
+        assert_eq!(template(&render(&values).succeeds()), usual);
+        let config = first_pod_config(&values);
+        assert_eq!(config.matches(":9345\n").count(), urls, "{config}");
+        assert_eq!(config.contains("cluster-init: true"), replicas == 1, "{config}");
+    }
+    assert_ne!(template(&render("config.debug=true").succeeds()), usual);
+}
+
+#[test]
+fn quota_follows_the_size_of_the_volume() {
+    if !has_helm() {
+        return;
+    }
+    for (size, quota) in [("1Gi", "102MiB"), ("20Gi", "2048MiB"), ("1Ti", "8192MiB")] {
+        let config = first_pod_config(&format!("size={size}"));
+        assert!(config.contains(&format!("\netcd-quota-backend-bytes: {quota}\n")), "{config}");
+    }
+}
+
+#[test]
+fn config_overrides_the_chart_and_adds_to_tls_san() {
+    if !has_helm() {
+        return;
+    }
+    let config = first_pod_config("s3.bucket=backups,config.etcd-s3-archive=false,config.tls-san={etcd.example.com}");
+    for line in ["etcd-s3-archive: false", "- etcd.example.com", "- etcd.default.svc"] {
+        assert!(config.lines().any(|found| found == line), "{line} is missing: {config}");
+    }
+}
+
+#[test]
+fn existing_secrets_make_the_output_repeatable() {
+    if !has_helm() {
+        return;
+    }
+    assert_eq!(objects(&render("clients=password").succeeds(), "Secret").len(), 2);
+    let values = "clients=password,token.existingSecret=mine,rootPassword.existingSecret=mine";
+    let manifest = render(values).succeeds();
+    assert_eq!(objects(&manifest, "Secret"), Vec::<&str>::new());
+    assert_eq!(render(values).succeeds(), manifest);
+}
+
+#[test]
+fn packaged_chart_contains_the_shipped_alerts() {
+    if !has_helm() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    helm(&["package", "--destination", dir.path().to_str().unwrap()], &repository("packaging/helm")).succeeds();
+    let package = dir.path().join(format!("quorate-{}.tgz", env!("CARGO_PKG_VERSION")));
+    let manifest = helm(&["template", "etcd", "--set=monitoring.alerts=true"], &package).succeeds();
+    let alerts = fs::read_to_string(repository("packaging/monitoring/alerts.yaml")).unwrap();
+    assert_eq!(block(objects(&manifest, "PrometheusRule")[0], "spec:").trim(), alerts.trim());
+}

@@ -1,0 +1,121 @@
+//! The chart, installed on a [`Node`] as the release `etcd`. Its pods are named by their ordinals.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{Client, Node, Ran, eventually, repository, require};
+
+/// Selects the node's image, and keeps the AWS SDK from looking for an instance role.
+const TEST_VALUES: &str = "--set image.tag=test,image.pullPolicy=Never \
+     --set-string env[0].name=AWS_EC2_METADATA_DISABLED,env[0].value=true";
+
+pub struct Release<'a> {
+    pub node: &'a Node,
+}
+
+impl<'a> Release<'a> {
+    /// Installs the chart with `values`, in the format of `helm --set`. It does not wait for the pods.
+    pub fn install(node: &'a Node, values: &str) -> Self {
+        let release = Self { node };
+        release.helm(&format!("install {TEST_VALUES}"), values).succeeds();
+        release
+    }
+
+    /// Changes some values and keeps the rest. It waits for the chart's hook, but not for the pods.
+    pub fn upgrade(&self, values: &str) {
+        self.helm("upgrade --reuse-values", values).succeeds();
+    }
+
+    fn helm(&self, action: &str, values: &str) -> Ran {
+        let mut command = self.node.command(&format!("helm {action} etcd"));
+        Ran::of(command.arg(repository("packaging/helm")).arg(format!("--set={values}")))
+    }
+
+    /// Runs a `quorate` command in a pod.
+    pub fn quorate(&self, pod: usize, command: &str) -> Ran {
+        self.node.run(&format!("kubectl exec etcd-{pod} -- quorate {command}"))
+    }
+
+    /// Returns a server's status, whether or not the server is healthy.
+    pub fn status(&self, pod: usize) -> Result<Value, String> {
+        let ran = self.quorate(pod, "status -o json");
+        serde_json::from_str(&ran.out).map_err(|_| ran.err)
+    }
+
+    /// Waits until there are exactly `replicas` pods, and each is a healthy voter of the same cluster of that size.
+    #[track_caller]
+    pub fn wait_healthy(&self, replicas: usize) {
+        self.node.wait_rolled_out("etcd", replicas);
+        eventually("a healthy cluster", || {
+            let statuses = (0..replicas).map(|pod| self.status(pod)).collect::<Result<Vec<_>, _>>()?;
+            statuses.iter().try_for_each(|status| {
+                let size = &status["size"];
+                let is_complete = ["members", "voters", "reachable"].iter().all(|count| size[count] == replicas);
+                let is_same = status["cluster_id"] == statuses[0]["cluster_id"];
+                let state = format!("{} in {}: {size} {}", status["node"], status["cluster_id"], status["problems"]);
+                require(is_complete && is_same && status["healthy"] == true, state)
+            })
+        });
+    }
+
+    /// Waits until a server reports a problem with this code, and returns the problem.
+    #[track_caller]
+    pub fn wait_problem(&self, pod: usize, code: &str) -> Value {
+        eventually(code, || {
+            let status = self.status(pod)?;
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.find(|problem| problem["code"] == code).cloned().ok_or_else(|| status["problems"].to_string())
+        })
+    }
+
+    /// Returns the servers' pods by name.
+    pub fn pods(&self) -> BTreeMap<String, Value> {
+        let list = self.node.get("pods -l app.kubernetes.io/component=server");
+        let pods = list["items"].as_array().unwrap().iter();
+        pods.map(|pod| (pod["metadata"]["name"].as_str().unwrap().to_owned(), pod.clone())).collect()
+    }
+
+    /// Asserts that the kubelet has not had to restart the container of any current pod.
+    #[track_caller]
+    pub fn assert_no_restarts(&self) {
+        for (name, pod) in self.pods() {
+            let container = &pod["status"]["containerStatuses"][0];
+            assert_eq!(container["restartCount"], 0, "{name}: {}", container["lastState"]);
+        }
+    }
+
+    /// Deletes pods at the same time, and waits until they are gone. Their replacements get new addresses.
+    pub fn replace_pods(&self, pods: &[usize]) {
+        self.node.run(&format!("kubectl delete pod {}", names("etcd", pods))).succeeds();
+    }
+
+    /// Deletes the pods together with their claims, so that their replacements get empty volumes.
+    pub fn lose_volumes(&self, pods: &[usize]) {
+        self.node.run(&format!("kubectl delete pvc --wait=false {}", names("data-etcd", pods))).succeeds();
+        self.replace_pods(pods);
+    }
+
+    /// Runs the commands in the release's notes that contain `text`, in order, and returns their output.
+    pub fn follow_notes(&self, text: &str) -> String {
+        let notes = self.node.run("helm get notes etcd").succeeds();
+        let commands = notes.split("\n\n").find(|block| block.starts_with("    ") && block.contains(text));
+        self.node.shell(commands.unwrap_or_else(|| panic!("no command contains {text:?}: {notes}"))).succeeds()
+    }
+
+    /// Issues a client certificate as the notes describe, and returns a client that presents it to the Service.
+    pub fn certificate_client(&self) -> Client {
+        self.follow_notes("certificate client");
+        let files = "--cacert=app/server-ca.crt --cert=app/client.crt --key=app/client.key";
+        Client::new(self.node, &format!("--endpoints=https://etcd.default.svc:2379 {files}"))
+    }
+
+    /// Returns a client that connects to the Service without TLS or credentials.
+    pub fn open_client(&self) -> Client {
+        Client::new(self.node, "--endpoints=http://etcd.default.svc:2379")
+    }
+}
+
+fn names(prefix: &str, pods: &[usize]) -> String {
+    pods.iter().map(|pod| format!("{prefix}-{pod} ")).collect()
+}
