@@ -95,7 +95,7 @@ fn server_lists_every_replica_and_scaling_keeps_the_pod_template() {
         assert_eq!(template(&render(&values).succeeds()), usual);
         let config = first_pod_config(&values);
         assert_eq!(config.matches(":9345\n").count(), urls, "{config}");
-        assert_eq!(config.contains("cluster-init: true"), replicas == 1, "{config}");
+        assert_eq!(config.contains("\nbind-address: "), replicas == 1, "{config}");
     }
     assert_ne!(template(&render("config.debug=true").succeeds()), usual);
 }

@@ -77,7 +77,7 @@ fn kubectl_scales_to_zero_and_back() {
     release.assert_no_restarts();
 }
 
-/// A single server has `cluster-init`. If added pods shared its configuration, each would create its own cluster.
+/// If added pods shared the configuration of a single server, each would create its own cluster.
 #[test]
 #[ignore = "slow: make soak-containers"]
 fn pods_that_kubectl_adds_beyond_the_replicas_do_not_start() {

@@ -186,7 +186,7 @@ isolate() {
     mount --bind log /var/log
     mount -t overlay -o "lowerdir=/etc,upperdir=$STATE/etc/upper,workdir=$STATE/etc/work" overlay /etc
     rm -f /etc/resolv.conf
-    echo "nameserver $node" >/etc/resolv.conf
+    printf 'nameserver %s\nsearch cluster.local\noptions ndots:3\n' "$node" >/etc/resolv.conf
     mount --make-rshared /
     ip link set lo up
     echo 1 >/proc/sys/net/ipv4/ip_forward

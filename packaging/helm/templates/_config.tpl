@@ -1,7 +1,7 @@
 {{/* The options that all servers share. They never depend on the number of replicas, so scaling restarts no pod. */}}
 {{- define "quorate.config" -}}
 {{- $reserved := list "server" "cluster-init" "advertise-host" "node-name" "node-ip" "data-dir" "token" "token-file" }}
-{{- $reserved = concat $reserved (list "supervisor-port" "metrics-port" "etcd-client-port" "etcd-metrics-port") }}
+{{- $reserved = concat $reserved (list "bind-address" "supervisor-port" "metrics-port" "etcd-client-port" "etcd-metrics-port") }}
 {{- $once := list "new-cluster" "cluster-reset" "cluster-reset-restore-path" }}
 {{- $config := include "quorate.defaults" . | fromYaml }}
 {{- range $key, $value := .Values.config }}

@@ -3,7 +3,8 @@ Each pod has its own file. A pod that `kubectl scale` adds beyond `replicas` the
 start. Otherwise, it could create a second cluster behind the same Service.
 
 `server` must list every replica. With a shorter list, the listed servers would create an empty cluster after losing
-their volumes, although the remaining servers still have the data.
+their volumes, although the remaining servers still have the data. A single server has no list, and `bind-address` lets
+other servers join it later.
 */}}
 {{- $name := include "quorate.name" . }}
 {{- $domain := include "quorate.domain" . }}
@@ -20,7 +21,7 @@ data:
   {{ $name }}-{{ . }}.yaml: |
     advertise-host: {{ $name }}-{{ . }}.{{ $domain }}
     {{- if eq (len $ordinals) 1 }}
-    cluster-init: true
+    bind-address: 0.0.0.0
     {{- else }}
     server:
     {{- range $ordinals }}

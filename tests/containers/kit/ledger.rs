@@ -44,6 +44,7 @@ pub struct Acknowledgement {
 #[derive(Default)]
 struct Shared {
     acknowledgements: Mutex<Vec<Acknowledgement>>,
+    last_error: Mutex<String>,
     is_stopped: AtomicBool,
 }
 
@@ -90,7 +91,7 @@ impl Writer {
     #[track_caller]
     pub fn wait_for_more(&self, more: usize) {
         let wanted = self.count() + more;
-        eventually("more writes", || require(self.count() >= wanted, format!("{} of {wanted}", self.count())));
+        eventually("more writes", || require(self.count() >= wanted, self.shared.last_error.lock().unwrap()));
     }
 
     /// Allows the writes from number `first` up to the write that is in progress to be lost.
@@ -129,10 +130,12 @@ impl Drop for Writer {
 fn write_until_stopped(client: &Client, shared: &Shared) {
     let (mut number, mut failures) = (0, 0);
     while !shared.is_stopped.load(Ordering::Relaxed) {
-        if client.run(&format!("--command-timeout=2s put {} {}", key(number), value(number))).is_success {
+        let ran = client.run(&format!("--command-timeout=2s put {} {}", key(number), value(number)));
+        if ran.is_success {
             shared.acknowledgements.lock().unwrap().push(Acknowledgement { at: Instant::now(), failures });
             (number, failures) = (number + 1, 0);
         } else {
+            *shared.last_error.lock().unwrap() = ran.err;
             failures += 1;
         }
         thread::sleep(WRITE_INTERVAL);

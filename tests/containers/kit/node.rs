@@ -158,7 +158,8 @@ impl Node {
     fn print_state(&self) {
         let commands = "kubectl get pods,pvc -o wide
             kubectl get events --field-selector type=Warning | tail -n 20
-            for pod in $(kubectl get pods -o name); do echo \"== $pod\"; kubectl logs --tail=60 $pod || true; done";
+            for pod in $(kubectl get pods -o name); do echo \"== $pod\"; kubectl logs --tail=60 $pod || true; done |
+                cut -c 1-500";
         let ran = self.shell(commands);
         println!("{}{}", ran.out, ran.err);
     }
