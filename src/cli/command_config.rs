@@ -2,7 +2,7 @@
 
 use quorate_api::status::ServerStatus;
 use quorate_base::error::{AppError, ErrorCode, repeat_flags};
-use quorate_base::host::HostFacts;
+use quorate_base::host::{self, HostFacts};
 use quorate_config::{Config, ConfigProblem, LoadedConfig, OptionOrigin, ProblemKind, RawOptions, options};
 use quorate_snapshot::protection::keyring;
 
@@ -31,7 +31,7 @@ pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) ->
     warn_about_misread_files(&warnings);
     let known = config.as_ref().ok().or(tentative.as_ref());
     if let Some(config) = known {
-        repeat_flags(&config.invocation.common, &config.invocation.server_flags());
+        configure_process(config);
         keyring::configure(config);
     }
     let errors = match config {
@@ -53,6 +53,13 @@ pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) ->
         config.data_dir.display()
     ));
     Ok(config)
+}
+
+/// Applies the settings that hold for the whole process, which are the flags in suggested commands and the directory
+/// for temporary files.
+pub(super) fn configure_process(config: &Config) {
+    repeat_flags(&config.invocation.common, &config.invocation.server_flags());
+    host::set_temp_dir_fallback(config.data().db());
 }
 
 /// Prints the warnings that explain why a command may use the wrong token or folder. A command may load its

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Subcommand};
-use quorate_base::error::{AppError, AppExitCode, diagnostic, repeat_flags};
+use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::host::HostFacts;
 use quorate_config::{Config, Datastore, LoadedConfig, RawOptions};
 use quorate_etcd::binary;
@@ -12,6 +12,7 @@ use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
 use quorate_snapshot::protection::keyring;
 use quorate_sql::kine::KineSource;
 
+use crate::cli::command_config::configure_process;
 use crate::cli::options::ServerOptions;
 use crate::cli::{output, reset};
 
@@ -115,7 +116,7 @@ pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCo
     let LoadedConfig { config, warnings, .. } =
         quorate_config::load(&args.options.merged_over(global), &HostFacts::observe());
     let config = config?;
-    repeat_flags(&config.invocation.common, &config.invocation.server_flags());
+    configure_process(&config);
     keyring::configure(&config);
     let source = match (&args.from, &args.from_file) {
         (Some(text), _) => Some(KineSource::parse(text)?),

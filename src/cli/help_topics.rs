@@ -49,11 +49,13 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
         flags: &[
             "node-name",
             "node-ip",
+            "advertise-host",
             "node-external-ip",
             "tls-san",
             "client-certificates",
             "client-urls-password",
             "client-urls-open",
+            "root-password-file",
         ],
     },
     HelpTopic {
@@ -129,7 +131,7 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
     },
     HelpTopic {
         heading: "Monitoring",
-        flags: &["metrics-port", "etcd-metrics-port", "etcd-expose-metrics", "on-event"],
+        flags: &["metrics-port", "metrics-bind-address", "etcd-metrics-port", "etcd-expose-metrics", "on-event"],
     },
     HelpTopic {
         heading: "Recovery",
@@ -141,6 +143,7 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
             "new-cluster",
             "yes",
             "wait-on-refusal",
+            "restore-if-new",
             "force",
             "no-pre-restore-snapshot",
             "keep-leases",

@@ -250,7 +250,7 @@ fn value_name(kind: OptionKind) -> &'static str {
         OptionKind::Millis => "MS",
         OptionKind::Bytes => "BYTES",
         OptionKind::Address => "IP",
-        OptionKind::DnsLabel | OptionKind::SnapshotName => "NAME",
+        OptionKind::DnsLabel | OptionKind::DnsName | OptionKind::SnapshotName => "NAME",
         OptionKind::HostName => "NAME-OR-IP",
         OptionKind::KeyValue => "KEY=VALUE",
         OptionKind::Cron => "CRON",

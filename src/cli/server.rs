@@ -7,7 +7,7 @@ use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::lock;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, repeat_flags, system_error};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, system_error};
 use quorate_base::host::HostFacts;
 use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
@@ -19,6 +19,7 @@ use quorate_server::launcher::ExitAction;
 use quorate_server::launcher::reload::ConfigReloader;
 use quorate_snapshot::protection::keyring;
 
+use crate::cli::command_config::configure_process;
 use crate::cli::moment::MomentFlags;
 use crate::cli::options::ServerOptions;
 use crate::cli::request::{block_on, get_json};
@@ -160,7 +161,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
     let is_start = !(args.print_config || args.dry_run || args.rejoin || args.undo_reset.is_some());
     let LoadedConfig { config, resolved, mut warnings, .. } = load_waiting_for_network(&given, is_start);
     let config = config?;
-    repeat_flags(&config.invocation.common, &config.invocation.server_flags());
+    configure_process(&config);
     let is_reset = config.cluster_reset || args.undo_reset.is_some() || args.rejoin;
     let is_emergency = is_reset || config.new_cluster;
     if is_reset {

@@ -30,8 +30,8 @@ use crate::maintenance::{
     UpgradeCheckResult,
 };
 use crate::members::{
-    LeaderTransfer, MemberList, MoveLeaderRequest, PromoteRequest, PromoteResponse, RemoveMemberRequest,
-    RemoveMemberResponse,
+    KeepMembersRequest, KeepMembersResponse, LeaderTransfer, MemberList, MoveLeaderRequest, PromoteRequest,
+    PromoteResponse, RemoveMemberRequest, RemoveMemberResponse,
 };
 use crate::recovery::{AssessRequest, RecoverRequest, RecoveryAssessment, RecoveryReport};
 use crate::restore_all::{
@@ -164,6 +164,7 @@ pub const MEMBERS: Get<MemberList> = get("/v1/members", Operator);
 pub const CHECK_JOIN: Stream<PeerProbeRequest, AddCheckResponse> = post("/v1/members/add-check", Operator);
 pub const REMOVE_MEMBER: Stream<RemoveMemberRequest, RemoveMemberResponse> = post("/v1/members/remove", Operator);
 pub const LEAVE: Stream<RemoveMemberRequest, RemoveMemberResponse> = post("/v1/members/leave", Operator);
+pub const KEEP_MEMBERS: Stream<KeepMembersRequest, KeepMembersResponse> = post("/v1/members/keep", Operator);
 pub const PROMOTE: Stream<PromoteRequest, PromoteResponse> = post("/v1/members/promote", Operator);
 pub const MOVE_LEADER: Stream<MoveLeaderRequest, LeaderTransfer> = post("/v1/members/move-leader", Operator);
 

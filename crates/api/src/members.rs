@@ -116,6 +116,38 @@ pub struct RemoveMemberResponse {
     pub done: bool,
 }
 
+/// The request for `POST /v1/members/keep`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeepMembersRequest {
+    /// The node names of the servers that belong to the cluster. They do not have to be members yet.
+    pub nodes: Vec<String>,
+    /// The IDs of the members that the operator has agreed to remove. If this is set, the request fails instead of
+    /// removing any other member.
+    pub confirmed: Option<Vec<String>>,
+    /// Whether to skip the snapshot that is normally saved before the first removal.
+    pub no_snapshot: bool,
+    /// Whether to only report what would change.
+    pub dry_run: bool,
+}
+
+/// The changes that `POST /v1/members/keep` has made or, in a dry run, would make.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepMembersResponse {
+    /// The members that are removed, in the order of their removal.
+    pub removed: Vec<MemberRef>,
+    /// The named nodes that were removed earlier, and may now rejoin.
+    pub allowed: Vec<String>,
+    /// The other nodes that were removed earlier, and may no longer rejoin.
+    pub barred: Vec<String>,
+    /// The named nodes that are not members.
+    pub absent: Vec<String>,
+    /// The name of the snapshot that was saved before the first removal.
+    pub snapshot: Option<String>,
+    /// False in a dry run.
+    pub done: bool,
+}
+
 /// The request for `POST /v1/members/promote`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PromoteRequest {

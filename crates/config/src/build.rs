@@ -14,6 +14,7 @@ use quorate_base::secret::Secret;
 use quorate_base::text::duration;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::command::CliInvocation;
+use quorate_plan::initial_backup::InitialBackup;
 
 use crate::client_certificates::ClientCertificate;
 use crate::client_url::ClientUrl;
@@ -26,7 +27,9 @@ use crate::problem::{ConfigProblem, OptionOrigin};
 use crate::rke1_nodes::Rke1Node;
 use crate::s3::S3Config;
 use crate::server_url::{ServerUrl, is_label};
-use crate::value_types::{EtcdArg, parse_bytes, parse_compression, parse_etcd_arg, parse_millis, reserved_flag_hint};
+use crate::value_types::{
+    EtcdArg, parse_bytes, parse_compression, parse_etcd_arg, parse_millis, parse_switch, reserved_flag_hint,
+};
 use crate::{
     archive_options, checks, client_certificates, encryption, encryption_options, external_options, options,
     rke1_nodes, token_file,
@@ -71,7 +74,7 @@ pub(super) fn build(
         // Commands skip this check, because they may read snapshots from a k3s or RKE2 data directory.
         checks::reject_foreign_data_dir(&mut builder, &data_dir);
     }
-    let bind_address = bind_address(&mut builder, host);
+    let bind_address = listen_address(&mut builder, host, &options::BIND_ADDRESS);
     let is_json = builder.parse_single(&options::LOG_FORMAT, |text| Some(text == "json")) == Some(true);
     let port = builder.port(&options::SUPERVISOR_PORT);
     let servers = servers(&builder, port, token.is_some() || token_file.is_some());
@@ -87,15 +90,18 @@ pub(super) fn build(
         host_name: host.hostname.to_lowercase(),
         is_offline: host.default_address.is_none() && resolved.all(&options::NODE_IP).is_empty(),
         node_ips,
+        advertise_host: builder.parse_single(&options::ADVERTISE_HOST, |text| Some(text.to_ascii_lowercase())),
         node_external_ips: builder.list(&options::NODE_EXTERNAL_IP, |text| text.parse().ok()),
         on_event: builder.parse_single(&options::ON_EVENT, |text| Some(text.to_owned())),
         bind_address,
         supervisor_port: builder.port(&options::SUPERVISOR_PORT),
         metrics_port: builder.port(&options::METRICS_PORT),
+        metrics_bind_address: listen_address(&mut builder, host, &options::METRICS_BIND_ADDRESS),
         dashboard: dashboard(&mut builder),
         tls_sans: builder.list(&options::TLS_SAN, |text| Some(text.to_owned())),
         client_certificates,
         client_urls: client_urls(&mut builder, host),
+        root_password_file: builder.path(&options::ROOT_PASSWORD_FILE),
         // `load` sets this field from the command line.
         is_server_empty: false,
         cluster_init: builder.switch(&options::CLUSTER_INIT),
@@ -152,6 +158,7 @@ pub(super) fn build(
             defrag_threshold: builder.parse_single(&options::ETCD_DEFRAG_THRESHOLD, parse_bytes),
         },
         waits_on_refusal: builder.switch(&options::WAIT_ON_REFUSAL),
+        restore_if_new: builder.parse_single(&options::RESTORE_IF_NEW, parse_initial_backup),
         new_cluster: builder.switch(&options::NEW_CLUSTER),
         cluster_reset: builder.switch(&options::CLUSTER_RESET),
         cluster_reset_in: match builder.resolved.origin(&options::CLUSTER_RESET) {
@@ -178,6 +185,17 @@ pub(super) fn build(
         checks::check_datastore_options(&mut builder, &config);
     }
     Some(config)
+}
+
+/// Parses the value of `restore-if-new`. Returns `None` if it turns the option off.
+fn parse_initial_backup(text: &str) -> Option<InitialBackup> {
+    let keyword = text.trim_matches(['"', '\'']).to_ascii_lowercase();
+    match (parse_switch(&keyword), keyword.as_str()) {
+        (Some(false), _) => None,
+        (Some(true), _) | (_, "@latest") => Some(InitialBackup::NewestState),
+        (_, "latest") => Some(InitialBackup::NewestSnapshot),
+        _ => Some(InitialBackup::Named(text.to_owned())),
+    }
 }
 
 fn client_certificates(builder: &mut OptionParser<'_>, data_dir: &Path) -> Vec<ClientCertificate> {
@@ -299,10 +317,9 @@ fn node_ips(builder: &mut OptionParser<'_>, host: &HostFacts) -> Vec<IpAddr> {
     given.into_iter().map(|(address, _)| address).collect()
 }
 
-fn bind_address(builder: &mut OptionParser<'_>, host: &HostFacts) -> Option<IpAddr> {
-    let address = builder.parse_single(&options::BIND_ADDRESS, |text| text.parse().ok())?;
-    let origin = builder.resolved.origin(&options::BIND_ADDRESS);
-    check_local_address(builder, host, &options::BIND_ADDRESS, address, &origin, true);
+fn listen_address(builder: &mut OptionParser<'_>, host: &HostFacts, spec: &OptionSpec) -> Option<IpAddr> {
+    let address = builder.parse_single(spec, |text| text.parse().ok())?;
+    check_local_address(builder, host, spec, address, &builder.resolved.origin(spec), true);
     Some(address)
 }
 

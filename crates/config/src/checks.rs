@@ -148,6 +148,11 @@ pub(super) fn check_server_list(builder: &mut OptionParser<'_>, config: &Config)
 /// Rejects `server` and `cluster-init` with an SQL datastore on the first start. SQLite supports only one server, and
 /// servers on a shared database do not need these options.
 pub(super) fn check_datastore_options(builder: &mut OptionParser<'_>, config: &Config) {
+    if config.datastore.is_shared() && config.restore_if_new.is_some() && !is_past_first_start(config) {
+        let message = "`restore-if-new` cannot be used with a shared database, because several servers could restore \
+             at once; remove it, and run quorate restore on one server";
+        builder.problem(builder.resolved.origin(&options::RESTORE_IF_NEW), message);
+    }
     let is_for_others = !config.servers.is_empty() || config.cluster_init;
     if !config.datastore.is_etcd() && is_for_others && !is_past_first_start(config) {
         let with = if config.cluster_init { &options::CLUSTER_INIT } else { &options::SERVER };

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use quorate_plan::client_access::ClientAccess;
 
+use crate::server_url::ServerUrl;
+
 /// A URL on which the server listens for clients that have no certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientUrl {
@@ -59,6 +61,23 @@ impl ClientUrl {
             other.access.option(),
             if is_dual_stack { ", and [::] also covers IPv4" } else { "" }
         )
+    }
+
+    /// Returns the URL that this server's entry in the member list has for clients of this listener. `node_host` is the
+    /// host that the server advertises for `node_ip`.
+    #[must_use]
+    pub fn advertised(&self, node_ip: IpAddr, node_host: &str) -> String {
+        let address = self.address.ip();
+        let is_at_node = address.is_unspecified() || address == node_ip;
+        let host = if is_at_node { node_host.to_owned() } else { address.to_string() };
+        let url = ServerUrl { host, port: self.address.port() }.to_string();
+        if self.is_tls { url } else { url.replacen("https", "http", 1) }
+    }
+
+    /// Checks whether only clients on this machine can use the URL, although the server can be reached from elsewhere.
+    #[must_use]
+    pub fn is_local(&self, node_ip: IpAddr) -> bool {
+        self.address.ip().is_loopback() && self.address.ip() != node_ip
     }
 
     /// Returns a warning if other machines can reach this URL, and it is open or unencrypted.

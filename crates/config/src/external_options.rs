@@ -10,12 +10,14 @@ use crate::options::OptionSpec;
 use crate::problem::ConfigProblem;
 
 /// The options that only apply to an etcd that quorate runs.
-const OWN_ETCD_OPTIONS: [&OptionSpec; 6] = [
+const OWN_ETCD_OPTIONS: [&OptionSpec; 8] = [
     &options::SERVER,
     &options::CLUSTER_INIT,
     &options::CLIENT_CERTIFICATES,
     &options::CLIENT_URLS_PASSWORD,
     &options::CLIENT_URLS_OPEN,
+    &options::ROOT_PASSWORD_FILE,
+    &options::RESTORE_IF_NEW,
     &options::ETCD_DEFRAG_THRESHOLD,
 ];
 

@@ -45,6 +45,7 @@ mod encryption_options;
 pub mod external;
 mod external_options;
 pub mod files;
+mod foreign_variables;
 pub mod kubernetes;
 pub mod layers;
 mod load;

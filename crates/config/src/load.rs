@@ -19,8 +19,8 @@ use crate::raw_options::{RawOptions, print_config_command};
 use crate::secret_warnings::exposed_secrets;
 use crate::time_zone::time_zone_problem;
 use crate::{
-    archive_options, build, checks, external_options, files, kubernetes, layers, normalize, options, print, problem,
-    raw_options, shared_database,
+    archive_options, build, checks, external_options, files, foreign_variables, kubernetes, layers, normalize, options,
+    print, problem, raw_options, shared_database,
 };
 
 /// The result of loading the configuration.
@@ -74,8 +74,11 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         let is_it = |note: &ConfigProblem| matches!(&note.origin, OptionOrigin::CommandLine(name) if name == options::SERVER.name);
         config.is_server_empty = given.notes.iter().any(|note| is_it(note) && note.kind == ProblemKind::EmptyValue);
     }
+    let own_variables = environment::vars()
+        .iter()
+        .filter(|(name, value)| !foreign_variables::is_service_link(&name.to_string_lossy(), value));
     let (mistakes, mut warnings): (Vec<ConfigProblem>, Vec<ConfigProblem>) =
-        layers::unknown_variables(environment::vars().keys()).into_iter().partition(|problem| {
+        layers::unknown_variables(own_variables.map(|(name, _)| name)).into_iter().partition(|problem| {
             built.as_ref().is_some_and(|config| config.cluster_reset) && is_about_a_reset(problem)
         });
     problems.extend(mistakes);
@@ -120,6 +123,10 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         warnings.extend(checks::disabled_dashboard_warning(&resolved, config));
         if reader == LoadPurpose::Server {
             warnings.extend(checks::dashboard_file_warnings(&resolved, config));
+        }
+        // Next to an external etcd, these variables may be meant for that etcd.
+        if reader == LoadPurpose::Server && config.external.is_none() {
+            warnings.extend(foreign_variables::ignored_etcd_variables(environment::vars()));
         }
         warnings.extend(checks::etcd_arg_warning(&resolved, config));
         warnings.extend(checks::node_name_warning(&resolved, config, host));

@@ -14,6 +14,7 @@ use quorate_base::host::SystemUser;
 use quorate_base::secret::Secret;
 use quorate_pki::SubjectAltNames;
 use quorate_plan::command::CliInvocation;
+use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::schedule::Schedule;
 use quorate_plan::snapshot_name::NamePrefix;
@@ -222,14 +223,18 @@ pub struct Config {
     pub is_offline: bool,
     /// The addresses of this node. There is always at least one, and etcd uses the first.
     pub node_ips: Vec<IpAddr>,
+    /// The DNS name that replaces the first address in the URLs that this server advertises.
+    pub advertise_host: Option<String>,
     /// The external addresses of this node, which are added to the certificates.
     pub node_external_ips: Vec<IpAddr>,
     /// The address of the remote listener. If this is `None`, the first node address is used.
     pub bind_address: Option<IpAddr>,
     /// The port of the remote listener, which serves the control API to other servers and remote commands.
     pub supervisor_port: u16,
-    /// The loopback port for quorate's own metrics and health endpoints.
+    /// The port for quorate's own metrics and health endpoints.
     pub metrics_port: u16,
+    /// The address for `metrics_port`. If this is `None`, loopback is used.
+    pub metrics_bind_address: Option<IpAddr>,
     /// The shell command to run when a problem starts or ends.
     pub on_event: Option<String>,
     /// The dashboard's options, or `None` if it is disabled.
@@ -240,6 +245,8 @@ pub struct Config {
     pub client_certificates: Vec<ClientCertificate>,
     /// The URLs from `client-urls-password` and `client-urls-open`, on which clients need no certificate.
     pub client_urls: Vec<ClientUrl>,
+    /// The file with the password with which the server enables authentication.
+    pub root_password_file: Option<PathBuf>,
     /// The servers of the cluster to join, or all the founders of a new cluster, including this server.
     pub servers: Vec<ServerUrl>,
     /// True if `--server` was passed with an empty value.
@@ -267,6 +274,8 @@ pub struct Config {
     pub new_cluster: bool,
     /// Whether the server stays up, and retries, if it refuses to start.
     pub waits_on_refusal: bool,
+    /// The backup to restore instead of creating an empty cluster.
+    pub restore_if_new: Option<InitialBackup>,
     /// Whether to make this server the only member of a new cluster.
     pub cluster_reset: bool,
     /// The file or environment variable that sets `cluster-reset`, if it was not passed as a flag. Unlike a flag, such
@@ -315,20 +324,36 @@ impl Config {
     }
 
     /// Returns the subject alternative names for the server and peer certificates, which are the node name, the node's
-    /// addresses and `tls-san`.
+    /// addresses, `advertise-host` and `tls-san`.
     #[must_use]
     pub fn certificate_names(&self) -> SubjectAltNames {
         let addresses: Vec<String> =
             self.node_ips.iter().chain(&self.node_external_ips).map(ToString::to_string).collect();
-        let names = std::iter::once(&self.node_name).chain(&addresses).chain(&self.tls_sans);
+        let names =
+            std::iter::once(&self.node_name).chain(&addresses).chain(&self.advertise_host).chain(&self.tls_sans);
         SubjectAltNames::new(names.map(String::as_str))
     }
 
     /// Returns the URL at which other servers reach this server's control API.
     #[must_use]
     pub fn control_url(&self) -> ServerUrl {
-        let bound = self.bind_address.filter(|address| !address.is_unspecified());
-        ServerUrl::new(bound.unwrap_or_else(|| self.node_ip()), self.supervisor_port)
+        match self.bind_address.filter(|address| !address.is_unspecified() && self.advertise_host.is_none()) {
+            Some(bound) => ServerUrl::new(bound, self.supervisor_port),
+            None => self.advertised_url(self.supervisor_port),
+        }
+    }
+
+    /// Returns the URL at which other hosts reach `port` on the first node address. Its host is `advertise-host`, if
+    /// that is set.
+    #[must_use]
+    pub fn advertised_url(&self, port: u16) -> ServerUrl {
+        ServerUrl { host: self.advertise_host.clone().unwrap_or_else(|| self.node_ip().to_string()), port }
+    }
+
+    /// Returns the URL that clients of `listener` discover for this server.
+    #[must_use]
+    pub fn advertised_client_url(&self, listener: &ClientUrl) -> String {
+        listener.advertised(self.node_ip(), &self.advertised_url(0).host)
     }
 
     /// Checks whether `url` has one of this server's own IP addresses and its `supervisor-port`.
@@ -362,7 +387,11 @@ impl Config {
         let is_ours = if let Some(address) = url.address() {
             addresses().any(|own| *own == address)
         } else {
-            is_named(&self.node_name) || is_named(&self.host_name) || self.tls_sans.iter().any(is_named)
+            [&self.node_name, &self.host_name]
+                .into_iter()
+                .chain(&self.advertise_host)
+                .chain(&self.tls_sans)
+                .any(is_named)
         };
         is_ours && url.port == self.supervisor_port
     }

@@ -29,6 +29,7 @@ pub(super) fn normalize_value(spec: &OptionSpec, text: &str) -> String {
             // Remove inner spaces, as in `10 m`.
             OptionKind::Duration => lower.split_whitespace().collect(),
             OptionKind::Address | OptionKind::HostName => lower.trim_matches(['[', ']']).to_owned(),
+            OptionKind::DnsName => lower.trim_end_matches('.').to_owned(),
             _ => lower,
         };
         if let Some(found) = [bare.to_owned(), reading].into_iter().find(|text| spec.kind.check(text).is_ok()) {

@@ -98,7 +98,8 @@ fn describe_origins(spec: &OptionSpec, resolved: &ResolvedOptions, config: &Conf
         return format!("{origin}, nodes");
     }
     let loopback = quorate_base::host::loopback_for(config.node_ip());
-    if loopback.is_ipv6() && [options::METRICS_PORT, options::ETCD_METRICS_PORT].contains(spec) {
+    let is_own_port = *spec == options::METRICS_PORT && config.metrics_bind_address.is_none();
+    if loopback.is_ipv6() && (is_own_port || *spec == options::ETCD_METRICS_PORT) {
         return format!("default, on [{loopback}] because the first node-ip is an IPv6 address");
     }
     if spec.name.starts_with("etcd-s3-") && resolved.is_set(&options::ETCD_S3_CONFIG_FILE) {

@@ -12,6 +12,7 @@ use quorate_base::environment;
 use quorate_base::shell::quote;
 use quorate_plan::command::CliInvocation;
 
+use crate::foreign_variables;
 use crate::options::{Arity, CONFIG_VARIABLE, LOG_VARIABLE, OPTIONS, OptionKind, OptionScope, OptionSpec};
 use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::{normalize, options, yaml};
@@ -77,6 +78,9 @@ impl RawOptions {
             let Some(value) = look(&variable).filter(|value| is_set(value) || spec.kind == OptionKind::Snapshot) else {
                 continue;
             };
+            if foreign_variables::is_service_link(&variable, &value) {
+                continue;
+            }
             let origin = OptionOrigin::Environment(variable);
             match value.into_string() {
                 Ok(text) => given.set(spec, vec![text], origin),
@@ -190,10 +194,14 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
 const ONE_TIME_OPTIONS: [&str; 2] = [options::NEW_CLUSTER.name, options::CLUSTER_RESET.name];
 
 /// Returns the flags that suggested commands need in order to act on the same server. Environment variables are
-/// converted to flags, because the user's shell does not have the service's environment.
+/// converted to flags, because the user's shell does not have the service's environment. Commands in a container
+/// do have the same environment.
 pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
     let mut invocation = CliInvocation::default();
-    if let Some((path, _)) = &given.config {
+    let is_inherited = |origin: &OptionOrigin| {
+        matches!(origin, OptionOrigin::Environment(_)) && quorate_base::host::container_runtime().is_some()
+    };
+    if let Some((path, _)) = given.config.as_ref().filter(|(_, origin)| !is_inherited(origin)) {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
         let _ = write!(invocation.common, " --{}={}", options::CONFIG, quote(&path.to_string_lossy()));
     }
@@ -204,7 +212,9 @@ pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
             && !ONE_TIME_OPTIONS.iter().any(|once| spec.name.starts_with(once))
     };
     for spec in OPTIONS.iter().filter(is_repeated) {
-        let Some((texts, _)) = given.options.get(spec.name) else { continue };
+        let Some((texts, _)) = given.options.get(spec.name).filter(|(_, origin)| !is_inherited(origin)) else {
+            continue;
+        };
         for text in texts.iter().filter(|text| !may_contain_secret(spec, text)) {
             let flag = format!(" --{}={}", spec.name, quote(text));
             if *spec == options::DATA_DIR {

@@ -45,10 +45,12 @@ const SAVED: [&str; 23] = [
 ];
 
 /// The options that a new machine does not need to be told about. It has its own values, or the restore provides them.
-const IRRELEVANT: [&str; 13] = [
+const IRRELEVANT: [&str; 15] = [
     "data-dir",
     "node-name",
     "node-ip",
+    "advertise-host",
+    "restore-if-new",
     "debug",
     "log-format",
     "token",

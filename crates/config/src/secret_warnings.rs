@@ -7,8 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_base::datastore_endpoint;
-use quorate_base::shell::quote;
+use quorate_base::{datastore_endpoint, host};
 
 use crate::layers::ResolvedOptions;
 use crate::options;
@@ -74,12 +73,13 @@ pub fn token_file_warning(path: &Path) -> Option<ConfigProblem> {
 fn exposed_file_warning(path: &Path, secrets: &[&str]) -> Option<ConfigProblem> {
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let (mode, is_group_root) = (found.mode() & 0o7777, found.gid() == 0);
-    let is_exposed = mode & 0o004 != 0 || (mode & 0o040 != 0 && !is_group_root);
+    let exposing = host::exposing_bits(path, mode);
+    let is_exposed = exposing & 0o004 != 0 || (exposing & 0o040 != 0 && !is_group_root);
     is_exposed.then(|| {
-        let shown = quote(&path.display().to_string());
         let message = format!(
-            "this file contains `{}`, and other users can read it (mode {mode:04o}). Run: chmod 600 {shown}",
-            secrets.join("`, `")
+            "this file contains `{}`, and other users can read it (mode {mode:04o}); {}",
+            secrets.join("`, `"),
+            host::how_to_restrict(path)
         );
         ConfigProblem::new(OptionOrigin::File { path: path.to_path_buf(), line: 0 }, message)
     })

@@ -45,6 +45,10 @@ impl OptionKind {
             Self::DnsLabel => {
                 (is_label(&text.to_lowercase()), "must be a DNS label (up to 63 letters, digits and inner hyphens)")
             }
+            Self::DnsName => (
+                is_host_name(text) && !text.starts_with('*') && IpAddr::from_str(text).is_err(),
+                "must be a DNS name without a scheme or a port, such as etcd-1.example.com",
+            ),
             Self::HostName => (is_host_name(text), "must be a DNS name or an IP address"),
             Self::KeyValue => (parse_etcd_arg(text).is_some(), "must be key=value"),
             Self::Compression => (parse_compression(text).is_some(), "must be true, false, zstd or zip"),

@@ -47,4 +47,5 @@ pub mod orphan;
 mod payload;
 pub mod peer;
 pub mod rehearsal;
+mod root_user;
 pub mod settings;

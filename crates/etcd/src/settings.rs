@@ -229,13 +229,13 @@ impl ListenAddresses {
     /// Returns the client URL that etcd advertises.
     #[must_use]
     pub fn client_url(config: &Config) -> String {
-        url("https", SocketAddr::new(config.node_ip(), config.etcd.client_port))
+        config.advertised_url(config.etcd.client_port).to_string()
     }
 
     /// Returns the peer URL that etcd advertises.
     #[must_use]
     pub fn peer_url(config: &Config) -> String {
-        url("https", SocketAddr::new(config.node_ip(), config.etcd.peer_port))
+        config.advertised_url(config.etcd.peer_port).to_string()
     }
 
     /// Returns the loopback client URL, which the launcher uses.
@@ -428,6 +428,10 @@ mod tests {
             node_name: "n".into(),
             is_offline: false,
             waits_on_refusal: false,
+            restore_if_new: None,
+            advertise_host: None,
+            metrics_bind_address: None,
+            root_password_file: None,
             node_ips: vec!["10.0.0.5".parse().unwrap()],
             node_external_ips: vec![],
             bind_address: None,

@@ -148,6 +148,18 @@ pub fn ensure(
     Ok(status)
 }
 
+/// Renews the certificates if they lack any of `names`, for example because the server's address has changed. It never
+/// creates a CA or replaces a key.
+pub fn add_missing_names(data: &DataDir, names: &SubjectAltNames) -> Result<(), PkiError> {
+    let load = |name| CertificateAuthority::load(name, &data.certificate(name), CaSource::MustExist, clock::now());
+    let (_, observed) = inspect_leaves(data, names, &[load(SERVER_CA)?, load(PEER_CA)?]);
+    let lacks_name = |seen: &ObservedLeaf| seen.leaf.as_ref().is_some_and(|leaf| !seen.wanted.is_subset(&leaf.names));
+    if observed.iter().any(lacks_name) {
+        ensure(data, names, CaSource::MustExist, EtcdState::Running)?;
+    }
+    Ok(())
+}
+
 /// Returns an error for each CA that is missing, has no key, or is damaged (for example truncated or overwritten).
 #[must_use]
 pub fn unusable_authorities(data: &DataDir) -> Vec<PkiError> {

@@ -19,6 +19,7 @@ use std::time::{Duration, SystemTime};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{DirHandle, FileAccess};
 use quorate_base::host::FileOwner;
+use quorate_base::secret::Secret;
 use quorate_base::{clock, host};
 use quorate_plan::renewal;
 use quorate_plan::renewal::{LeafFacts, RenewalAction};
@@ -86,12 +87,19 @@ pub struct ProvisionedCert {
 }
 
 /// Returns the default directory for the files of the program `name`. It is next to the data directory, because other
-/// users cannot enter the data directory itself.
+/// users cannot enter the data directory itself. In a container that cannot write there, it is inside the data
+/// directory.
 #[must_use]
 pub fn default_dir(data_dir: &Path, name: &str) -> PathBuf {
     let mut sibling = data_dir.file_name().unwrap_or_default().to_owned();
     sibling.push("-clients");
-    data_dir.with_file_name(sibling).join(name)
+    let sibling = data_dir.with_file_name(sibling);
+    let is_usable = || sibling.exists() || sibling.parent().is_some_and(host::is_writable_dir);
+    if host::container_runtime().is_none() || is_usable() {
+        sibling.join(name)
+    } else {
+        data_dir.join("clients").join(name)
+    }
 }
 
 /// A program's certificate directory, and the owner that the files in it should have.
@@ -162,8 +170,8 @@ fn open_dir(path: &Path, owner: Option<u32>) -> Result<DirHandle, PkiError> {
         let above = open_dir(above, None)?;
         let made = above.make_dir(name, PUBLIC_DIR_MODE)?;
         // Inherit the parent's owner. A directory that quorate owns inside another user's directory would not be
-        // trusted the next time.
-        made.set_owner(owner.or(Some(above.uid())), None)?;
+        // trusted the next time. Only root can give a directory away.
+        made.set_owner(owner.or(Some(above.uid()).filter(|_| made.uid() == 0)), None)?;
     }
     Ok(DirHandle::open_untrusted(path)?)
 }
@@ -213,6 +221,35 @@ pub fn provide(data: &DataDir, wanted: &ClientCertSpec, when: RenewalMode) -> Re
     place.write_if_changed(KEY_FILE, &key.serialize_pem(), wanted.mode)?;
     place.write_if_changed(CERTIFICATE_FILE, &text, PUBLIC_FILE_MODE)?;
     Ok(ProvisionedCert { not_after, why: Some(reason), closed })
+}
+
+/// A file of a client certificate that is not written to disk.
+#[derive(Debug)]
+pub struct ClientCertFile {
+    pub name: &'static str,
+    pub mode: u32,
+    pub pem: Secret,
+}
+
+/// Issues a certificate with a new key, and returns the files that [`provide`] would write. The owner and the directory
+/// in `wanted` are ignored.
+///
+/// # Errors
+/// Fails if this server has no CA.
+pub fn issue_in_memory(data: &DataDir, wanted: &ClientCertSpec) -> Result<[ClientCertFile; 3], PkiError> {
+    let (now, files) = (clock::now(), data.certificate(SERVER_CA));
+    let authority = CertificateAuthority::load(SERVER_CA, &files, CaSource::MustExist, now)?;
+    let subject = LeafSubject { organization: Some(&wanted.name), common_name: wanted.user.as_deref() };
+    let failed = |source| PkiError::Issue { name: wanted.name.clone(), source };
+    let key = KeyPair::generate().map_err(failed)?;
+    let not_after = authority.leaf_expiry(now, DAY * wanted.days);
+    let certificate = leaf::sign(&key, subject, false, &BTreeSet::new(), now, not_after, &authority).map_err(failed)?;
+    let file = |name, mode, pem| ClientCertFile { name, mode, pem: Secret::new(pem) };
+    Ok([
+        file(AUTHORITY_FILE, PUBLIC_FILE_MODE, read_if_exists(&files.certificate)?.unwrap_or_default()),
+        file(CERTIFICATE_FILE, PUBLIC_FILE_MODE, certificate),
+        file(KEY_FILE, wanted.mode, key.serialize_pem()),
+    ])
 }
 
 /// The result of inspecting a client certificate file.

@@ -356,6 +356,12 @@ impl ClusterRecord {
         ServerRecord { name, member_id, ..ServerRecord::default() }
     }
 
+    /// Returns the recorded entry of this server, which has its URLs as of the last time that it was healthy.
+    #[must_use]
+    pub fn own_entry(&self) -> Option<&ServerRecord> {
+        self.servers.iter().find(|server| server.member_id == self.member_id)
+    }
+
     /// Returns the current identity of the data directory.
     #[must_use]
     pub fn identity(&self) -> MemberIdentity {

@@ -24,6 +24,24 @@ const INODES_LOW: u64 = 1000;
 /// With fewer free inodes than this, creating files will soon fail.
 const INODES_FULL: u64 = 16;
 
+/// Returns a warning and the next step if a database of `quota` bytes does not fit on `disk`. A full disk crashes etcd,
+/// whereas a database that has reached its quota can still be read and cleaned up.
+#[must_use]
+pub fn quota_warning(quota: u64, disk: DiskUsage) -> Option<(String, String)> {
+    // A defragmentation, the local snapshots and a restore each need further copies of the database.
+    const COPIES: u64 = 10;
+    (disk.size > 0 && quota > disk.size.saturating_sub(DISK_LOW_BYTES)).then(|| {
+        let (quota, size) = (format_bytes(quota), format_bytes(disk.size));
+        let fitting = ((disk.size / COPIES) >> 20).max(1);
+        (
+            format!(
+                "the quota of {quota} does not fit on the data disk of {size}, so etcd can fill the disk and crash"
+            ),
+            format!("enlarge the disk or, if the database is smaller, set etcd-quota-backend-bytes: {fitting}MiB"),
+        )
+    })
+}
+
 /// The problem codes for one kind of disk.
 struct DiskCodes {
     full: ErrorCode,

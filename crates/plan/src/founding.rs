@@ -100,6 +100,9 @@ pub struct GrantRequest<Name> {
     /// True if the proposer was started with `--new-cluster`.
     #[serde(default)]
     pub is_override: bool,
+    /// True if the proposer will restore a backup instead of creating an empty cluster.
+    #[serde(default)]
+    pub restores: bool,
     /// The founders that have already given their grant to this attempt.
     pub granted_by: Vec<Name>,
 }
@@ -254,6 +257,7 @@ mod tests {
             proposer,
             attempt: format!("a{proposer}"),
             is_override: false,
+            restores: false,
             granted_by: granted_by.to_vec(),
         }
     }

@@ -91,11 +91,22 @@ pub fn final_obstacle(all: &[JoinObstacle]) -> Option<usize> {
 /// busy machine can be unresponsive for several seconds.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a DNS name may take to lead to a server's new address. In Kubernetes, the record changes a few seconds
+/// after the pod has started, and the previous answer is cached for 30 seconds.
+pub const DNS_UPDATE_TIMEOUT: Duration = Duration::from_secs(90);
+
 /// Returns true if a refusal with this code ends the join. `since` is how long the join has been refused for the same
 /// reason.
 #[must_use]
 pub fn is_final(code: ErrorCode, since: Duration) -> bool {
     code != ErrorCode::PeerUnreachable || since >= UNREACHABLE_TIMEOUT
+}
+
+/// Like [`is_final`], for a joiner that advertises a DNS name. An outdated name can also lead to another server, which
+/// does not have the expected certificate.
+#[must_use]
+pub fn is_final_with_names(code: ErrorCode, since: Duration) -> bool {
+    !matches!(code, ErrorCode::PeerUnreachable | ErrorCode::ServerNotTrusted) || since >= DNS_UPDATE_TIMEOUT
 }
 
 /// Checks that a joiner's settings (`own`) are compatible with the cluster's settings.

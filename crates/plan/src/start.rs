@@ -240,13 +240,21 @@ diagnostic! { StartRefusal {
     ),
 }}
 
+impl StartFacts {
+    /// Returns the facts that this server would have if it were to create the cluster alone.
+    #[must_use]
+    pub fn without_founders(&self) -> Self {
+        Self { joins: false, is_founder: false, is_server_empty: false, ..self.clone() }
+    }
+}
+
 /// Decides whether a founder may help to bootstrap an empty cluster. [`plan`] cannot decide that, because the founder
 /// may turn out to join a cluster that is still running.
 ///
 /// # Errors
 /// Returns the refusal that a single server would get.
 pub fn check_founder(observed: &StartFacts) -> Result<(), StartRefusal> {
-    plan(&StartFacts { joins: false, is_founder: false, is_server_empty: false, ..observed.clone() }).map(drop)
+    plan(&observed.without_founders()).map(drop)
 }
 
 /// Decides how the server starts.

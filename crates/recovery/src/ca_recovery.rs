@@ -26,7 +26,7 @@ use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::list;
 use quorate_sql::datastore;
 
-use crate::data_lock::log_fix;
+use crate::data_lock::log_fixes;
 use crate::identity::seals_in;
 use crate::survey::candidate_servers;
 
@@ -124,7 +124,7 @@ pub async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
 /// Searches for the CAs and writes them to disk. Returns false if they cannot be found and this server has no peers.
 async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, AppError> {
     let record = record_file::load(data)?.unwrap_or_default();
-    data.prepare()?.iter().for_each(log_fix);
+    log_fixes(&data.prepare()?);
     let own = quorate_pki::token::read(data).ok().flatten();
     let tokens: Vec<Secret> = own.into_iter().chain(config.token.clone()).collect();
     let seals = own_seals(config, data).await?;
@@ -168,9 +168,8 @@ pub async fn install_sealed_cas(
         Ok::<_, quorate_pki::PkiError>(certificates)
     })
     .await??;
-    for expiry in &certificates.expiries {
-        data.set_certificate_modes(&data.certificate(expiry.name))?.iter().for_each(log_fix);
-    }
+    let fixes = certificates.expiries.iter().map(|expiry| data.set_certificate_modes(&data.certificate(expiry.name)));
+    log_fixes(&fixes.collect::<Result<Vec<_>, _>>()?.concat());
     Ok(certificates)
 }
 

@@ -1,5 +1,5 @@
 //! Takes exclusive control of the data directory, for a start or an offline recovery. It also corrects the owners and
-//! modes of the files, and logs each correction.
+//! modes of the files, and logs the corrections.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -14,18 +14,19 @@ use quorate_etcd::orphan;
 /// Takes exclusive control of the data directory. Locks it, stops any etcd that an earlier launcher left running, and
 /// fixes permissions.
 pub async fn lock_data(config: &Config, data: &DataDir, grace: Duration) -> Result<lock::DataDirLock, AppError> {
-    data.prepare_for_lock()?.iter().for_each(log_fix);
+    let mut fixes = data.prepare_for_lock()?;
     let lock = lock::take(data)?;
     faults::point("server::locked").map_err(system_error("continue after locking the data directory"))?;
     // An orphaned etcd would keep the ports open and could still create files.
     orphan::clear(data, grace).await?;
-    tighten_permissions(data, &config.snapshot.place(data))?;
+    fixes.extend(data.prepare()?);
+    log_fixes(&fixes);
+    remove_temporary_files(data, &config.snapshot.place(data))?;
     Ok(lock)
 }
 
-/// Fixes the owners and modes in the data directory, and removes the temporary files of interrupted writes.
-fn tighten_permissions(data: &DataDir, snapshots: &Path) -> Result<(), DataDirError> {
-    data.prepare()?.iter().for_each(log_fix);
+/// Removes the temporary files of interrupted writes.
+fn remove_temporary_files(data: &DataDir, snapshots: &Path) -> Result<(), DataDirError> {
     let removed = |dir: &Path, names: Vec<OsString>| {
         for name in names {
             tracing::info!(file = %name.to_string_lossy(), dir = %dir.display(), "removed a temporary file left by an interrupted write");
@@ -40,22 +41,24 @@ fn tighten_permissions(data: &DataDir, snapshots: &Path) -> Result<(), DataDirEr
     Ok(())
 }
 
-/// Logs a warning that a file's mode or owner was corrected.
-pub fn log_fix(fix: &PermissionFix) {
-    match fix {
-        PermissionFix::ModeTightened(path) => {
-            tracing::warn!(
-                event = "access-closed",
-                path = %path.display(),
-                "permissions were too open; fixed"
-            );
+/// Logs the corrections. Corrected modes share one line, because Kubernetes opens every file in a volume to `fsGroup`.
+pub fn log_fixes(fixes: &[PermissionFix]) {
+    let (mut closed, mut transferred) = (Vec::new(), Vec::new());
+    for fix in fixes {
+        match fix {
+            PermissionFix::ModeTightened(path) => closed.push(path),
+            PermissionFix::OwnerChanged(path) => transferred.push(path),
         }
-        PermissionFix::OwnerChanged(path) => {
-            tracing::warn!(
-                event = "owner-changed",
-                path = %path.display(),
-                "changed the owner to the user that etcd runs as"
-            );
-        }
+    }
+    if let Some((path, others)) = closed.split_first() {
+        let others = (!others.is_empty()).then_some(others.len());
+        tracing::warn!(event = "access-closed", path = %path.display(), others, "permissions were too open; fixed");
+    }
+    for path in transferred {
+        tracing::warn!(
+            event = "owner-changed",
+            path = %path.display(),
+            "changed the owner to the user that etcd runs as"
+        );
     }
 }

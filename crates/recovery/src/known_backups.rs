@@ -60,6 +60,9 @@ impl KnownSnapshots {
             let why = failure.to_report().message;
             report.because.push(format!("the bucket may have newer backups, but cannot be listed: {why}"));
         }
+        let wanted = config.restore_if_new.as_ref().filter(|_| matches!(refusal, StartRefusal::SnapshotsExist { .. }));
+        let skipped = wanted.and_then(|wanted| wanted.to_restore(self.newest.as_ref(), config.cluster_init).err());
+        report.because.extend(skipped.map(|why| why.to_string()));
         report.because.extend(self.source.iter().map(|source| format!("the newest backup is from {source}")));
         if let Some(newest) = self.newest.as_ref().filter(|_| config.shared.is_some()) {
             report.next = Some(verbatim(&format!(

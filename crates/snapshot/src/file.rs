@@ -310,7 +310,7 @@ impl<'a> ArchiveReader<'a> {
     fn new(path: &'a Path) -> Result<Self, OpenError> {
         let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_path_buf();
         let mut failed = None;
-        for dir in [parent, std::env::temp_dir()] {
+        for dir in [parent, host::temp_dir()] {
             match durable::create_anonymous(&dir) {
                 Ok(out) => return Ok(Self::with_output(path, dir, out)),
                 Err(error) => failed = Some(error.source),

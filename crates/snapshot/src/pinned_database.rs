@@ -124,7 +124,7 @@ impl PinnedDatabase {
         // The file of an SQL datastore does not contain the pages that the stream refers to.
         let is_of_etcd = data.datastore().is_none_or(Datastore::is_etcd);
         if size <= MAX_STREAMED_BYTES || !is_of_etcd {
-            let dir = if size <= MAX_STREAMED_BYTES { std::env::temp_dir() } else { data.db() };
+            let dir = if size <= MAX_STREAMED_BYTES { quorate_base::host::temp_dir() } else { data.db() };
             return Self::receive_to_temporary_file(path, &dir, stream, begun, (size, page_size)).await;
         }
         let unreadable = |source| PinnedDatabaseError::Read { path: path.clone(), source };

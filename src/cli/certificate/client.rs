@@ -1,10 +1,11 @@
 //! Implements `quorate certificate client`, which issues a client certificate for a program that connects to etcd.
 
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, AppExitCode};
+use quorate_base::error::{AppError, AppExitCode, diagnostic, system_error};
 use quorate_base::text::escape_control;
 use quorate_config::RawOptions;
 use quorate_pki::client_cert;
@@ -27,12 +28,14 @@ use crate::cli::output::OutputFormat;
 Examples:
   quorate certificate client patroni --owner postgres
   quorate certificate client coredns --owner coredns --out /srv/coredns/etcd
-  quorate certificate client backup --user backup --days 30")]
+  quorate certificate client backup --user backup --days 30
+  quorate certificate client app --out - > app.tar")]
 pub(super) struct ClientCertificateArgs {
     /// Name of the program: letters, digits, dots, hyphens and underscores
     #[arg(value_parser = client_cert::parse_name)]
     name: String,
-    /// Output directory [default: /var/lib/quorate-clients/NAME, or the equivalent next to a custom data-dir]
+    /// Output directory, or - for a tar archive on standard output [default: /var/lib/quorate-clients/NAME, or the
+    /// equivalent next to a custom data-dir]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// User, and optionally group, that owns the key [default: the user who runs this command]
@@ -78,6 +81,9 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         mode: args.mode,
         days: args.days,
     };
+    if args.out.as_deref() == Some(Path::new("-")) {
+        return print_archive(&config.data(), &wanted, args);
+    }
     let provided = client_cert::provide(&DataDir::new(&config.data_dir), &wanted, RenewalMode::Now)?;
     let made = IssuedClientCertificate {
         name: wanted.name,
@@ -117,6 +123,46 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
             closed.display()
         ));
     }
+    Ok(AppExitCode::Done)
+}
+
+/// The reason why `--out -` cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ArchiveRefusal {
+    #[error("--out - writes a tar archive that contains a private key, but standard output is a terminal")]
+    Terminal,
+    #[error("--out - cannot be combined with --owner or --output")]
+    Conflict,
+}
+
+diagnostic! { ArchiveRefusal {
+    Self::Terminal => Usage("redirect the output to a file, or pipe it to tar -x. With kubectl or docker exec, omit -t"),
+    Self::Conflict => Usage,
+}}
+
+/// Writes the files as a tar archive to standard output. This gets them out of a container that has no other tools.
+fn print_archive(
+    data: &DataDir,
+    wanted: &ClientCertSpec,
+    args: &ClientCertificateArgs,
+) -> Result<AppExitCode, AppError> {
+    if args.owner.is_some() || args.output != OutputFormat::Table {
+        return Err(ArchiveRefusal::Conflict.into());
+    }
+    if std::io::stdout().is_terminal() {
+        return Err(ArchiveRefusal::Terminal.into());
+    }
+    let mut archive = tar::Builder::new(Vec::new());
+    for file in client_cert::issue_in_memory(data, wanted)? {
+        let (mut header, contents) = (tar::Header::new_ustar(), file.pem.reveal().as_bytes());
+        header.set_size(contents.len() as u64);
+        header.set_mode(file.mode);
+        header.set_mtime(clock::unix_seconds(clock::now()));
+        header.set_uid(0);
+        header.set_gid(0);
+        archive.append_data(&mut header, file.name, contents).map_err(system_error("build the archive"))?;
+    }
+    output::write_stdout(&archive.into_inner().map_err(system_error("build the archive"))?)?;
     Ok(AppExitCode::Done)
 }
 

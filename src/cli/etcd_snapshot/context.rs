@@ -154,7 +154,7 @@ pub(in crate::cli) fn s3_flags(given: &RawOptions) -> String {
 /// Creates a temporary directory next to `near`, or in the system's temporary directory. An interrupt removes it.
 pub(in crate::cli) fn temporary_dir(near: Option<&Path>) -> Result<PendingDir, AppError> {
     let usual = || {
-        let temporary = std::env::temp_dir();
+        let temporary = quorate_base::host::temp_dir();
         let _ = durable::sweep_named(&temporary, DOWNLOAD_DIR_LABEL);
         temporary.join(DOWNLOAD_DIR_LABEL)
     };

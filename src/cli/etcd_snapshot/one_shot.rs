@@ -148,7 +148,7 @@ impl OneShotBackup<'_> {
                 quorate_snapshot::save::prepare_dir(dir)?;
                 dir.clone()
             }
-            None if self.s3.is_on => std::env::temp_dir(),
+            None if self.s3.is_on => quorate_base::host::temp_dir(),
             None => return Ok((std::env::current_dir().map_err(system_error("find the working directory"))?, None)),
         };
         let _ = durable::sweep_named(&parent, TEMPORARY_DIR_LABEL);

@@ -2,6 +2,7 @@
 //! have their own files. Start at `run`.
 
 mod add_check;
+mod keep;
 mod list;
 mod removal;
 
@@ -39,6 +40,7 @@ enum MemberVerb {
     AddCheck(add_check::AddCheckArgs),
     Remove(removal::RemoveArgs),
     Leave(removal::LeaveArgs),
+    Keep(keep::KeepArgs),
     Promote(PromoteArgs),
     MoveLeader(MoveLeaderArgs),
 }
@@ -59,6 +61,7 @@ pub(super) fn run(given: &RawOptions, args: &MemberArgs) -> Result<AppExitCode, 
         MemberVerb::AddCheck(args) => add_check::run(&target, args),
         MemberVerb::Remove(args) => removal::remove_named(&target, args),
         MemberVerb::Leave(args) => removal::leave(&target, args),
+        MemberVerb::Keep(args) => keep::run(&target, args),
         MemberVerb::Promote(args) => promote(&target, args),
         MemberVerb::MoveLeader(args) => move_leader(&target, args),
     }

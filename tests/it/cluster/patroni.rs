@@ -156,7 +156,7 @@ fn find_installation() -> Option<Installation> {
     Some(Installation { patroni, bin, dir })
 }
 
-/// Runs Patroni with the settings in docs/client-passwords.md.
+/// Runs Patroni with the settings in docs/client-passwords.md, with which it discovers the endpoints.
 fn becomes_primary_with_a_password(mut node: Node) {
     let Some(Installation { patroni, bin, dir }) = find_installation() else { return };
     let url = ClientUrl::add(&mut node, "client-urls-password", "https");

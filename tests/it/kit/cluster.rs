@@ -30,7 +30,7 @@ impl Cluster {
         assert!((1..=5).contains(&count), "127.0.0.2 to 127.0.0.6");
         let host = |node: usize| {
             let address = IpAddr::from(Ipv4Addr::new(127, 0, 0, u8::try_from(node + 2).unwrap()));
-            Host { address, loopback: address, namespace: None }
+            Host { address, loopback: address, ..Host::default() }
         };
         Self::on(etcd, count, host, None)
     }

@@ -29,12 +29,14 @@ pub struct Host {
     pub loopback: IpAddr,
     /// The network namespace of the server's processes, or `None` for the test's own namespace.
     pub namespace: Option<String>,
+    /// The file that the server's processes see as `/etc/hosts`, if they do not use the machine's file.
+    pub hosts_file: Option<PathBuf>,
 }
 
 impl Default for Host {
     fn default() -> Self {
         let address = Ipv4Addr::LOCALHOST.into();
-        Self { address, loopback: address, namespace: None }
+        Self { address, loopback: address, namespace: None, hosts_file: None }
     }
 }
 
@@ -299,9 +301,10 @@ impl Node {
     /// Returns a command that runs `program` on this node's host, without any environment variables that would affect
     /// quorate.
     pub(super) fn command_of(&self, program: &std::path::Path) -> Command {
-        let mut command = match &self.host.namespace {
-            None => Command::new(program),
-            Some(namespace) => network::command_in(namespace, program),
+        let mut command = match (&self.host.namespace, &self.host.hosts_file) {
+            (Some(namespace), _) => network::command_in(namespace, program),
+            (None, Some(hosts_file)) => super::dns::command_with_hosts(hosts_file, program),
+            (None, None) => Command::new(program),
         };
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();

@@ -6,6 +6,8 @@ mod client_urls;
 mod command_line;
 mod compatible;
 mod configuration;
+mod container;
+mod discovery;
 mod embedded;
 mod empty_values;
 mod faults;

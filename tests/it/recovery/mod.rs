@@ -1,6 +1,7 @@
 //! `quorate backup`, `backups`, `restore` and `undelete`, and the recovery of a server that is running.
 
 mod handover;
+mod if_new;
 mod input;
 mod new_machine;
 mod restore;

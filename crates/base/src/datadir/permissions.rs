@@ -21,6 +21,8 @@ use crate::{durable, faults, host, shell};
 
 /// The mode of a directory that etcd's group can traverse but not list.
 const TRAVERSE_MODE: u32 = 0o710;
+/// Keeps other users from replacing the entries of a directory that they can write to.
+const STICKY_BIT: u32 = 0o1000;
 
 /// The reason why the data directory cannot be used in its current state.
 #[derive(Debug, thiserror::Error)]
@@ -93,8 +95,13 @@ impl DataDir {
             // A user who can modify the data directory could use links to redirect root to any directory on this
             // machine.
             let found = require_owner(&self.root, 0)?;
-            if found.permissions().mode() & 0o022 != 0 && found.permissions().mode() & 0o1000 == 0 {
-                return Err(DataDirError::Writable(self.root.clone()));
+            let mode = found.permissions().mode() & 0o7777;
+            if mode & 0o022 != 0 && mode & STICKY_BIT == 0 {
+                // A container's volume, such as an emptyDir, is created writable for whichever user it runs as.
+                if host::container_runtime().is_none() || !host::is_mount_point(&self.root) {
+                    return Err(DataDirError::Writable(self.root.clone()));
+                }
+                durable::set_mode(&self.root, mode | STICKY_BIT)?;
             }
         }
         let server = self.server();

@@ -168,9 +168,10 @@ impl LibpqEnvironment {
             Err(_) if named.is_none() => return Ok(Vec::new()),
             Err(error) => return Err(format!("the password file {shown} cannot be read: {error}")),
         };
-        if mode & 0o077 != 0 {
+        if crate::host::exposing_bits(&path, mode) != 0 {
             return Err(format!(
-                "the password file {shown} is ignored because other users can access it: chmod 600 {shown}"
+                "the password file {shown} is ignored because other users can access it; {}",
+                crate::host::how_to_restrict(&path)
             ));
         }
         let passwords = endpoint.places.iter().zip(&endpoint.options.hosts).map(|(place, options)| {

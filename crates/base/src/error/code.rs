@@ -213,6 +213,10 @@ codes! {
         "Two servers cannot reach each other's peer URL. If one of them was joining, nothing was changed.",
         "Open the peer port (2380) in both directions between all servers, and check `node-ip`. If a server is behind \
         NAT, add the address from the message to its `tls-san`.";
+    HostNotSwitched "host-not-switched" Failed
+        "`advertise-host` was changed, but not every other server could reach the new peer URL, so this server keeps its \
+        previous URLs.",
+        "Start all servers, check that the name leads to this server from each of them, and restart this server.";
     QuorumAtRisk "quorum-at-risk" Refused
         "The change would leave the cluster without quorum, or too few members are reachable to confirm that it is \
         safe.",
@@ -1062,6 +1066,10 @@ codes! {
         of `client.crt`, which are not renewed automatically.",
         "Give each program its own certificate with `quorate certificate client NAME`. Add the program to \
         `client-certificates`, so that its certificate is renewed automatically.";
+    RootNotSetUp "root-not-set-up" Failed
+        "`root-password-file` is set, but the server cannot read the file or enable authentication. Until it can, \
+        password URLs refuse all clients, and open URLs give full access.",
+        "Fix the cause that the message reports. The server retries every few seconds.";
     ClientUrlsNotServed "client-urls-not-served" Failed
         "The URLs in `client-urls-password` or `client-urls-open` are not being served, because that would be unsafe. \
         A password URL requires authentication to be enabled, and a recent patch release of etcd. An open URL \

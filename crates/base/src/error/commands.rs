@@ -8,6 +8,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::OnceLock;
 
+use crate::error::container_commands::for_this_host;
 use crate::text::commands::command_names;
 
 /// This character and `VERBATIM_END` enclose the text of a [`VerbatimCommand`]. Unicode reserves both for internal use,
@@ -55,10 +56,12 @@ pub fn repeat_snapshot_flag(dir: &str) {
 }
 
 /// Prepares a next step for printing, by adding this process's flags to each command that is not a [`VerbatimCommand`].
+/// In a container, it also replaces the systemd commands.
 #[must_use]
 pub fn with_given_flags(step: &str) -> String {
     let (common, server) = GIVEN_FLAGS.get().map_or(("", ""), |(common, server)| (common.as_str(), server.as_str()));
-    GivenFlags { common, server, dir: SNAPSHOT_DIR_FLAG.get().map_or("", String::as_str) }.add_to_step(step)
+    let dir = SNAPSHOT_DIR_FLAG.get().map_or("", String::as_str);
+    for_this_host(&GivenFlags { common, server, dir }.add_to_step(step))
 }
 
 /// The flags to add to commands, each with a leading space.

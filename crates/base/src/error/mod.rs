@@ -9,6 +9,7 @@
 
 mod code;
 mod commands;
+mod container_commands;
 mod exit;
 
 use std::error::Error;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 pub use code::ErrorCode;
 pub use commands::{VerbatimCommand, repeat_flags, repeat_snapshot_flag, verbatim, with_given_flags};
+pub use container_commands::for_this_host;
 pub use exit::AppExitCode;
 use serde::{Deserialize, Serialize};
 

@@ -7,6 +7,7 @@
 //! Start with [`HostFacts`], which the configuration is checked against. [`disk`] reports free space, and [`files`]
 //! opens and locks files safely.
 
+mod container;
 mod current_process;
 pub mod disk;
 mod facts;
@@ -18,6 +19,10 @@ mod pipes;
 mod process;
 mod users;
 
+pub use container::{
+    ContainerRuntime, container_runtime, exposing_bits, how_to_restrict, is_writable_dir, set_temp_dir_fallback,
+    temp_dir,
+};
 pub use current_process::{lower_priority, return_large_buffers, stderr_is_journal};
 pub use disk::free_bytes;
 pub use facts::{HostFacts, RKE1_SNAPSHOT_DIR, machine_id};

@@ -74,6 +74,14 @@ pub const WAIT_ON_REFUSAL: OptionSpec = spec(
      quorate restore, and tries again every ten seconds. This is meant for containers.",
 );
 
+pub const RESTORE_IF_NEW: OptionSpec = spec(
+    "restore-if-new",
+    OptionKind::Text,
+    "false",
+    "Restore a backup whenever a new cluster would be created. true restores the newest state, or creates an empty \
+     cluster if there are no backups. Also accepts the values of cluster-reset-restore-path.",
+);
+
 // Options for one-time operations: a new cluster, a reset or a restore.
 
 pub const NEW_CLUSTER: OptionSpec = spec(
@@ -143,6 +151,14 @@ pub const NODE_IP: OptionSpec = with_default_note(
     ),
 );
 
+pub const ADVERTISE_HOST: OptionSpec = spec(
+    "advertise-host",
+    OptionKind::DnsName,
+    "",
+    "DNS name at which the other servers and clients reach this server, instead of the first node-ip. Set it if the \
+     server's address can change. The name must lead only to this server, and is added to the certificates.",
+);
+
 pub const NODE_EXTERNAL_IP: OptionSpec = live(list(
     Arity::Commas,
     spec(
@@ -184,8 +200,18 @@ pub const METRICS_PORT: OptionSpec = spec(
     "metrics-port",
     OptionKind::Port,
     "9346",
-    "Port for quorate's metrics and health endpoints. They are served over plain HTTP on 127.0.0.1 only, or on [::1] \
-     if the first node-ip is an IPv6 address.",
+    "Port for quorate's metrics and health endpoints, which are served over plain HTTP.",
+);
+
+pub const METRICS_BIND_ADDRESS: OptionSpec = with_default_note(
+    "127.0.0.1, or ::1 if the first node-ip is an IPv6 address",
+    spec(
+        "metrics-bind-address",
+        OptionKind::Address,
+        "",
+        "Address on which metrics-port listens. Use 0.0.0.0 or :: to let probes and Prometheus connect from other \
+         hosts. The endpoints need no credentials.",
+    ),
 );
 
 pub const DASHBOARD: OptionSpec = spec(
@@ -265,6 +291,14 @@ pub const CLIENT_URLS_OPEN: OptionSpec = list(
         "Additional URLs on which clients need no certificate, such as http://127.0.0.1:2390. While etcd's \
          authentication is disabled, anyone who can reach them has full access.",
     ),
+);
+
+pub const ROOT_PASSWORD_FILE: OptionSpec = spec(
+    "root-password-file",
+    OptionKind::Path,
+    "",
+    "File that contains a password for the etcd user root. If authentication is disabled when the server starts, it \
+     sets up root with this password, and enables authentication.",
 );
 
 pub const TOKEN: OptionSpec = secret(spec(
@@ -718,10 +752,12 @@ pub const OPTIONS: &[OptionSpec] = &[
     DATA_DIR,
     NODE_NAME,
     NODE_IP,
+    ADVERTISE_HOST,
     NODE_EXTERNAL_IP,
     BIND_ADDRESS,
     SUPERVISOR_PORT,
     METRICS_PORT,
+    METRICS_BIND_ADDRESS,
     ON_EVENT,
     DASHBOARD,
     DASHBOARD_PASSWORD_FILE,
@@ -732,6 +768,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     CLIENT_CERTIFICATES,
     CLIENT_URLS_PASSWORD,
     CLIENT_URLS_OPEN,
+    ROOT_PASSWORD_FILE,
     TOKEN,
     TOKEN_FILE,
     SERVER,
@@ -796,6 +833,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     ETCD_S3_ONLY,
     ETCD_S3_CONFIG_FILE,
     WAIT_ON_REFUSAL,
+    RESTORE_IF_NEW,
     NEW_CLUSTER,
     CLUSTER_RESET,
     CLUSTER_RESET_RESTORE_PATH,

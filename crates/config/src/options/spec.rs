@@ -30,6 +30,8 @@ pub enum OptionKind {
     Address,
     /// A DNS label (RFC 1123).
     DnsLabel,
+    /// The DNS name of one host.
+    DnsName,
     /// A DNS name or an IP address.
     HostName,
     /// An etcd flag, written as `key=value`.

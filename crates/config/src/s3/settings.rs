@@ -32,12 +32,9 @@ fn read_file(option: &'static str, path: &Path) -> Result<Vec<u8>, S3ConfigError
 fn read_private(option: &'static str, path: &Path) -> Result<Vec<u8>, S3ConfigError> {
     let bytes = read_file(option, path)?;
     let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
-    if mode & 0o077 != 0 {
-        let path = shell::quote_path(path);
-        return Err(config_error(
-            option,
-            format!("{path} is readable by users other than its owner; restrict it: chmod 600 {path}"),
-        ));
+    if quorate_base::host::exposing_bits(path, mode) != 0 {
+        let (path, advice) = (shell::quote_path(path), quorate_base::host::how_to_restrict(path));
+        return Err(config_error(option, format!("{path} is readable by users other than its owner; {advice}")));
     }
     Ok(bytes)
 }

@@ -168,6 +168,10 @@ pub struct ServerFacts {
     pub other_life: Option<DivergedCluster>,
     /// Set if another server is running with a copy of this server's data.
     pub copied: Option<ErrorReport>,
+    /// Set if a change of `advertise-host` was not applied.
+    pub host_not_switched: Option<ErrorReport>,
+    /// Why authentication cannot be enabled with `root-password-file`.
+    pub root_setup_failure: Option<ErrorReport>,
     /// True if the other servers have a quorum without this server.
     pub others_serve: bool,
     /// All servers of the cluster. The list may be empty if there is only one server.

@@ -25,6 +25,8 @@
 //! | `copies-differ` | `differing_copies_problem` | `services::etcd_health` |
 //! | `writes-not-in-cluster` | `retired_writes_problems` | `quorate_recovery::retired` |
 //! | `cluster-conflict` | `diverged_cluster_problem` | `services::cluster::reset_watch` |
+//! | `host-not-switched` | [`assess`] | `launcher::start::advertised_host` |
+//! | `root-not-set-up` | [`assess`] | `services::root_user` |
 //! | `operation-undecided` | `undecided_restore_problem` | `services::restore_all` |
 
 mod archive;
@@ -93,11 +95,9 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(lost_certificate_problem(seen));
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
-    let copied = seen.copied.as_ref();
+    let reported = [&seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
     problems.extend(
-        copied.map(|why| {
-            problem(HealthCondition::Degraded, ErrorCode::MemberCloned, why.message.clone(), why.next.clone())
-        }),
+        reported.map(|why| problem(HealthCondition::Degraded, why.code, why.message.clone(), why.next.clone())),
     );
     let of_cluster = cluster_health::assess(&seen.servers, seen.heartbeat, &seen.invocation);
     // A lost quorum already explains why etcd is not serving.

@@ -66,9 +66,9 @@ impl RestoredBackup {
         let scratch = |step| match (step, expected) {
             // The download is kept after a failure, so that the next attempt can resume it.
             (FetchStep::Download, Some(_)) => Ok(ScratchDir { path: data.downloads(), pending: None }),
-            (FetchStep::Download, None) => ScratchDir::temporary(&std::env::temp_dir(), DRY_RUN_DIR_LABEL),
+            (FetchStep::Download, None) => ScratchDir::temporary(&quorate_base::host::temp_dir(), DRY_RUN_DIR_LABEL),
             (FetchStep::Replay, Some(_)) if data.db().is_dir() => ScratchDir::temporary(&data.db(), REPLAY_DIR_LABEL),
-            (FetchStep::Replay, _) => ScratchDir::temporary(&std::env::temp_dir(), REPLAY_DIR_LABEL),
+            (FetchStep::Replay, _) => ScratchDir::temporary(&quorate_base::host::temp_dir(), REPLAY_DIR_LABEL),
         };
         let exact_name = self.resolved.exact_name();
         let options = FetchOptions { job: operation.control.clone(), ..FetchOptions::default() };

@@ -127,7 +127,7 @@ impl KineImport {
             check_target_is_empty(operation).await?;
         }
         let held_open = self.check_held_open(operation).await;
-        let converted = self.convert(operation, &std::env::temp_dir()).await?;
+        let converted = self.convert(operation, &quorate_base::host::temp_dir()).await?;
         let mut report = operation.dry_run(OperationKind::Restore, Some(&converted.path)).await?;
         let unused = if held_open.is_ok() { self.check_unchanged(operation).await } else { held_open };
         match unused {

@@ -83,7 +83,7 @@ impl<'a> DatabaseInspector<'a> {
         let database = access::configured_database(config).ok()?;
         let cluster = local_copy::cluster_id(&mut *database.clone().tables()).await.ok()??;
         let state = DatabaseState::Cluster(cluster);
-        Some(Self { config, data, database, state, scratch_parent: std::env::temp_dir(), contents: None })
+        Some(Self { config, data, database, state, scratch_parent: quorate_base::host::temp_dir(), contents: None })
     }
 
     /// Returns whether clients have stored keys in the database. Damaged data counts, because it may contain keys.

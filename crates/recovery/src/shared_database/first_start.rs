@@ -22,7 +22,7 @@ use super::access::{
     read_seals,
 };
 use crate::ca_recovery::{JoinError, install_sealed_cas};
-use crate::data_lock::log_fix;
+use crate::data_lock::log_fixes;
 
 /// What the database offers to a server that has no local copy or no cluster record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl FirstStart<'_> {
                             // generated here.
                             durable::remove_dir_all(&self.data.tls())?;
                             durable::remove_file(&self.data.token())?;
-                            self.data.prepare()?.iter().for_each(log_fix);
+                            log_fixes(&self.data.prepare()?);
                             continue;
                         }
                         CreateOutcome::Failed(failure) => failure.into(),
@@ -154,7 +154,7 @@ impl FirstStart<'_> {
         if newest == *unsealed_at {
             return Err(SharedAccessError::NoSeal);
         }
-        self.data.prepare_etcd()?.iter().for_each(log_fix);
+        log_fixes(&self.data.prepare_etcd()?);
         let found = modify_copy(self.data, self.copy_and_read_seals(database)).await;
         if matches!(found, Err(SharedAccessError::NoSeal)) {
             // If this server is restarted while it waits, a copy would make it look like a member that lost its CAs.

@@ -160,6 +160,7 @@ fn server_table() -> Vec<Route<ServerState>> {
         route(endpoints::CHECK_JOIN, routes::cluster::add_check),
         route(endpoints::REMOVE_MEMBER, routes::members::remove),
         route(endpoints::LEAVE, routes::members::leave),
+        route(endpoints::KEEP_MEMBERS, routes::members::keep),
         route(endpoints::PROMOTE, routes::members::promote),
         route(endpoints::MOVE_LEADER, routes::members::move_leader),
         route(endpoints::TOKEN, routes::auth::show_token),

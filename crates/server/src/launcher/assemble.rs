@@ -39,7 +39,7 @@ use crate::services::cluster::reset_watch::IncarnationState;
 use crate::services::cluster::service::ClusterService;
 use crate::services::cluster::timing::TimingRestart;
 use crate::services::cluster::view::ViewService;
-use crate::services::cluster::{promotion, publish, reset_watch, timing, view};
+use crate::services::cluster::{moved, promotion, publish, reset_watch, timing, view};
 use crate::services::condition::LoggedProblems;
 use crate::services::context::ServerContext;
 use crate::services::database_lock::DatabaseLock;
@@ -126,6 +126,8 @@ pub(super) fn assemble(
         stopping: stopping_seen,
         scheduler: Scheduler::default(),
         copied: Mutex::default(),
+        host_not_switched: prepared.kept_host.map(|kept| kept.problem),
+        root_setup_failure: Mutex::default(),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         binary,
         external: None,
@@ -339,12 +341,16 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
     tasks.spawn("timelines", crate::services::snapshots::timelines::run(state.snapshots.clone(), decided));
+    let restore = state.restore.clone();
+    let decided = async move { restore.wait_until_decided().await };
+    tasks.spawn("root-user", crate::services::root_user::run(state.context.clone(), decided));
     tasks.spawn("maintenance", service_maintenance::run(state.maintenance.clone()));
     tasks.spawn("rolling", rolling::worker::run(state.rolling.clone()));
     tasks.spawn("bootstrap", service_token::run(state.tokens.clone()));
     tasks.spawn("promotion", promotion::run(state.cluster.clone(), state.maintenance_mode.clone()));
     tasks.spawn("client-certificates", client_certs::run(state.client_certs.clone(), state.certificates.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
+    tasks.spawn("moved", moved::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));

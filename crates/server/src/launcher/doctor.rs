@@ -20,6 +20,7 @@ use quorate_base::text::commands::suggests_subcommand;
 use quorate_base::text::{format_ago, format_bytes};
 use quorate_base::{clock, host, shell};
 use quorate_config::Config;
+use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary::{self, BinaryError, InstalledEtcd};
 use quorate_etcd::data_state::{data_state, has_data};
 use quorate_pki::token_state::TokenState;
@@ -37,14 +38,20 @@ use quorate_snapshot::{data_checks, list};
 
 use crate::launcher::doctor_encryption::check_encryption;
 use crate::launcher::doctor_external::check_external;
+use crate::launcher::start::empty_start::NewClusterSource;
 use crate::launcher::start::ports::RemotePortNeed;
-use crate::launcher::start::{clone_detection, fsync_probe, host_checks, ports};
+use crate::launcher::start::{clone_detection, empty_start, fsync_probe, host_checks, ports};
 use crate::services::disk_sample::DiskBreakdown;
 use crate::services::{auth_bypass, disk_sample};
 
 /// Runs all checks in the same order as a startup, and returns their results. `running` is the server's status if it is
 /// running.
 pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
+    let rows = collect_rows(config, data, running).await.into_iter();
+    rows.map(|row| CheckRow { next: row.next.as_deref().map(quorate_base::error::for_this_host), ..row }).collect()
+}
+
+async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
     let starting = if running.is_none() { startup_status::read(data.root()) } else { None };
     let mut found = vec![check_server(data, running, starting.as_ref())];
     found.extend(running.into_iter().flat_map(health_problem_rows));
@@ -77,6 +84,7 @@ pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&Server
         data,
         fsync.as_ref().is_err_and(|failure| failure.to_report().code == ErrorCode::ReadOnlyFileSystem),
     ));
+    found.extend(host_checks::quota_warning(config, data).map(|(what, next)| CheckRow::note("quota", what, next)));
     found.push(check_file_system(data));
     found.push(fsync.unwrap_or_else(|failure| failure_row("fsync", &failure)));
     found.push(check_clock(data));
@@ -87,6 +95,7 @@ pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&Server
             Err(error) => diagnostic_row("ports", &error),
         });
     }
+    found.extend(changed_address_row(config, data));
     found.extend(exposed_client_url_rows(config));
     let etcd = find_etcd(config, data).await;
     found.push(check_etcd_binary(data, &etcd));
@@ -186,6 +195,10 @@ async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&Serve
         invocation: config.invocation.clone(),
         random: String::new(),
     };
+    if let NewClusterSource::Backup(backup) = empty_start::source(config, &facts.without_founders()) {
+        let what = format!("no data yet; unless it joins a cluster, this server will restore {backup}");
+        return CheckRow::note("data", what, service("start"));
+    }
     match start::plan(&facts) {
         Ok(plan) if plan.decision == start::StartDecision::Found && known.newest.is_some() => {
             let next = start::check_founder(&facts).err().and_then(|refusal| known.explain(&refusal, config).next);
@@ -208,6 +221,19 @@ async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&Serve
             CheckRow::bad("data", [vec![report.message], report.because].concat().join(": "), report.next)
         }
     }
+}
+
+/// Suggests `advertise-host` if this member of a cluster has had another address.
+fn changed_address_row(config: &Config, data: &DataDir) -> Option<CheckRow> {
+    let record = quorate_etcd::cluster::record_file::load(data).ok()??;
+    let is_at_risk = config.advertise_host.is_none() && record.member_count() > 1 && config.shared.is_none();
+    let has_other_address = |url: &ServerUrl| url.address().is_some_and(|address| !config.node_ips.contains(&address));
+    let former = record.own_entry()?.former_urls.iter().filter_map(|url| url.parse().ok()).find(has_other_address)?;
+    let what = format!(
+        "this server's address has changed from {}; the cluster stays down if all addresses change at once",
+        former.host
+    );
+    is_at_risk.then(|| CheckRow::note("address", what, "give each server a DNS name, and set advertise-host to it"))
 }
 
 /// Warns about open or unencrypted client URLs that other machines can reach.

@@ -141,6 +141,8 @@ fn assemble(
         events,
         scheduler: Scheduler::default(),
         copied: Mutex::default(),
+        host_not_switched: None,
+        root_setup_failure: Mutex::default(),
         pending_restart: Mutex::default(),
         stopping: stopping_seen,
     });

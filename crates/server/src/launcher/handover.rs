@@ -1,18 +1,22 @@
 //! What the launcher does between two starts, while no etcd is running: it runs a recovery that a command has handed
-//! over, or it waits after a refusal. Meanwhile it keeps answering signals, probes, the watchdog and `quorate status`.
+//! over or that `restore-if-new` asks for, or it waits after a refusal. Meanwhile it keeps answering signals, probes,
+//! the watchdog and `quorate status`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::client::socket::{self, LocalSocket};
-use quorate_api::recovery::{RecoveryReport, RequestedRecovery};
+use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
+use quorate_base::job::JobControl;
 use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
+use quorate_plan::initial_backup::InitialBackup;
 use quorate_recovery::offline;
 use quorate_recovery::options::RecoveryProcess;
+use quorate_recovery::report::ProgressReporter;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -134,16 +138,8 @@ pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: 
         return NextStep::StartNewCluster;
     }
     systemd::status("running a reset or restore");
-    let (done, next) = {
-        let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, job, progress.clone()));
-        if let Some(done) = stay_alive(config, signals, &mut work).await {
-            (done, NextStep::Start)
-        } else {
-            // After a second signal, the next start finishes the rollback.
-            job.cancel();
-            let Some(done) = stay_alive(config, signals, work).await else { return NextStep::Exit };
-            (done, NextStep::Exit)
-        }
+    let Some((done, next)) = run_until_stopped(config, request, job, progress.clone(), signals).await else {
+        return NextStep::Exit;
     };
     match &done {
         Ok(_) => tracing::info!(event = "recovery-ended", "the recovery is complete"),
@@ -151,4 +147,54 @@ pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: 
     }
     let _ = pending.reply.send(done);
     next
+}
+
+/// Restores `backup` on a server that would otherwise create an empty cluster. The data directory must not be locked.
+pub(super) async fn restore_new_cluster(
+    config: &Config,
+    backup: String,
+    signals: &mut SignalListener,
+) -> Result<NextStep, AppError> {
+    tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
+    systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
+    let request = RecoverRequest {
+        action: RequestedRecovery::Restore(backup),
+        // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
+        allow_empty: !matches!(config.restore_if_new, Some(InitialBackup::Named(_))),
+        is_planned: true,
+        ..RecoverRequest::default()
+    };
+    match run_until_stopped(config, &request, &JobControl::default(), Arc::new(|_, _, _| {}), signals).await {
+        None | Some((_, NextStep::Exit)) => Ok(NextStep::Exit),
+        Some((Err(failure), _)) => {
+            let report = failure.to_report();
+            let because = std::iter::once(report.message.clone()).chain(report.because.clone()).collect();
+            let message = "cannot restore the backup that restore-if-new selects, so no cluster was created".to_owned();
+            Err(ErrorReport { message, because, ..report }.into())
+        }
+        Some((Ok(report), next)) => {
+            report.notes.iter().for_each(|note| tracing::warn!("{note}"));
+            let (from, keys) = (report.from.as_ref().map(|from| from.display().to_string()), report.keys);
+            let (dropped_leases, has_new_cas) = (report.dropped.leases, report.has_new_cas);
+            tracing::info!(event = "recovery-ended", from, keys, dropped_leases, has_new_cas, "the backup is restored");
+            Ok(next)
+        }
+    }
+}
+
+/// Runs `request`, and rolls it back if a stop signal arrives. Returns its result and what to do next, or `None` after
+/// a second signal. The next start then finishes the rollback.
+async fn run_until_stopped(
+    config: &Config,
+    request: &RecoverRequest,
+    job: &JobControl,
+    progress: ProgressReporter,
+    signals: &mut SignalListener,
+) -> Option<(Result<RecoveryReport, AppError>, NextStep)> {
+    let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, job, progress));
+    if let Some(done) = stay_alive(config, signals, &mut work).await {
+        return Some((done, NextStep::Start));
+    }
+    job.cancel();
+    Some((stay_alive(config, signals, work).await?, NextStep::Exit))
 }

@@ -49,6 +49,8 @@ pub(crate) enum LoopExit {
     Restart,
     /// A command has requested a recovery, after which the server starts again.
     Recover(Box<PendingRecovery>),
+    /// `restore-if-new` has selected the backup with this name. The server starts again once it is restored.
+    RestoreFirst(String),
 }
 
 /// The state that is carried over when the server restarts within the same process.

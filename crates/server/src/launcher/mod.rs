@@ -9,7 +9,7 @@
 //!    results as events, so it responds to signals and feeds the watchdog even if a disk hangs.
 //! 4. `shutdown` is the state machine that stops the server.
 //!
-//! `handover` covers the time between two starts, during a recovery that a command has requested or after a refusal.
+//! `handover` covers the time between two starts, during a recovery or after a refusal.
 //!
 //! `external` replaces these steps if the server backs up an etcd that it does not run.
 //!
@@ -54,6 +54,7 @@ use quorate_snapshot::save::SaveError;
 use reload::ConfigReloader;
 use signals::{SignalAction, SignalListener};
 pub use start::dry_run::check as check_start;
+use start::empty_start::StartStep;
 pub use start::host_checks::missing_network;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -100,21 +101,28 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                     let data = present.data();
                     blocking(move || vote::record_stopped(&data, &operation)).await??;
                 }
-                (config, reloader) = (Config { new_cluster: asked, ..present }, present_reloader);
+                // The last run may have kept its previous host, so check the configured host again.
+                let advertise_host = config.advertise_host.take();
+                (config, reloader) = (Config { new_cluster: asked, advertise_host, ..present }, present_reloader);
                 continue;
             }
             Ok(LoopExit::Recover(pending)) => NextStep::Recover(pending),
+            Ok(LoopExit::RestoreFirst(backup)) => {
+                wait_for_own_lock(&config.data()).await;
+                match Box::pin(handover::restore_new_cluster(&config, backup, &mut signals)).await {
+                    Ok(next) => next,
+                    Err(failure) if config.waits_on_refusal => {
+                        wait_after(&failure, &config, &mut logged, &listener, &mut requests, &mut signals).await
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
             Err(failure) => {
                 record_refusal(&config, &failure);
                 if !config.waits_on_refusal || !handover::needs_operator(&failure) {
                     return Err(failure);
                 }
-                let refusal = failure.to_report();
-                if logged.is_new(&refusal) {
-                    log_failure!(error, refusal.clone(), event = "refusal-waiting", "refusing to start; waiting");
-                }
-                wait_for_own_lock(&config.data()).await;
-                handover::wait_after_refusal(&config, &refusal, &listener, &mut requests, &mut signals).await
+                wait_after(&failure, &config, &mut logged, &listener, &mut requests, &mut signals).await
             }
         };
         reloader.read_for_start(&mut config).await;
@@ -129,6 +137,24 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
             NextStep::Start | NextStep::Recover(_) => {}
         }
     }
+}
+
+/// Logs `failure` unless it is a repetition, and stays up until the next attempt is due or a command requests a
+/// recovery.
+async fn wait_after(
+    failure: &AppError,
+    config: &Config,
+    logged: &mut ReportDeduplicator,
+    listener: &RecoveryListener,
+    requests: &mut mpsc::Receiver<PendingRecovery>,
+    signals: &mut SignalListener,
+) -> NextStep {
+    let refusal = failure.to_report();
+    if logged.is_new(&refusal) {
+        log_failure!(error, refusal.clone(), event = "refusal-waiting", "refusing to start; waiting");
+    }
+    wait_for_own_lock(&config.data()).await;
+    handover::wait_after_refusal(config, &refusal, listener, requests, signals).await
 }
 
 /// Stores the refusals that a later command needs to know about.
@@ -204,6 +230,11 @@ async fn run_once(
     };
     // From now on, new connections queue up until the real monitoring server accepts them.
     probes.shutdown().await;
+    let prepared = match prepared {
+        StartStep::Ready(prepared) => prepared,
+        StartStep::RestoreFirst(backup) => return Ok(LoopExit::RestoreFirst(backup)),
+    };
+    let config = start::with_kept_host(config, prepared.start.kept_host.as_ref());
     startup_log::log_start(&prepared.start);
     let AssembledServer { mut launcher, launch } = assemble::assemble(config, reloader, prepared)?;
     let password = launcher.state.context.token.password();
@@ -252,7 +283,7 @@ async fn prepare(
     config_file: Option<String>,
     monitoring: Option<&TcpListener>,
     recovery: &RecoveryListener,
-) -> Result<StartupResult, AppError> {
+) -> Result<StartStep<StartupResult>, AppError> {
     let data = config.data();
     if !data.certificate("server-ca").key.exists() {
         // Keys may have to be generated, so warm up the crypto library while etcd's version is being queried.
@@ -269,8 +300,11 @@ async fn prepare(
     }
     startup_log::warn_if_datastore_differs(config, &data);
     let monitoring = monitoring.and_then(|bound| bound.try_clone().ok());
-    let prepared =
-        start::prepare(&of_start, &data, &found, stop_timeout(), monitoring, || recovery.listen(config)).await?;
+    let prepared = start::prepare(&of_start, &data, &found, stop_timeout(), monitoring, || recovery.listen(config));
+    let prepared = match prepared.await? {
+        StartStep::Ready(prepared) => prepared,
+        StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
+    };
     if prepared.etcd.version != found.version {
         tracing::info!(
             "using the embedded etcd {} instead of {}, to match the cluster",
@@ -282,5 +316,5 @@ async fn prepare(
     // local file, by the same program.
     let found = InstalledEtcd { datastore: binary::datastore(config, &data), ..prepared.etcd.clone() };
     let etcd = binary::unpack(config, &data, found).await?;
-    Ok(StartupResult { data, binary: etcd, start: prepared })
+    Ok(StartStep::Ready(StartupResult { data, binary: etcd, start: prepared }))
 }

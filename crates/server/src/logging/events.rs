@@ -36,6 +36,7 @@ pub const EVENTS: &[(&str, &str)] = &[
         "recovery-ended",
         "That operation has ended, and the server starts again. If it has failed, the line has a `code`.",
     ),
+    ("restore-if-new", "The server is restoring `backup` instead of creating an empty cluster."),
     ("refusal-waiting", "The server refuses to start, and keeps running because `wait-on-refusal` is set."),
     (
         "writes-kept",
@@ -135,7 +136,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("setting-changed", "A reload changed the setting `key`."),
     ("setting-pending", "A reload found a change to the setting `key`, which will take effect at the next restart."),
     ("server-ignored", "The `server` option is ignored because this server already has data."),
-    ("access-closed", "The permissions of `path` were too open and have been fixed."),
+    ("access-closed", "The permissions of `path`, and of `others` more files, were too open and have been fixed."),
     ("owner-changed", "The owner of `path` was changed to the user that etcd runs as."),
     ("disk-slow", "fsync on the data disk is slower than etcd recommends."),
     ("data-behind-link", "`path`, which is part of the data directory, is a symbolic link."),
@@ -149,6 +150,8 @@ pub const EVENTS: &[(&str, &str)] = &[
         "data-set-aside",
         "Old data was moved to the directory in `to`, to make way for a new cluster or a new copy of the shared database.",
     ),
+    ("quota-too-large", "The database could fill the data disk before it reaches its quota."),
+    ("auth-enabled", "The server has set up the user root from `root-password-file`, and enabled authentication."),
     ("peer-url-changed", "This server's address has changed, so quorate is updating its peer URL."),
     (
         "client-certificate-renewed",

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Local};
-use quorate_base::error::{ErrorCode, verbatim};
+use quorate_base::error::{ErrorCode, for_this_host, verbatim};
 use quorate_base::{clock, faults};
 use quorate_config::encryption::EncryptionMode;
 use quorate_etcd::child::handle::ChildState;
@@ -31,13 +31,20 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
 #[must_use]
 pub fn assess_now(state: &ServerState) -> HealthAssessment {
     let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
-    assess(&ServerFacts { servers: seen, ..collect_facts(state) })
+    with_local_commands(assess(&ServerFacts { servers: seen, ..collect_facts(state) }))
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.
 #[must_use]
 pub fn assess_own(state: &ServerState) -> HealthAssessment {
-    assess(&collect_facts(state))
+    with_local_commands(assess(&collect_facts(state)))
+}
+
+fn with_local_commands(mut assessment: HealthAssessment) -> HealthAssessment {
+    for next in assessment.problems.iter_mut().filter_map(|problem| problem.next.as_mut()) {
+        *next = for_this_host(next);
+    }
+    assessment
 }
 
 fn collect_facts(state: &ServerState) -> ServerFacts {
@@ -116,6 +123,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         rescued: state.rescued.borrow().clone(),
         undecided_without: state.restore.unreachable_nodes(),
         copied: state.context.copied.lock().clone(),
+        host_not_switched: state.context.host_not_switched.clone(),
+        root_setup_failure: state.context.root_setup_failure.lock().clone(),
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),

@@ -15,7 +15,7 @@
 //! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
 //! | Safeguards | `disruption` lets one member at a time stop serving. `maintenance_mode` pauses automatic repairs |
 //! | Certificates | `client_certs` renews the client certificates of programs on this host |
-//! | Client URLs | `client_urls` decides whether clients without a certificate are served |
+//! | Client URLs | `client_urls` decides whether clients without a certificate are served. `root_user` enables authentication |
 //! | Dashboard | `settings` saves the changed settings, and `history` samples the data for the charts |
 //! | Key browser | `keys` reads the live data and snapshots, and copies keys back |
 //! | Helpers | `scheduler` wakes scheduled tasks, and `etcd_metrics` reads etcd's metrics page |
@@ -43,6 +43,7 @@ pub mod recovery;
 pub mod rescue;
 pub mod restore_all;
 pub mod rolling;
+pub mod root_user;
 pub mod scheduler;
 mod seal_history;
 pub mod settings;

@@ -154,7 +154,7 @@ pub fn create_scratch_file() -> Result<(File, PathBuf), WriteError> {
     let own = with_keyring(|keyring| keyring.data.as_ref().map(DataDir::db));
     let create = |dir: PathBuf| durable::create_anonymous(&dir).map(|file| (file, dir));
     let own = own.filter(|_| environment::var("TMPDIR").is_none_or(str::is_empty));
-    own.and_then(|dir| create(dir).ok()).map_or_else(|| create(std::env::temp_dir()), Ok)
+    own.and_then(|dir| create(dir).ok()).map_or_else(|| create(quorate_base::host::temp_dir()), Ok)
 }
 
 /// The token that signs new backups.

@@ -1,9 +1,10 @@
 //! Relays one client connection to the child, for as long as the client's URL may be served.
 //!
-//! gRPC traffic is forwarded unchanged. Anything else passes through `gateway`. A connection that may not be served is
-//! closed without a response, so that the client tries another server.
+//! gRPC traffic is forwarded unchanged, apart from the member list. Anything else passes through `gateway`. A
+//! connection that may not be served is closed without a response, so that the client tries another server.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
@@ -14,6 +15,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use crate::http::relay::discovery::MemberListRewriter;
+use crate::http::relay::frames::{FrameScanner, ResponseEditor, WindowEditor, WindowOffset};
 use crate::http::relay::gateway;
 use crate::services::client_urls::UrlAdmission;
 
@@ -37,6 +40,7 @@ pub(super) async fn serve(
     tls: Option<TlsAcceptor>,
     socket: &ClientSocket,
     admission: &UrlAdmission,
+    members: Arc<MemberListRewriter>,
 ) {
     if !admission.passes_new_check().await {
         return;
@@ -47,8 +51,10 @@ pub(super) async fn serve(
         setsockopt(&client, sockopt::TcpKeepIdle, &KEEPALIVE_SECONDS)?;
         setsockopt(&client, sockopt::TcpKeepInterval, &KEEPALIVE_SECONDS)?;
         match tls {
-            Some(tls) => relay(timeout(HANDSHAKE_TIMEOUT, tls.accept(client)).await??, socket, admission).await,
-            None => relay(client, socket, admission).await,
+            Some(tls) => {
+                relay(timeout(HANDSHAKE_TIMEOUT, tls.accept(client)).await??, socket, admission, members).await
+            }
+            None => relay(client, socket, admission, members).await,
         }
     };
     let refused = async {
@@ -75,20 +81,21 @@ async fn relay(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     socket: &ClientSocket,
     admission: &UrlAdmission,
+    members: Arc<MemberListRewriter>,
 ) -> io::Result<()> {
     let received = timeout(HANDSHAKE_TIMEOUT, read_until_protocol_is_known(&mut client)).await??;
     let etcd = socket.connect(admission.access()).await?;
     if received.starts_with(HTTP2_PREFACE) {
-        return forward(client, etcd, received, admission).await;
+        return forward(client, etcd, received, admission, Some(&members)).await;
     }
     let (to_gateway, from_client) = tokio::io::duplex(BUFFER_BYTES);
     let filtered = async {
-        gateway::serve(from_client, etcd).await;
+        gateway::serve(from_client, etcd, members).await;
         // `forward` still has to deliver the last response.
         std::future::pending().await
     };
     tokio::select! {
-        forwarded = forward(client, to_gateway, received, admission) => forwarded,
+        forwarded = forward(client, to_gateway, received, admission, None) => forwarded,
         never = filtered => never,
     }
 }
@@ -104,27 +111,34 @@ async fn read_until_protocol_is_known(client: &mut (impl AsyncRead + Unpin)) -> 
     Ok(received)
 }
 
-/// Copies data in both directions, starting with the bytes that were already `received` from the client.
+/// Copies data in both directions, starting with the bytes that were already `received` from the client. `members` is
+/// set for gRPC traffic.
 async fn forward(
     client: impl AsyncRead + AsyncWrite,
     server: impl AsyncRead + AsyncWrite,
     mut received: Vec<u8>,
     admission: &UrlAdmission,
+    members: Option<&MemberListRewriter>,
 ) -> io::Result<()> {
+    let offset = WindowOffset::default();
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let requests = async {
-        while !received.is_empty() {
+        let mut scanner = members.map(|_| FrameScanner::new(WindowEditor(&offset), HTTP2_PREFACE.len()));
+        loop {
             if !admission.admits_data().await {
                 tokio::time::sleep(close_delay(admission)).await;
                 return Ok(());
             }
             // If the server has closed the connection, its last response may explain why.
-            if to_server.write_all(&received).await.is_err() {
+            let ready = scanner.as_mut().map_or(received.len(), |scanner| scanner.scan(&mut received));
+            if to_server.write_all(&received[..ready]).await.is_err() {
                 break;
             }
-            received.clear();
-            from_client.read_buf(&mut received).await?;
+            received.drain(..ready);
+            if from_client.read_buf(&mut received).await? == 0 {
+                break;
+            }
         }
         let _ = to_server.shutdown().await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
@@ -132,10 +146,14 @@ async fn forward(
     };
     let responses = async {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        let mut scanner = members.map(|members| {
+            FrameScanner::new(ResponseEditor::new(|message: &[u8]| members.rewrite_protobuf(message), &offset), 0)
+        });
         while from_server.read_buf(&mut buffer).await? > 0 {
-            to_client.write_all(&buffer).await?;
+            let ready = scanner.as_mut().map_or(buffer.len(), |scanner| scanner.scan(&mut buffer));
+            to_client.write_all(&buffer[..ready]).await?;
             to_client.flush().await?;
-            buffer.clear();
+            buffer.drain(..ready);
         }
         to_client.shutdown().await
     };

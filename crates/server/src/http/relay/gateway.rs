@@ -26,6 +26,8 @@ use tokio::io::DuplexStream;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
+use crate::http::relay::discovery::MemberListRewriter;
+
 /// How long a connection may wait for the headers of its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const API_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
@@ -34,6 +36,8 @@ const PUBLIC_PATHS: [&str; 5] = ["/version", "/health", "/livez", "/readyz", "/m
 const HEALTH_CHECK_PREFIXES: [&str; 2] = ["/livez/", "/readyz/"];
 /// The ends of the paths whose response is a stream with one JSON object per line.
 const EVENT_STREAMS: [&str; 2] = ["/watch", "/election/observe"];
+const MEMBER_LIST_PATH: &str = "/cluster/member/list";
+const MAX_MEMBER_LIST_BYTES: usize = 1 << 20;
 
 /// The reason why a request is not forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,10 +88,10 @@ fn is_served_path(path: &str) -> bool {
 }
 
 /// Forwards the requests from `client` to `etcd` until either side closes its connection.
-pub(super) async fn serve(client: DuplexStream, etcd: UnixStream) {
+pub(super) async fn serve(client: DuplexStream, etcd: UnixStream, members: Arc<MemberListRewriter>) {
     let Ok((sender, upstream)) = handshake(TokioIo::new(etcd)).await else { return };
     let sender = Arc::new(Mutex::new(sender));
-    let service = service_fn(move |request| forward(request, sender.clone()));
+    let service = service_fn(move |request| forward(request, sender.clone(), members.clone()));
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
@@ -104,11 +108,13 @@ pub(super) async fn serve(client: DuplexStream, etcd: UnixStream) {
 async fn forward(
     mut request: Request<Incoming>,
     sender: Arc<Mutex<SendRequest<Incoming>>>,
-) -> hyper::Result<Response<Body>> {
+    members: Arc<MemberListRewriter>,
+) -> Result<Response<Body>, axum::BoxError> {
     if let Some(rejection) = Rejection::of(&request) {
         return Ok(rejection.into_response());
     }
     let is_event_stream = EVENT_STREAMS.iter().any(|end| request.uri().path().ends_with(end));
+    let is_member_list = request.uri().path().ends_with(MEMBER_LIST_PATH);
     let headers = request.headers_mut();
     // Replace any existing value, because the gateway drops a value that is not printable ASCII.
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
@@ -119,6 +125,13 @@ async fn forward(
     let mut sender = sender.lock().await;
     sender.ready().await?;
     let response = sender.send_request(request).await?.map(Body::new);
+    if is_member_list {
+        let (mut head, body) = response.into_parts();
+        let body = axum::body::to_bytes(body, MAX_MEMBER_LIST_BYTES).await?;
+        head.headers.remove(CONTENT_LENGTH);
+        head.headers.remove(TRANSFER_ENCODING);
+        return Ok(Response::from_parts(head, members.rewrite_json(&body).map_or(body, Bytes::from).into()));
+    }
     Ok(if is_event_stream { response.map(one_chunk_per_line) } else { response })
 }
 

@@ -2,11 +2,14 @@
 //! terminates TLS, and forwards their traffic to the child's private socket. Start at `ClientRelay::run`.
 //!
 //! The relay never logs in on behalf of a client. `services::client_urls` decides whether it may forward anything,
-//! `connection` forwards the bytes, `gateway` filters JSON requests, and `limits` counts the connections.
+//! `connection` forwards the bytes, `gateway` filters JSON requests, and `limits` counts the connections. `discovery`
+//! rewrites the member list, which `frames` finds in the gRPC traffic.
 //!
 //! The relay has its own threads, so that busy clients and the launcher's other tasks cannot delay each other.
 
 mod connection;
+mod discovery;
+mod frames;
 mod gateway;
 mod limits;
 
@@ -29,9 +32,9 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::http::accept::accept_or_pause;
+use crate::http::relay::discovery::MemberListRewriter;
 use crate::http::relay::limits::ConnectionLimits;
 use crate::http::remote::into_tokio_listener;
-use crate::services::client_urls::ClientUrlService;
 use crate::services::state::ServerState;
 
 const MAX_THREADS: usize = 4;
@@ -106,7 +109,7 @@ impl ClientRelay {
             if let Some(warning) = url.warning() {
                 tracing::warn!(event = "client-url-exposed", %url, "{warning}");
             }
-            tasks.spawn_on(accept(listener, url, self.shared.clone(), state.client_urls.clone()), &self.handle);
+            tasks.spawn_on(accept(listener, url, self.shared.clone(), state.clone()), &self.handle);
         }
         let mut certificates = state.certificates.clone();
         loop {
@@ -129,14 +132,15 @@ impl ClientRelay {
 }
 
 /// Accepts connections on one URL. Never returns.
-async fn accept(listener: TcpListener, url: ClientUrl, shared: Arc<SharedState>, service: Arc<ClientUrlService>) {
+async fn accept(listener: TcpListener, url: ClientUrl, shared: Arc<SharedState>, state: Arc<ServerState>) {
+    let members = Arc::new(MemberListRewriter::new(url, state.context.clone()));
     loop {
         let Some((stream, address)) = accept_or_pause(&listener).await else { continue };
         let Some(slot) = shared.limits.acquire(rate_limit_key(address.ip())) else { continue };
-        let (shared, service) = (shared.clone(), service.clone());
+        let (shared, service, members) = (shared.clone(), state.client_urls.clone(), members.clone());
         tokio::spawn(async move {
             let tls = url.is_tls.then(|| shared.tls.lock().clone());
-            connection::serve(stream, tls, &shared.socket, service.admission(url.access)).await;
+            connection::serve(stream, tls, &shared.socket, service.admission(url.access), members).await;
             drop(slot);
         });
     }

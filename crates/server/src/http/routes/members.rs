@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use quorate_api::members::{
-    LeaderTransfer, MemberList, MoveLeaderRequest, PromoteRequest, PromoteResponse, RemoveMemberRequest,
-    RemoveMemberResponse,
+    KeepMembersRequest, KeepMembersResponse, LeaderTransfer, MemberList, MoveLeaderRequest, PromoteRequest,
+    PromoteResponse, RemoveMemberRequest, RemoveMemberResponse,
 };
 use quorate_base::error::AppError;
 
@@ -50,6 +50,17 @@ fn stream_removal(
 ) -> StreamResponse<RemoveMemberResponse> {
     stream::stream_response(state, ON_DISCONNECT, |state, progress| async move {
         Box::pin(remove::remove(&state.members, request, target, stream::progress_callback(progress))).await
+    })
+}
+
+/// `POST /v1/members/keep`: removes every member that is not named.
+pub async fn keep(
+    State(state): State<Arc<ServerState>>,
+    JsonBody(request): JsonBody<KeepMembersRequest>,
+) -> StreamResponse<KeepMembersResponse> {
+    stream::stream_response(state, ON_DISCONNECT, |state, progress| async move {
+        let kept = members::keep::keep(&state.members, request, stream::progress_callback(progress));
+        Box::pin(kept).await.map_err(AppError::from)
     })
 }
 

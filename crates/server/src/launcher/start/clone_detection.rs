@@ -5,6 +5,8 @@
 //! cluster record lists for this member, and then the URLs reported by the other members and by the servers in the
 //! `server` option. An ordinary restart is not delayed, because it only connects to its own closed port.
 //!
+//! A clone with `advertise-host` advertises the same URLs as the original, so it checks where its own name leads.
+//!
 //! [`retire_if_clone`] runs the check before etcd starts, and `watch` repeats it while etcd is running.
 
 use std::net::SocketAddr;
@@ -111,7 +113,10 @@ fn has_just_moved(config: &Config, record: &ClusterRecord, own: &MemberIdentity)
     let (present, server) =
         (ListenAddresses::client_url(config), record.servers.iter().find(|one| one.member_id == own.member_id));
     server.is_some_and(|server| {
-        let is_known = |url: &String| *url == present || server.former_urls.contains(url);
+        let has_own_address = |url: &String| {
+            url.parse::<ServerUrl>().is_ok_and(|url| url == ServerUrl::new(config.node_ip(), config.etcd.client_port))
+        };
+        let is_known = |url: &String| *url == present || has_own_address(url) || server.former_urls.contains(url);
         !server.client_urls.is_empty() && !server.client_urls.iter().any(is_known)
     })
 }
@@ -166,7 +171,7 @@ fn retire_cloned_data(data: &DataDir, record: &ClusterRecord) -> Result<Option<P
 
 fn copied_server(config: &Config, data: &DataDir, record: &ClusterRecord) -> CopiedServer {
     let present = ListenAddresses::client_url(config);
-    let own = record.servers.iter().find(|server| server.member_id == record.member_id);
+    let own = record.own_entry();
     CopiedServer {
         node: config.node_name.clone(),
         joins: config.servers.iter().any(|url| !config.is_own(url)),
@@ -196,7 +201,7 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, incarnation:
             continue;
         }
         let is_alone = record.member_count() <= 1;
-        let mut original = find_original_at(data, former_urls(&record, &own), &own).await;
+        let mut original = find_original_at(data, former_urls(config, &record, &own).await, &own).await;
         if original.is_none() && is_alone && !config.servers.is_empty() {
             original = find_original_via_peers(config, data, &record, &own).await;
             // The other server may find this server in the same way, and only one of the two should stop.
@@ -216,6 +221,10 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, incarnation:
         }
         if let Some(original) = original.as_ref().filter(|_| !is_alone) {
             restore_original_peer_url(&context, &own, original).await;
+        }
+        if original.is_none() && config.advertise_host.is_some() {
+            let named = urls_of_other_hosts(config, vec![ListenAddresses::client_url(config)]).await;
+            original = find_original_at(data, named, &own).await;
         }
         let is_found = original.is_some();
         report_clone(&context, original.map(|original| clone_error_report(&context, &record, original)), &mut last);
@@ -310,11 +319,27 @@ async fn find_original_launcher(
 }
 
 /// Returns this member's previous client URLs, except those that still lead to this server.
-fn former_urls(record: &ClusterRecord, own: &MemberIdentity) -> Vec<String> {
+async fn former_urls(config: &Config, record: &ClusterRecord, own: &MemberIdentity) -> Vec<String> {
     let server = record.servers.iter().find(|server| server.member_id == own.member_id);
-    let mut urls = server.map(|server| server.former_urls.clone()).unwrap_or_default();
-    urls.retain(|url| url.parse().is_ok_and(|url| is_elsewhere(&url)));
-    urls
+    urls_of_other_hosts(config, server.map(|server| server.former_urls.clone()).unwrap_or_default()).await
+}
+
+/// Replaces each DNS name in `urls` with its addresses, and leaves out the URLs that lead to this server.
+///
+/// A name may also lead back here through NAT or a load balancer. That is harmless, because a connection only succeeds
+/// if the certificate has the address, and the addresses in this server's certificate are left out.
+async fn urls_of_other_hosts(config: &Config, urls: Vec<String>) -> Vec<String> {
+    let (own, mut resolved) = (config.certificate_names(), Vec::new());
+    for url in urls.iter().filter_map(|url| url.parse::<ServerUrl>().ok()) {
+        if url.address().is_some() {
+            resolved.push(url);
+            continue;
+        }
+        let found = tokio::time::timeout(SERVER_TIMEOUT, tokio::net::lookup_host((url.host.as_str(), url.port))).await;
+        let addresses = found.into_iter().flatten().flatten().map(|found| ServerUrl::new(found.ip(), found.port()));
+        resolved.extend(addresses.filter(|url| !own.all().contains(&url.host)));
+    }
+    resolved.iter().filter(|url| is_elsewhere(url)).map(ToString::to_string).collect()
 }
 
 /// Looks for the original server at this member's recorded and previous addresses, and then through the other servers.
@@ -324,7 +349,7 @@ async fn find_original(
     record: &ClusterRecord,
     own: &MemberIdentity,
 ) -> Option<OriginalServer> {
-    let former = former_urls(record, own);
+    let former = former_urls(config, record, own).await;
     let mut urls = recorded_urls(config, record, own);
     urls.extend(former.iter().cloned());
     if let Some(original) = find_original_at(data, urls, own).await {

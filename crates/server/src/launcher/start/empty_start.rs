@@ -1,7 +1,7 @@
 //! Keeps a server without data from creating an empty cluster beside the backups of its cluster.
 //!
 //! A bucket that cannot be listed may have such backups, so the server waits for it. `--new-cluster` skips both the
-//! search and the wait.
+//! search and the wait. With `restore-if-new`, the server restores a backup instead of refusing to start.
 
 use std::time::Duration;
 
@@ -10,27 +10,54 @@ use quorate_base::error::{ErrorCode, ErrorReport, in_one_line};
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{log_failure, random, systemd};
 use quorate_config::Config;
-use quorate_plan::start::{self, StartFacts};
+use quorate_plan::start::{self, StartDecision, StartFacts};
 use quorate_recovery::known_backups;
 use quorate_recovery::known_backups::KnownSnapshots;
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks whether the bucket may have backups although none were found. A bucket that does not exist has none.
-pub(super) fn is_undecided(known: &KnownSnapshots) -> bool {
-    known.newest.is_none() && known.unseen.as_ref().is_some_and(|failure| failure.code() != ErrorCode::S3BucketNotFound)
+/// The outcome of a startup step that may find that a backup has to be restored before etcd can start.
+pub(crate) enum StartStep<T> {
+    Ready(T),
+    /// Restore the backup with this name instead of creating a cluster, and then repeat the startup.
+    RestoreFirst(String),
+}
+
+/// The data with which a new cluster starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::launcher) enum NewClusterSource {
+    Empty,
+    /// The backup with this name.
+    Backup(String),
+}
+
+/// Checks whether the decision has to wait for the bucket, because it may have the only backups or the newest backup. A
+/// bucket that does not exist has none.
+pub(super) fn is_undecided(config: &Config, known: &KnownSnapshots) -> bool {
+    let needs_bucket = known.newest.is_none() || config.restore_if_new.is_some();
+    needs_bucket && known.unseen.as_ref().is_some_and(|failure| failure.code() != ErrorCode::S3BucketNotFound)
+}
+
+/// Returns the backup that `restore-if-new` selects, if only backups keep this server from creating a cluster. An
+/// interrupted first start is completed without a restore, because the other founders may already have joined it.
+pub(in crate::launcher) fn source(config: &Config, facts: &StartFacts) -> NewClusterSource {
+    let without_backups = start::plan(&StartFacts { newest: None, ..facts.clone() });
+    let creates = without_backups.is_ok_and(|plan| plan.decision == StartDecision::NewCluster);
+    let wanted = config.restore_if_new.as_ref().filter(|_| creates && facts.cluster.is_none() && !facts.new_cluster);
+    let backup = wanted.and_then(|wanted| wanted.to_restore(facts.newest.as_ref(), config.cluster_init).ok()?);
+    backup.map_or(NewClusterSource::Empty, |name| NewClusterSource::Backup(name.to_owned()))
 }
 
 /// Searches again until the bucket responds, and returns the result. `known` is the result of the first search.
 pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: KnownSnapshots) -> KnownSnapshots {
     let (mut waiting, mut pause) = (LogThrottle::default(), MIN_RETRY_INTERVAL);
-    while let Some(failure) = known.unseen.as_ref().filter(|_| is_undecided(&known)) {
+    while let Some(failure) = known.unseen.as_ref().filter(|_| is_undecided(config, &known)) {
         let next = format!(
-            "fix the access to the bucket: {}. If there are no backups of this cluster, stop this server, and create \
-             the cluster without this check: {}",
+            "fix the access to the bucket: {}. If there are no backups of this cluster, create the cluster without \
+             this check: {}",
             config.invocation.command("etcd-snapshot s3-check"),
-            config.invocation.server("--new-cluster")
+            config.invocation.server("--new-cluster --yes")
         );
         let report = ErrorReport { next: None, ..failure.to_report() };
         if waiting.should_log(report.code.name()) {
@@ -45,13 +72,21 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
     known
 }
 
-/// Decides whether a founder may help to bootstrap an empty cluster, and waits for the bucket if necessary.
-pub(super) async fn check_founder(config: &Config, data: &DataDir, facts: &StartFacts) -> Result<(), ErrorReport> {
+/// Decides whether a founder may help to bootstrap a cluster, and with which data. Waits for the bucket if necessary.
+pub(super) async fn check_founder(
+    config: &Config,
+    data: &DataDir,
+    facts: &StartFacts,
+) -> Result<NewClusterSource, ErrorReport> {
     if config.new_cluster {
-        return Ok(());
+        return Ok(NewClusterSource::Empty);
     }
     let known = known_backups::newest(config, data).await;
     let known = if facts.cluster.is_none() { wait_for_bucket(config, data, known).await } else { known };
-    let checked = start::check_founder(&StartFacts { newest: known.newest.clone(), ..facts.clone() });
-    checked.map_err(|refusal| known.explain(&refusal, config))
+    let facts = StartFacts { newest: known.newest.clone(), ..facts.clone() };
+    let source = source(config, &facts.without_founders());
+    if source == NewClusterSource::Empty {
+        start::check_founder(&facts).map_err(|refusal| known.explain(&refusal, config))?;
+    }
+    Ok(source)
 }

@@ -20,7 +20,6 @@ use quorate_base::{clock, random, systemd};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::token;
-use quorate_plan::command::service;
 use quorate_plan::founding;
 use quorate_plan::founding::{FoundingRole, GrantAnswer, GrantRequest, ProbedUrl, UrlResponder};
 use quorate_plan::join::final_obstacle;
@@ -176,19 +175,19 @@ async fn resolves_only_to(url: &ServerUrl, own: &[IpAddr]) -> bool {
 /// Negotiates with the other founders until a cluster exists or this server may bootstrap it. `instance` is the random
 /// ID of this server's remote listener.
 ///
-/// `check` finds out whether an empty cluster may be created. Until it has passed, this server only joins a cluster
-/// that exists, or that a founder with `--new-cluster` creates.
+/// `check` finds out whether a cluster may be created, and returns true if it must be restored from a backup. Until it
+/// has passed, this server only joins a cluster that exists, or that a founder with `--new-cluster` creates.
 pub(crate) async fn negotiate(
     config: &Config,
     founders: &Arc<FounderService>,
     token: &Secret,
     instance: &str,
-    check: impl Future<Output = Result<(), ErrorReport>>,
+    check: impl Future<Output = Result<bool, ErrorReport>>,
 ) -> Result<FoundingOutcome, AppError> {
     let refusal = OnceLock::new();
     let checking = async {
         match check.await {
-            Ok(()) => founders.allow_bootstrap(),
+            Ok(restores) => founders.allow_bootstrap(restores),
             Err(report) => drop(refusal.set(report)),
         }
         std::future::pending().await
@@ -214,9 +213,11 @@ async fn run_rounds(
     let attempt = random::random_bytes::<16>().map(hex::encode).map_err(system_error("get random numbers"))?;
     let started = clock::monotonic();
     let mut waiting = LogThrottle::default();
-    // A token with a CA hash belongs to an existing cluster. A new cluster could never match that hash.
-    let is_of_cluster = token::parse(token.reveal()).is_ok_and(|parts| parts.hash.is_some());
+    let parts = token::parse(token.reveal())?;
+    let (has_hash, password) = (parts.hash.is_some(), Secret::new(parts.password.to_owned()));
     loop {
+        // The CA that the hash refers to only exists after the restore, so the founders agree with the password alone.
+        let token = if founders.restores() { &password } else { token };
         let seen = query_founders(&others, token, instance).await?;
         if seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) {
             return Ok(FoundingOutcome::Join);
@@ -234,8 +235,7 @@ async fn run_rounds(
             let silent = describe_unreachable(&seen).map(|why| format!("; {why}")).unwrap_or_default();
             let why = format!("waiting for a server that has the cluster's data: {}{silent}", refusal.message);
             if started.elapsed() >= Duration::from_secs(1) && waiting.should_log(&why) {
-                let stop = service("stop");
-                let next = refusal.next.as_ref().map(|next| format!("{next}. Before either, stop this server: {stop}"));
+                let next = refusal.next.as_ref().map(|next| format!("{next}. While this server runs, add --yes"));
                 tracing::warn!(event = "founders-waiting", next, "{why}");
                 systemd::waiting_for(&why, next.as_deref());
             }
@@ -244,6 +244,8 @@ async fn run_rounds(
             tokio::time::sleep(random::with_jitter(ROUND_INTERVAL)).await;
             continue;
         }
+        // A token with a CA hash belongs to an existing cluster. Only a restored cluster can match that hash.
+        let is_of_cluster = has_hash && !founders.restores();
         let state = founders.state();
         // Give the founders that sort before this server time to start.
         let is_first = state.list.first() == Some(&state.own);
@@ -361,6 +363,7 @@ async fn propose(
         proposer: state.own.clone(),
         attempt: attempt.to_owned(),
         is_override: config.new_cluster,
+        restores: founders.restores(),
         granted_by: Vec::new(),
     };
     for url in &state.list {

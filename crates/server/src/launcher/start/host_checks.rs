@@ -55,13 +55,16 @@ diagnostic! { HostCheckError {
 pub(super) fn check_network(config: &Config, remembered: Option<&ClusterRecord>) -> Result<(), HostCheckError> {
     // A single member can start anyway, because it can at least serve local clients.
     let remembered = remembered.filter(|record| record.member_count() > 1);
-    let own = remembered.and_then(|record| record.servers.iter().find(|server| server.member_id == record.member_id));
-    let hosts = own.into_iter().flat_map(|own| &own.peer_urls).filter_map(|url| url.parse::<ServerUrl>().ok());
-    let mut known = hosts.filter_map(|url| url.host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().ok());
-    match known.find(|address| !address.is_loopback()).filter(|_| config.is_offline) {
-        Some(address) => Err(HostCheckError::NoNetwork(address.to_string())),
+    let own = remembered.and_then(ClusterRecord::own_entry);
+    let mut hosts = own.into_iter().flat_map(|own| &own.peer_urls).filter_map(|url| url.parse::<ServerUrl>().ok());
+    match hosts.find(needs_network).filter(|_| config.is_offline) {
+        Some(url) => Err(HostCheckError::NoNetwork(url.host)),
         None => Ok(()),
     }
+}
+
+fn needs_network(url: &ServerUrl) -> bool {
+    url.address().map_or(url.host != "localhost", |address| !address.is_loopback())
 }
 
 /// How long a single-member server waits for its previous address before it starts on the loopback address.
@@ -86,8 +89,8 @@ pub fn missing_network(loaded: &LoadedConfig, waited: Duration) -> Option<String
     }
     let record = record_file::load(&data).ok()??;
     let missing = check_network(config, Some(&record)).err().map(|why| why.to_string());
-    let url = record.servers.iter().find(|server| server.member_id == record.member_id)?.peer_urls.first()?.clone();
-    let had_address = url.parse::<ServerUrl>().ok()?.address().is_some_and(|address| !address.is_loopback());
+    let url = record.own_entry()?.peer_urls.first()?.clone();
+    let had_address = needs_network(&url.parse().ok()?);
     let is_awaited = config.is_offline && had_address && waited < OWN_ADDRESS_TIMEOUT;
     missing.or_else(|| {
         is_awaited.then(|| format!("this host has no network address yet; this server was previously at {url}"))
@@ -95,7 +98,7 @@ pub fn missing_network(loaded: &LoadedConfig, waited: Duration) -> Option<String
 }
 
 /// Checks the clock, the free space, the disk's speed and the type of file system. Returns the p99 fsync latency.
-pub(super) fn check_host(data: &DataDir, is_new: bool) -> Result<Duration, AppError> {
+pub(super) fn check_host(config: &Config, data: &DataDir, is_new: bool) -> Result<Duration, AppError> {
     if let Some(behind) = check_clock(data)? {
         tracing::warn!(
             behind_s = behind.as_secs(),
@@ -105,6 +108,9 @@ pub(super) fn check_host(data: &DataDir, is_new: bool) -> Result<Duration, AppEr
         );
     }
     check_space(data, is_new)?;
+    if let Some((warning, next)) = quota_warning(config, data) {
+        tracing::warn!(event = "quota-too-large", next, "{warning}");
+    }
     let fsync_p99 = measure_disk(data)?;
     warn_about_file_system(data);
     Ok(fsync_p99)
@@ -124,6 +130,11 @@ pub(crate) fn check_clock(data: &DataDir) -> Result<Option<Duration>, HostCheckE
         .max();
     let behind = last.filter(|last| *last > now + CLOCK_BEHIND_THRESHOLD);
     Ok(behind.and_then(|last| last.duration_since(now).ok()))
+}
+
+/// Returns a warning and the next step if the quota does not fit on the data disk.
+pub(crate) fn quota_warning(config: &Config, data: &DataDir) -> Option<(String, String)> {
+    disk_space::quota_warning(config.known_quota(), host::disk::disk_usage(&data.storage()).ok()?)
 }
 
 fn check_space(data: &DataDir, is_new: bool) -> Result<(), HostCheckError> {

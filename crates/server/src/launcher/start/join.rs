@@ -157,6 +157,7 @@ impl Joiner<'_> {
         let mut pause = MIN_RETRY_DELAY;
         let mut before = None;
         let restore = known_backups::total_loss_hint(self.config);
+        let is_final = if self.config.advertise_host.is_some() { join::is_final_with_names } else { join::is_final };
         // The code of the last rejection, and when that code was first seen.
         let mut refused: Option<(ErrorCode, Instant)> = None;
         loop {
@@ -170,7 +171,7 @@ impl Joiner<'_> {
                     let (code, now) = (failure.code(), clock::monotonic());
                     let since = refused.filter(|(last, _)| *last == code).map_or(now, |(_, since)| since);
                     refused = Some((code, since));
-                    if join::is_final(code, now.duration_since(since)) {
+                    if is_final(code, now.duration_since(since)) {
                         if let Some(before) = before {
                             self.remove_created_files(before);
                         }

@@ -5,13 +5,14 @@
 //!
 //! 1. `lock_and_clean_up` locks the data directory and stops any orphaned etcd.
 //! 2. `resolve_interrupted_recovery` finishes or rolls back an interrupted reset or restore. `ca_recovery` then
-//!    recovers missing CAs.
+//!    recovers missing CAs, and the certificates get any new names and addresses.
 //! 3. `verify_or_retire_data` checks that this server is still a member (`removed`), that no other server has the same
 //!    identity (`clone_detection`), and that its data still belongs to the cluster (`rejoin`). The other servers
 //!    usually confirm this immediately. If a check fails, the data is retired or the start fails.
 //! 4. `decide_start` chooses whether to resume, create a cluster, join a cluster, or refuse to start.
-//!    `empty_start` keeps it from creating a cluster beside backups.
-//! 5. `ports` and `host_checks` check the ports, the clock, the free space and the disk.
+//!    `empty_start` keeps it from creating a cluster beside backups, and selects the backup for `restore-if-new`.
+//! 5. `ports` and `host_checks` check the ports, the clock, the free space and the disk. `advertised_host` checks
+//!    that the other servers can reach a new `advertise-host`.
 //! 6. The embedded etcd that matches the data is selected, and `check_version` checks that it can read the data. A
 //!    snapshot is saved before a different minor version starts.
 //! 7. `start_mode` sets up the certificates and the token. A new server joins a cluster (`join`), bootstraps a cluster
@@ -20,9 +21,10 @@
 //! Before these steps, `token_file` waits for the token. A step that hits a temporary problem waits for it to clear,
 //! and uses `log_throttle` to limit its log lines.
 
+mod advertised_host;
 pub(in crate::launcher) mod clone_detection;
 pub(crate) mod dry_run;
-mod empty_start;
+pub(in crate::launcher) mod empty_start;
 mod founders;
 pub(in crate::launcher) mod fsync_probe;
 pub(crate) mod host_checks;
@@ -41,7 +43,7 @@ use std::time::Duration;
 use quorate_base::datadir::{DataDir, SQLITE_FILE, lock};
 use quorate_base::durable::{DirError, PRIVATE_FILE_MODE};
 use quorate_base::error::{AppError, diagnostic};
-use quorate_base::job::JobControl;
+use quorate_base::job::{JobControl, blocking};
 use quorate_base::random::random_hex;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, log_failure};
@@ -59,7 +61,7 @@ use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::rejoin::DivergedCluster;
 use quorate_plan::start::{DataState, StartDecision, StartFacts, StartPlan};
 use quorate_plan::{etcd_version, start};
-use quorate_recovery::data_lock::{lock_data, log_fix};
+use quorate_recovery::data_lock::{lock_data, log_fixes};
 use quorate_recovery::journal::RecoveryJournal;
 use quorate_recovery::known_backups::KnownSnapshots;
 use quorate_recovery::offline_snapshot::DataChange;
@@ -69,6 +71,8 @@ use quorate_recovery::{ca_recovery, known_backups, offline_snapshot, set_aside, 
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
 
+use crate::launcher::start::advertised_host::KeptHost;
+use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
 use crate::launcher::start::host_checks::{HostCheckError, check_host, check_network};
 use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::rejoin::RejoinOutcome;
@@ -107,6 +111,8 @@ pub(crate) struct PreparedStart {
     pub(crate) undecided: Option<u64>,
     /// Set if other servers are serving a different incarnation of the cluster.
     pub(crate) other_life: Option<DivergedCluster>,
+    /// Set if the server must keep its previous `advertise-host`.
+    pub(crate) kept_host: Option<KeptHost>,
 }
 
 /// Finishes or rolls back an interrupted reset or restore. If the servers have not yet decided about a cluster-wide
@@ -147,17 +153,21 @@ pub(crate) async fn prepare(
     grace: Duration,
     monitoring: Option<TcpListener>,
     on_locked: impl FnOnce(),
-) -> Result<PreparedStart, AppError> {
+) -> Result<StartStep<PreparedStart>, AppError> {
     let lock = lock_and_clean_up(config, data, grace).await?;
     on_locked();
     let undecided = resolve_interrupted_recovery(config, data).await?;
     ca_recovery::recover(config, data).await?;
+    add_new_names(config, data).await?;
     let (mut found, settled) = verify_or_retire_data(config, data, undecided.as_ref()).await?;
-    let (plan, facts) = Box::pin(decide_start(config, data, &mut found)).await?;
+    let (plan, facts) = match Box::pin(decide_start(config, data, &mut found)).await? {
+        StartStep::Ready(decided) => decided,
+        StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
+    };
     let need =
         if settled.remote.is_some() { RemotePortNeed::No } else { remote_port_need(config, data, &plan, &found) };
     let ports = ports::claim(config, need, monitoring).await?;
-    let fsync_p99 = check_host(data, plan.decision != StartDecision::Resume)?;
+    let fsync_p99 = check_host(config, data, plan.decision != StartDecision::Resume)?;
     let etcd = match plan.decision {
         // Check the version again, because finishing an interrupted recovery may have replaced the data.
         StartDecision::Resume => etcd.for_data(config, data, data_version(data, found.remembered.as_ref())).await?,
@@ -168,11 +178,16 @@ pub(crate) async fn prepare(
     if check_version(data, &plan, &found, etcd.version)? {
         save_before_upgrade(config, data, found.remembered.as_ref()).await;
     }
+    let mut kept_host = None;
     if plan.decision == StartDecision::Resume {
         warn_about_ignored_servers(config, found.remembered.as_ref());
+        let runs_raft = undecided.is_none() && binary::datastore(config, data).is_etcd();
+        if let Some(record) = found.remembered.as_ref().filter(|_| runs_raft) {
+            kept_host = advertised_host::check_change(config, data, record).await?;
+        }
     }
     let start = StartContext {
-        config,
+        config: &with_kept_host(config.clone(), kept_host.as_ref()),
         data,
         plan: &plan,
         facts: &facts,
@@ -183,8 +198,11 @@ pub(crate) async fn prepare(
         others_serve: settled.others_serve,
     };
     let bound = ports.remote.map_or(RemotePort::Closed, RemotePort::Bound);
-    let begun = start.resolve(settled.remote.map_or(bound, RemotePort::Open)).await?;
-    Ok(PreparedStart {
+    let begun = match Box::pin(start.resolve(settled.remote.map_or(bound, RemotePort::Open))).await? {
+        StartStep::Ready(begun) => begun,
+        StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
+    };
+    Ok(StartStep::Ready(PreparedStart {
         lock,
         etcd: begun.etcd,
         epoch: begun.intended.as_ref().map_or(plan.epoch, |record| record.epoch),
@@ -202,7 +220,27 @@ pub(crate) async fn prepare(
         copy: begun.copy,
         undecided: undecided.map(|journal| journal.expected.map_or(0, |data| data.size)),
         other_life: settled.other_life,
-    })
+        kept_host,
+    }))
+}
+
+/// Returns the configuration with which the server runs, which has the previous `advertise-host` if that was kept.
+pub(crate) fn with_kept_host(config: Config, kept: Option<&KeptHost>) -> Config {
+    match kept {
+        Some(kept) => Config { advertise_host: kept.name.clone(), ..config },
+        None => config,
+    }
+}
+
+/// Adds new names and addresses to the certificates before the other servers see them, because they would not trust a
+/// server that has moved. Failures are left to `start_mode`, which checks the certificates in full.
+async fn add_new_names(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    let (data, names) = (data.clone(), config.certificate_names());
+    let has_right_time = matches!(host_checks::check_clock(&data), Ok(None));
+    if has_right_time && let Err(error) = blocking(move || certificates::add_missing_names(&data, &names)).await? {
+        tracing::debug!(%error, "cannot renew the certificates yet");
+    }
+    Ok(())
 }
 
 /// Checks that this server is still a member, that no other server has the same identity, and that its data still
@@ -230,6 +268,9 @@ async fn verify_or_retire_data(
     let mut found = look()?;
     if clone_detection::retire_if_clone(config, data, found.state, found.remembered.as_ref()).await? {
         found = read_disk_state(data)?;
+    } else {
+        // The check has recorded any previous address, so that the second check does not wait for it again.
+        found.remembered = quorate_etcd::cluster::record_file::load(data)?;
     }
     let settled = rejoin::reconcile_data(config, data, found.state, found.remembered.as_ref()).await?;
     // Check again, because clones of one machine that boot together can only see each other now.
@@ -332,7 +373,7 @@ async fn decide_start(
     config: &Config,
     data: &DataDir,
     found: &mut DiskState,
-) -> Result<(StartPlan, StartFacts), AppError> {
+) -> Result<StartStep<(StartPlan, StartFacts)>, AppError> {
     let is_without_data = found.state != DataState::Present && !config.new_cluster && !found.joins_database;
     if is_without_data {
         check_never_external(config, data)?;
@@ -343,7 +384,10 @@ async fn decide_start(
     let decision = start::plan(&facts).map(|plan| plan.decision).ok();
     let needs_backups = is_without_data && !matches!(decision, Some(StartDecision::Join | StartDecision::Found));
     let mut known = if needs_backups { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
-    if decision == Some(StartDecision::NewCluster) && found.remembered.is_none() && empty_start::is_undecided(&known) {
+    if decision == Some(StartDecision::NewCluster)
+        && found.remembered.is_none()
+        && empty_start::is_undecided(config, &known)
+    {
         known = empty_start::wait_for_bucket(config, data, known).await;
         if binary::datastore(config, data).is_shared() {
             // Another server may have created the cluster in the meantime.
@@ -352,6 +396,9 @@ async fn decide_start(
         }
     }
     facts.newest.clone_from(&known.newest);
+    if needs_backups && let NewClusterSource::Backup(backup) = empty_start::source(config, &facts) {
+        return Ok(StartStep::RestoreFirst(backup));
+    }
     let plan = start::plan(&facts).map_err(|refusal| known.explain(&refusal, config))?;
     if let Some(failure) = known.unseen {
         log_failure!(warn, failure.to_report(), "cannot list this server's snapshots in object storage");
@@ -361,7 +408,7 @@ async fn decide_start(
     } else if found.state != DataState::Present && !found.remembered.as_ref().is_some_and(ClusterRecord::is_rejoining) {
         served::update(data, ServedTimelines::forget_data)?;
     }
-    Ok((plan, facts))
+    Ok(StartStep::Ready((plan, facts)))
 }
 
 /// Collects the inputs of the start decision, apart from the newest backup.
@@ -462,7 +509,7 @@ pub(crate) fn write_identity(data: &DataDir, prepared: &PreparedStart, flags: &[
         quorate_etcd::cluster::record_file::write(data, intended)?;
         retire_incomplete(data, prepared.found)?;
     }
-    data.prepare_etcd()?.iter().for_each(log_fix);
+    log_fixes(&data.prepare_etcd()?);
     let etcd = data.open_etcd()?.ok_or_else(|| DirError::Missing(data.etcd()))?;
     etcd.write_if_changed(DataDir::NAME_NAME, identity.name.as_bytes(), PRIVATE_FILE_MODE)?;
     let head = "# For reference only. quorate writes this file on every start, and changes to it have no effect.\n";

@@ -105,7 +105,8 @@ fn client_url_addresses(config: &Config) -> impl Iterator<Item = (SocketAddr, &'
 
 /// Returns the launcher's monitoring address, and the option that sets its port.
 fn monitoring_address(config: &Config) -> (SocketAddr, &'static str) {
-    (SocketAddr::new(host::loopback_for(config.node_ip()), config.metrics_port), "metrics-port")
+    let address = config.metrics_bind_address.unwrap_or_else(|| host::loopback_for(config.node_ip()));
+    (SocketAddr::new(address, config.metrics_port), "metrics-port")
 }
 
 /// Returns the address of the remote listener, and the option that sets its port.

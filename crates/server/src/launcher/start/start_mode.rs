@@ -1,7 +1,7 @@
 //! The last step of the startup. It carries out the decision to create, join or resume a cluster, which determines
 //! etcd's start mode. It also sets up the certificates, the token and the remote listener.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::{AppError, system_error};
@@ -18,12 +18,13 @@ use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::start::{DataState, StartDecision, StartFacts, StartPlan};
 use quorate_recovery::ca_recovery::JoinError;
-use quorate_recovery::data_lock::log_fix;
+use quorate_recovery::data_lock::log_fixes;
 use quorate_recovery::shared_database::FirstStart;
 use quorate_recovery::{shared_database, survey};
 use quorate_snapshot::catalog::served;
 
 use crate::http::remote::ServerTls;
+use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
 use crate::launcher::start::founders::FoundingOutcome;
 use crate::launcher::start::join::Joiner;
 use crate::launcher::start::remote_listener::{OpenedPort, RemoteListener, RemotePort};
@@ -64,10 +65,12 @@ pub(crate) struct StartContext<'a> {
 
 impl StartContext<'_> {
     /// Creates, joins or resumes the cluster according to the plan. `port` is the port of the remote listener.
-    pub(crate) async fn resolve(&self, port: RemotePort) -> Result<ResolvedStart, AppError> {
+    pub(crate) async fn resolve(&self, port: RemotePort) -> Result<StartStep<ResolvedStart>, AppError> {
         match self.plan.decision {
             StartDecision::Join | StartDecision::Found => self.join_or_bootstrap(port).await,
-            StartDecision::NewCluster | StartDecision::Resume => self.create_or_resume(port).await,
+            StartDecision::NewCluster | StartDecision::Resume => {
+                self.create_or_resume(port).await.map(StartStep::Ready)
+            }
         }
     }
 
@@ -118,7 +121,7 @@ impl StartContext<'_> {
     }
 
     /// Joins an existing cluster, or bootstraps a cluster together with the other founders.
-    async fn join_or_bootstrap(&self, port: RemotePort) -> Result<ResolvedStart, AppError> {
+    async fn join_or_bootstrap(&self, port: RemotePort) -> Result<StartStep<ResolvedStart>, AppError> {
         let Self { config, data, plan, found, etcd, .. } = *self;
         let servers = survey::candidate_servers(config, self.remembered);
         let returns = self.remembered.is_some_and(|record| record.was_healthy() || record.is_rejoining());
@@ -139,22 +142,19 @@ impl StartContext<'_> {
             served::update(data, ServedTimelines::begin_empty)?;
             let plan = StartPlan { decision: StartDecision::NewCluster, ..plan.clone() };
             let port = remote.map_or(RemotePort::Closed, RemotePort::Open);
-            return StartContext { plan: &plan, ..*self }.create_or_resume(port).await;
+            return StartContext { plan: &plan, ..*self }.create_or_resume(port).await.map(StartStep::Ready);
         }
         if let Some(own) = own {
             let founders = Arc::new(FounderService::load(config, data, own, found != DataState::Absent)?);
             if let Some(remote) = &remote {
                 remote.serve_founders(&founders);
             }
-            let is_begun = founders.state().grant.is_some_and(|grant| grant.has_begun);
-            let outcome = if is_begun {
-                FoundingOutcome::Begin
-            } else {
-                let checked = Box::pin(empty_start::check_founder(config, data, self.facts));
-                founders::negotiate(config, &founders, &given, &instance, checked).await?
-            };
-            if matches!(outcome, FoundingOutcome::Begin) {
-                return self.bootstrap_as_founder(token, remote).await;
+            match Box::pin(self.agree_with_founders(&founders, &given, &instance)).await? {
+                Some(NewClusterSource::Empty) => {
+                    return self.bootstrap_as_founder(token, remote).await.map(StartStep::Ready);
+                }
+                Some(NewClusterSource::Backup(backup)) => return Ok(StartStep::RestoreFirst(backup)),
+                None => {}
             }
         } else if let Some(remote) = remote.as_ref().filter(|_| returns) {
             remote.serve_founders(&Arc::new(FounderService::for_rejoining_server(config, data)));
@@ -170,7 +170,7 @@ impl StartContext<'_> {
             instance,
         };
         let joined = joiner.join().await?;
-        Ok(ResolvedStart {
+        Ok(StartStep::Ready(ResolvedStart {
             etcd: joined.etcd,
             identity: joined.identity,
             intended: Some(joined.record),
@@ -178,7 +178,25 @@ impl StartContext<'_> {
             token,
             remote,
             copy: Some(joined.db_size),
-        })
+        }))
+    }
+
+    /// Returns the data with which this server bootstraps the cluster, or `None` if it joins another founder.
+    async fn agree_with_founders(
+        &self,
+        founders: &Arc<FounderService>,
+        token: &Secret,
+        instance: &str,
+    ) -> Result<Option<NewClusterSource>, AppError> {
+        let check = Box::pin(empty_start::check_founder(self.config, self.data, self.facts));
+        // Repeat the check, because the founders may have agreed on a restore that has failed since.
+        if founders.state().grant.is_some_and(|grant| grant.has_begun) {
+            return Ok(Some(check.await?));
+        }
+        let source = OnceLock::new();
+        let restores = async { check.await.map(|found| *source.get_or_init(|| found) != NewClusterSource::Empty) };
+        let outcome = founders::negotiate(self.config, founders, token, instance, restores).await?;
+        Ok(source.into_inner().filter(|_| matches!(outcome, FoundingOutcome::Begin)))
     }
 
     /// Bootstraps the cluster, after the founders have granted this server the right to do so.
@@ -245,9 +263,8 @@ pub(in crate::launcher) async fn establish_trust(
         ensured => ensured,
     };
     let ensured = ensured?;
-    for expiry in &ensured.expiries {
-        data.set_certificate_modes(&data.certificate(expiry.name))?.iter().for_each(log_fix);
-    }
+    let fixes = ensured.expiries.iter().map(|expiry| data.set_certificate_modes(&data.certificate(expiry.name)));
+    log_fixes(&fixes.collect::<Result<Vec<_>, _>>()?.concat());
     quorate_pki::token::ensure(data, given.as_ref())?;
     Ok(ensured)
 }

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::client_access::ClientAccess;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::incarnation::Incarnation;
 use quorate_plan::membership::ListedMember;
@@ -22,6 +24,8 @@ pub struct ServerDirectory {
     urls: Mutex<BTreeMap<String, ServerUrl>>,
     /// The current node names. etcd only has the name that a member had when it was added.
     nodes: Mutex<BTreeMap<String, String>>,
+    /// The URLs for clients without a certificate. Servers of earlier releases do not publish them.
+    client_urls: Mutex<BTreeMap<String, PublishedClientUrls>>,
     lineage: Vec<MemberIdentity>,
     lives: Mutex<Vec<Incarnation>>,
 }
@@ -38,6 +42,27 @@ pub(super) struct ServerEntry {
     /// True for a server of a shared database, whose entry is kept while it is stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) shares_database: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) client_urls: Option<PublishedClientUrls>,
+}
+
+/// The URLs at which clients on other machines reach a server without a certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PublishedClientUrls {
+    password: Vec<String>,
+    open: Vec<String>,
+}
+
+impl PublishedClientUrls {
+    pub(super) fn of(config: &Config) -> Self {
+        let urls = |access| {
+            let remote =
+                config.client_urls.iter().filter(|url| url.access == access && !url.is_local(config.node_ip()));
+            remote.map(|url| config.advertised_client_url(url)).collect()
+        };
+        Self { password: urls(ClientAccess::Password), open: urls(ClientAccess::Open) }
+    }
 }
 
 impl ServerEntry {
@@ -76,6 +101,7 @@ impl ServerDirectory {
         let directory = Self {
             urls: Mutex::default(),
             nodes: Mutex::default(),
+            client_urls: Mutex::default(),
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             lives: Mutex::new(record.map(|record| record.lives.clone()).unwrap_or_default()),
         };
@@ -107,6 +133,7 @@ impl ServerDirectory {
         }
         let mut nodes = self.nodes.lock();
         nodes.retain(|id, _| members.iter().any(|member| member.id == *id));
+        self.client_urls.lock().retain(|id, _| members.iter().any(|member| member.id == *id));
     }
 
     /// Records a member's node name, unless it is invalid or the cache is full.
@@ -139,9 +166,22 @@ impl ServerDirectory {
             if let Some(entry) = ServerEntry::read(etcd, &member.id).await? {
                 self.set_node(&member.id, &entry.node);
                 self.set_control_url(&member.id, entry.control_url);
+                let mut client_urls = self.client_urls.lock();
+                client_urls.remove(&member.id);
+                let has_room = client_urls.len() < MAX_SERVERS;
+                client_urls.extend(entry.client_urls.filter(|_| has_room).map(|urls| (member.id.clone(), urls)));
             }
         }
         Ok(())
+    }
+
+    /// Returns a member's URLs of this kind, or `None` if its server has not published them.
+    #[must_use]
+    pub fn client_urls(&self, member_id: &str, access: ClientAccess) -> Option<Vec<String>> {
+        self.client_urls.lock().get(member_id).map(|urls| match access {
+            ClientAccess::Password => urls.password.clone(),
+            ClientAccess::Open => urls.open.clone(),
+        })
     }
 
     /// Rereads the entries of `members`, in case a server has just changed its name, address or port. Keeps the cached

@@ -4,7 +4,7 @@
 //! before it is acknowledged, so it survives a crash. The rules are in `quorate_plan::founding`.
 
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use quorate_base::datadir::DataDir;
@@ -34,8 +34,9 @@ diagnostic! { GrantUnreadable {
 pub struct FounderService {
     data: DataDir,
     state: Mutex<FounderState<ServerUrl>>,
-    /// True once this server has found that an empty cluster would not hide any backups.
-    may_bootstrap: AtomicBool,
+    /// Set once this server has found that a new cluster would not hide any backups. The value is true if that requires
+    /// restoring a backup.
+    restores: OnceLock<bool>,
 }
 
 /// Reads this server's stored grant, if there is one.
@@ -65,7 +66,7 @@ impl FounderService {
         Ok(Self {
             data: data.clone(),
             state: Mutex::new(FounderState { own, list, has_cluster, grant }),
-            may_bootstrap: AtomicBool::new(false),
+            restores: OnceLock::new(),
         })
     }
 
@@ -75,17 +76,24 @@ impl FounderService {
     pub fn for_rejoining_server(config: &Config, data: &DataDir) -> Self {
         let own = config.control_url();
         let state = FounderState { own, list: config.servers.clone(), has_cluster: true, grant: None };
-        Self { data: data.clone(), state: Mutex::new(state), may_bootstrap: AtomicBool::new(false) }
+        Self { data: data.clone(), state: Mutex::new(state), restores: OnceLock::new() }
     }
 
-    /// Lets this founder grant requests. Until then, it only grants those of a proposer with `--new-cluster`.
-    pub fn allow_bootstrap(&self) {
-        self.may_bootstrap.store(true, Ordering::SeqCst);
+    /// Lets this founder grant requests. Until then, it only grants those of a proposer with `--new-cluster`. If it
+    /// `restores` a backup, it keeps rejecting proposers that would create an empty cluster.
+    pub fn allow_bootstrap(&self, restores: bool) {
+        self.restores.get_or_init(|| restores);
     }
 
     #[must_use]
     pub fn may_bootstrap(&self) -> bool {
-        self.may_bootstrap.load(Ordering::SeqCst)
+        self.restores.get().is_some()
+    }
+
+    /// Checks whether this founder would restore a backup instead of creating an empty cluster.
+    #[must_use]
+    pub fn restores(&self) -> bool {
+        self.restores.get() == Some(&true)
     }
 
     /// Returns a copy of this founder's current state.
@@ -98,7 +106,8 @@ impl FounderService {
     pub fn answer(&self, request: &GrantRequest<ServerUrl>) -> Result<GrantAnswer<ServerUrl>, AppError> {
         let mut state = self.state.lock();
         let answer = state.answer(request);
-        if answer == GrantAnswer::Granted && !request.is_override && !self.may_bootstrap() {
+        let may_hide_backups = !self.may_bootstrap() || (self.restores() && !request.restores);
+        if answer == GrantAnswer::Granted && !request.is_override && may_hide_backups {
             // Earlier versions understand this answer too, and keep asking.
             return Ok(GrantAnswer::GrantedTo(state.own.clone()));
         }

@@ -16,7 +16,7 @@ use quorate_etcd::client::{EtcdClient, MemberHealth};
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::cluster::record_file;
 
-use crate::services::cluster::directory::ServerEntry;
+use crate::services::cluster::directory::{PublishedClientUrls, ServerEntry};
 use crate::services::cluster::roster;
 use crate::services::cluster::service::ClusterService;
 use crate::services::etcd_health::EtcdHealth;
@@ -66,6 +66,7 @@ async fn sync_entries(service: &ClusterService, facts: &MemberHealth) -> Result<
             version: env!("CARGO_PKG_VERSION").into(),
             etcd_version: service.context.binary.version.to_string(),
             shares_database,
+            client_urls: Some(PublishedClientUrls::of(config)),
         };
         let (key, text) = (ServerEntry::key(&facts.member_id), serde_json::to_vec(&entry).unwrap_or_default());
         if etcd.own_value(&key).await?.as_deref() != Some(&text) {

@@ -12,6 +12,8 @@ pub enum MembersError {
     List(#[source] ClientError),
     #[error("the cluster has no member `{name}`; its members are {found}")]
     NotFound { name: String, found: String },
+    #[error("none of the named servers is a member, so nothing was changed; the members are {0}")]
+    NoneKept(String),
     #[error("`{name}` matches several members: {ids}")]
     Ambiguous { name: String, ids: String },
     #[error(
@@ -58,7 +60,7 @@ pub enum MembersError {
 
 diagnostic! { MembersError [Membership] {
     Self::List(_) => EtcdUnreachable("see quorate status"),
-    Self::NotFound { .. } => MemberNotFound("list the members: quorate member list"),
+    Self::NotFound { .. } | Self::NoneKept(_) => MemberNotFound("list the members: quorate member list"),
     Self::Ambiguous { .. } => MemberAmbiguous("specify the member by its ID"),
     Self::QuorumLost(_) => QuorumLost(
         verbatim("start the missing servers. If they are permanently lost, reset the cluster on a remaining server: \

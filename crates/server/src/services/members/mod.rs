@@ -1,10 +1,11 @@
 //! Lists the cluster's members, and carries out the membership changes that an operator requests.
 //!
-//! Start with this file, which queries the members. `remove` removes a member, and `leader` moves leadership and
-//! promotes learners. `quorate_plan::membership` decides whether a change is safe, and etcd's own checks are the last
-//! line of defence.
+//! Start with this file, which queries the members. `remove` removes a member, `keep` removes all but some, and
+//! `leader` moves leadership and promotes learners. `quorate_plan::membership` decides whether a change is safe, and
+//! etcd's own checks are the last line of defence.
 
 mod error;
+pub mod keep;
 pub mod leader;
 pub mod remove;
 

@@ -139,17 +139,21 @@ async fn remove_stopped_from_roster(
 }
 
 fn check_quorum_effect(members: &[Member], member: &Member) -> Result<RemovalEffect, MembersError> {
-    membership::plan_removal(members, member.id()).map_err(|refusal| match refusal {
+    membership::plan_removal(members, member.id()).map_err(|refusal| refusal_error(refusal, member))
+}
+
+pub(super) fn refusal_error(refusal: RemovalRefusal, member: &Member) -> MembersError {
+    match refusal {
         RemovalRefusal::QuorumLost(size) => MembersError::QuorumLost(size),
         RemovalRefusal::QuorumWouldBeLost(effect) => {
             MembersError::QuorumWouldBeLost { node: display_name(member), effect }
         }
         RemovalRefusal::LastVoter => MembersError::LastVoter { node: display_name(member) },
-    })
+    }
 }
 
 /// Saves a snapshot and returns its name.
-async fn save_snapshot_before_removal(
+pub(super) async fn save_snapshot_before_removal(
     service: &MembersService,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
 ) -> Result<String, MembersError> {
@@ -163,7 +167,7 @@ async fn save_snapshot_before_removal(
 
 /// Checks the removal again, because the snapshot may have taken a long time, and then removes the member. Returns the
 /// new leader's node name if leadership was moved, and whether the removal was recorded.
-async fn remove_now(
+pub(super) async fn remove_now(
     service: &MembersService,
     member: &Member,
     may_return: bool,
