@@ -1,12 +1,18 @@
 #!/bin/sh
 # Builds a container image from an executable, using buildah, podman or docker.
 #
-#   image.sh EXECUTABLE [NAME]
+#   image.sh [--push] EXECUTABLE [NAME]
 #
+# The image is tagged with its version and with `latest`. --push also pushes the version's tag to the registry in NAME.
 # root.sh copies the C library and other files from this machine, so build on Debian 12 or later.
 set -eu
 
-executable=${1:?"usage: image.sh EXECUTABLE [NAME]"}
+push=false
+if [ "${1:-}" = --push ]; then
+    push=true
+    shift
+fi
+executable=${1:?"usage: image.sh [--push] EXECUTABLE [NAME]"}
 image=${2:-quorate}
 here=$(dirname "$0")
 
@@ -24,10 +30,15 @@ trap 'rm -rf "$stage"' EXIT
 "$here/root.sh" "$executable" "$stage/root"
 cp "$here/Containerfile" "$stage/"
 
-set -- --build-arg "VERSION=$version" --build-arg "REVISION=$(git -C "$here" rev-parse HEAD 2>/dev/null || echo unknown)" \
+revision=$(git -C "$here" rev-parse HEAD 2>/dev/null || echo unknown)
+set -- --build-arg "VERSION=$version" --build-arg "REVISION=$revision" \
     --tag "$image:$version" --tag "$image:latest" --file "$stage/Containerfile" "$stage"
 case $builder in
     docker) docker build --quiet "$@" >/dev/null ;;
     *) "$builder" build --quiet --format docker "$@" >/dev/null ;;
 esac
 say "built $image:$version with $builder"
+if $push; then
+    "$builder" push --quiet "$image:$version" >/dev/null
+    say "pushed $image:$version"
+fi
