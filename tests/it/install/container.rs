@@ -86,8 +86,8 @@ impl Drop for Servers {
     }
 }
 
-/// Without an engine: each service gets what the file gives it, a host name and a network of its own, and finds the
-/// others by their names.
+/// Runs each service without a container engine, with the host name and the environment from the file, in a network
+/// namespace of its own. `tests/containers/compose.rs` has the slower tests, which use podman.
 #[test]
 fn the_compose_file_is_a_cluster_of_three() {
     let _timed = Timed::start();
@@ -103,15 +103,22 @@ fn the_compose_file_is_a_cluster_of_three() {
     fs::write(&hosts, "127.0.0.1 localhost\n".to_owned() + &lines.collect::<String>()).unwrap();
     let mut servers = Servers(Vec::new());
     for (node, service) in services.values().enumerate() {
-        assert_eq!(service["image"], "quorate");
+        assert_eq!(service["image"], "${IMAGE:-quorate}");
+        assert_eq!(service["environment"]["QUORATE_ADVERTISE_HOST"], names[node]);
         network.add_default_route(node);
         let mut command = network::command_in(&network.namespace(node), Path::new("unshare"));
         command.args(["--mount", "--uts", "sh", "-ec"]);
         command.arg("mount --bind \"$1\" /etc/hosts; hostname \"$2\"; exec \"$3\" server").arg("sh");
         command.arg(&hosts).arg(service["hostname"].as_str().unwrap()).arg(&program);
         for (name, value) in service["environment"].as_mapping().unwrap() {
-            command.env(name.as_str().unwrap(), value.as_str().unwrap());
+            // The file takes some values from `.env`, where only the token is required.
+            let value = value.as_str().unwrap();
+            if !value.starts_with("${") {
+                command.env(name.as_str().unwrap(), value);
+            }
         }
+        assert!(service["environment"]["QUORATE_TOKEN"].as_str().unwrap().starts_with("${QUORATE_TOKEN:?"));
+        command.env("QUORATE_TOKEN", "5f0c7e1b9a3d48c6b2e47d10a98c63f5");
         let log = fs::File::create(dir.path().join(format!("log{node}"))).unwrap();
         command.env("QUORATE_DATA_DIR", dir.path().join(names[node])).env("AWS_EC2_METADATA_DISABLED", "true");
         servers.0.push(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap());
