@@ -7,5 +7,6 @@
 mod kit;
 
 mod chart;
+mod compose;
 mod lifecycle;
 mod recovery;
