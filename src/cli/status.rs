@@ -671,6 +671,13 @@ mod tests {
             o.copied =
                 Some(ErrorReport { code: ErrorCode::MemberCloned, message, because: Vec::new(), next, exit_code: 4 });
         },
+        |o| {
+            let (message, next) = ("the name leads nowhere".into(), Some("correct the name".into()));
+            let report =
+                ErrorReport { code: ErrorCode::HostNotSwitched, message, because: Vec::new(), next, exit_code: 1 };
+            o.root_setup_failure = Some(ErrorReport { code: ErrorCode::RootNotSetUp, ..report.clone() });
+            o.host_not_switched = Some(report);
+        },
         |o| o.kept = vec![("/d/server/db/etcd-old-1".into(), 3)],
         |o| o.differing_copies = vec!["node2".into()],
         |o| o.clone_url = Some("https://10.0.0.2:2379".into()),

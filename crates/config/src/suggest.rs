@@ -37,8 +37,9 @@ pub fn is_fair(wrong: &str, name: &str) -> bool {
 
 /// Checks whether an option, flag or subcommand destroys, exposes or disables something.
 fn is_destructive(name: &str) -> bool {
-    const DESTRUCTIVE: [&str; 16] = [
+    const DESTRUCTIVE: [&str; 17] = [
         "new-cluster",
+        "restore-if-new",
         // The next two are etcd flags.
         "force-new-cluster",
         "unsafe-no-fsync",

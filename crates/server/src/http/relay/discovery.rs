@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn other_responses_are_never_rewritten() {
         let MemberListResponse { header, members } = list();
-        let pair = KeyValue { key: members[0].encode_to_vec(), value: list().encode_to_vec(), ..KeyValue::default() };
+        let (key, value) = (members[0].encode_to_vec().into(), list().encode_to_vec().into());
+        let pair = KeyValue { key, value, ..KeyValue::default() };
         let range = RangeResponse { header, kvs: vec![pair], ..RangeResponse::default() };
         let added = MemberAddResponse { header, member: Some(members[0].clone()), members };
         for message in [range.encode_to_vec(), added.encode_to_vec(), Vec::new()] {
