@@ -48,9 +48,9 @@ fn removed_servers_stay_out_while_their_pods_are_running() {
     let writer = Writer::start(&release.open_client());
 
     release.quorate(0, "member keep etcd-0 etcd-1 etcd-2 --yes").succeeds();
-    release.wait_problem(3, "member-removed");
+    release.wait_log(3, "member-removed");
     release.replace_pods(&[4]);
-    release.wait_problem(4, "member-removed");
+    release.wait_log(4, "member-removed");
     writer.verify();
     assert_eq!(release.status(0).unwrap()["size"]["members"], 3);
 
@@ -75,6 +75,10 @@ fn kubectl_scales_to_zero_and_back() {
     release.wait_healthy(3);
     writer.verify();
     release.assert_no_restarts();
+
+    release.upgrade("replicas=5");
+    release.wait_healthy(5);
+    writer.verify();
 }
 
 /// If added pods shared the configuration of a single server, each would create its own cluster.

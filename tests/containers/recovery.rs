@@ -9,7 +9,7 @@ fn wait_uploaded(release: &Release, writer: &Writer, client: &Client) -> usize {
     let uploaded = writer.count();
     let revision = revision(client);
     eventually("the upload of the changes", || {
-        let statuses = (0..3).map(|pod| release.status(pod)).collect::<Result<Vec<_>, _>>()?;
+        let statuses = (0..release.pods().len()).map(|pod| release.status(pod)).collect::<Result<Vec<_>, _>>()?;
         let archives: Vec<Value> = statuses.iter().map(|status| status["archive"]["s3"].clone()).collect();
         let is_complete = |s3: &Value| s3["revision"].as_u64() >= Some(revision) && s3["is_base_missing"] == false;
         require(archives.iter().any(is_complete), Value::from(archives.clone()))
@@ -83,7 +83,7 @@ fn restore_in_the_surviving_pod_recovers_from_two_lost_volumes() {
     release.quorate(2, "etcdctl get any-key").succeeds();
 
     release.lose_volumes(&[0, 1]);
-    release.wait_problem(2, "no-quorum");
+    release.wait_status(2, "no-quorum");
     writer.excuse_from(on_survivor);
     release.quorate(2, "restore --yes --exclude etcd-0 --exclude etcd-1").succeeds();
     release.wait_healthy(3);
@@ -100,13 +100,12 @@ fn servers_wait_for_a_restore_after_all_volumes_are_lost() {
     release.wait_healthy(3);
     let client = release.certificate_client();
     let mut writer = Writer::start(&client);
-    release.quorate(0, "backup --name newest").succeeds();
     let uploaded = wait_uploaded(&release, &writer, &client);
 
     release.lose_volumes(&[0, 1, 2]);
     writer.excuse_from(uploaded);
-    let refusal = release.wait_problem(0, "snapshots-exist");
-    assert!(refusal["message"].as_str().unwrap().contains("newest-etcd-0"), "{refusal}");
+    release.wait_log(0, "code=snapshots-exist");
+    release.wait_status(0, "quorate restore @latest");
     assert_eq!(node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0), 0);
 
     release.quorate(0, "restore --yes").succeeds();
@@ -134,6 +133,47 @@ fn restore_if_new_recovers_from_the_bucket_after_all_volumes_are_lost() {
     release.assert_no_restarts();
 }
 
+/// The first two replacements wait to join the survivor, and must reconsider once the survivor has no data either.
+#[test]
+#[ignore = "slow: make soak-containers"]
+fn restore_if_new_recovers_after_volumes_are_lost_one_after_another() {
+    let Some(mut node) = Node::start(DnsCache::Short) else { return };
+    let Some(bucket) = node.start_bucket() else { return };
+    let release = Release::install(&node, &format!("{bucket},config.restore-if-new=true"));
+    release.wait_healthy(3);
+    let client = release.certificate_client();
+    let mut writer = Writer::start(&client);
+    let uploaded = wait_uploaded(&release, &writer, &client);
+
+    release.lose_volumes(&[0, 2]);
+    release.wait_log(0, "event=join-waiting");
+    release.wait_log(2, "event=join-waiting");
+    release.lose_volumes(&[1]);
+    writer.excuse_from(uploaded);
+    release.wait_healthy(3);
+    writer.verify();
+}
+
+#[test]
+#[ignore = "slow: make soak-containers"]
+fn restore_if_new_recovers_a_single_server_that_can_then_grow() {
+    let Some(mut node) = Node::start(DnsCache::Short) else { return };
+    let Some(bucket) = node.start_bucket() else { return };
+    let release = Release::install(&node, &format!("{bucket},replicas=1,config.restore-if-new=true"));
+    release.wait_healthy(1);
+    let client = release.certificate_client();
+    let mut writer = Writer::start(&client);
+    let uploaded = wait_uploaded(&release, &writer, &client);
+
+    release.lose_volumes(&[0]);
+    writer.excuse_from(uploaded);
+    release.wait_healthy(1);
+    writer.verify();
+    release.upgrade("replicas=3");
+    release.wait_healthy(3);
+    writer.verify();
+}
+
 /// With only the first three URLs in `server`, these three servers would create an empty cluster.
 #[test]
 #[ignore = "slow: make soak-containers"]
@@ -146,14 +186,11 @@ fn three_of_five_servers_without_volumes_do_not_create_an_empty_cluster() {
     release.quorate(3, "etcdctl get any-key").succeeds();
 
     release.lose_volumes(&[0, 1, 2]);
-    release.wait_problem(3, "no-quorum");
+    release.wait_status(3, "no-quorum");
     writer.excuse_from(on_survivor);
     for pod in 0..3 {
-        // This error shows that the server has found the old cluster, and is waiting to join it.
-        eventually("an attempt to join", || {
-            let log = node.run(&format!("kubectl logs etcd-{pod}")).result()?;
-            require(log.contains("code=quorum-lost"), log)
-        });
+        // This event shows that the server has found the old cluster.
+        release.wait_log(pod, "event=join-waiting");
     }
     assert_eq!(node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0), 0);
 

@@ -59,14 +59,24 @@ impl<'a> Release<'a> {
         });
     }
 
-    /// Waits until a server reports a problem with this code, and returns the problem.
+    /// Waits until a server's status contains `fact`, such as the code of a problem or the name of a backup.
     #[track_caller]
-    pub fn wait_problem(&self, pod: usize, code: &str) -> Value {
-        eventually(code, || {
-            let status = self.status(pod)?;
-            let mut problems = status["problems"].as_array().into_iter().flatten();
-            problems.find(|problem| problem["code"] == code).cloned().ok_or_else(|| status["problems"].to_string())
-        })
+    pub fn wait_status(&self, pod: usize, fact: &str) {
+        eventually(fact, || {
+            // While etcd has not been started, the status is an error on standard error.
+            let ran = self.quorate(pod, "status -o json");
+            let status = ran.out + &ran.err;
+            require(status.contains(fact), status)
+        });
+    }
+
+    /// Waits until the log of a pod's current container contains `fact`, such as an event or an error code.
+    #[track_caller]
+    pub fn wait_log(&self, pod: usize, fact: &str) {
+        eventually(fact, || {
+            let log = self.node.run(&format!("kubectl logs etcd-{pod}")).result()?;
+            require(log.contains(fact), log.lines().last().unwrap_or_default())
+        });
     }
 
     /// Returns the servers' pods by name.
