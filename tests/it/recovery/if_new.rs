@@ -8,7 +8,7 @@ use crate::archive::bucket::{uploading, wait_uploaded};
 use crate::archive::put;
 use crate::cluster::join::wait_for_voters;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir};
+use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
 
 fn value(node: &Node) -> String {
     node.etcdctl(&["get", "key", "--print-value-only"]).trim_end().to_owned()
@@ -60,6 +60,28 @@ fn founders_restore_the_newest_state_once() {
     assert_eq!(restores(&cluster), 1);
     assert_eq!(cluster.all(value), ["precious"; 3]);
     assert_eq!(cluster.all(ca), [authority.as_str(); 3]);
+    cluster.stop();
+}
+
+/// Regression test: a founder that had seen the last server of the old cluster kept waiting to join it, while the other
+/// founder waited for it to bootstrap the new cluster.
+#[test]
+fn founders_restore_after_losing_their_disks_one_by_one() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let mut cluster =
+        Cluster::founding(&Etcd::usual(), 2).with(|node| uploading(node, &store).arg("--restore-if-new=true"));
+    cluster.start_ready();
+    put(&cluster[0], "key", "precious");
+    wait_uploaded(&cluster[0]);
+    lose_disk(&mut cluster[0]);
+    eventually("the lost quorum", || (!cluster[1].is_serving()).then_some(()));
+    cluster[0].start();
+    cluster[0].wait_event("join-waiting", &[]);
+    lose_disk(&mut cluster[1]);
+    cluster[1].start_ready();
+    cluster[0].wait_ready();
+    assert_eq!(cluster.all(value), ["precious"; 2]);
     cluster.stop();
 }
 

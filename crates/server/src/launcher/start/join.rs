@@ -132,6 +132,8 @@ pub(crate) struct Joiner<'a> {
     /// Whether this server is a former member that has lost its data. If so, the other members may have no quorum
     /// without it.
     pub(crate) returns: bool,
+    /// Whether this server may help to bootstrap a cluster if there is none to join.
+    pub(crate) is_founder: bool,
 }
 
 /// Which credentials existed before the join, so that a rejected join only removes the files that it created.
@@ -151,8 +153,9 @@ fn report_waiting(waiting: &mut LogThrottle, why: &str, next: Option<&str>) {
 }
 
 impl Joiner<'_> {
-    /// Joins the cluster. Retries temporary failures, such as unreachable servers, for as long as it takes.
-    pub(crate) async fn join(&mut self) -> Result<JoinedCluster, AppError> {
+    /// Joins the cluster. Retries temporary failures, such as unreachable servers, for as long as it takes. Returns
+    /// `None` to a founder that has not begun to join, once no server has a cluster any more.
+    pub(crate) async fn join(&mut self) -> Result<Option<JoinedCluster>, AppError> {
         let mut waiting = LogThrottle::default();
         let mut pause = MIN_RETRY_DELAY;
         let mut before = None;
@@ -162,7 +165,11 @@ impl Joiner<'_> {
         let mut refused: Option<(ErrorCode, Instant)> = None;
         loop {
             let why = match self.try_once(&mut waiting, &mut before).await {
-                Ok(joined) => return Ok(joined),
+                Ok(joined) => return Ok(Some(joined)),
+                Err(JoinAttemptError::Temporary(why)) if why.has_no_cluster && self.is_founder && before.is_none() => {
+                    tokio::time::sleep(random::with_jitter(pause)).await;
+                    return Ok(None);
+                }
                 Err(JoinAttemptError::Temporary(why)) => {
                     refused = None;
                     why
@@ -255,7 +262,12 @@ impl Joiner<'_> {
         } else {
             others.into_iter().find_map(|(_, report)| report.next)
         };
-        Err(JoinAttemptError::Temporary(RetryReason { why: why.join("; "), next, may_lack_quorum }))
+        Err(JoinAttemptError::Temporary(RetryReason {
+            why: why.join("; "),
+            next,
+            may_lack_quorum,
+            has_no_cluster: is_circle,
+        }))
     }
 
     async fn fetch_cluster_info(&self, url: &ServerUrl) -> Result<(RemoteConnection, ClusterInfo), RemoteError> {

@@ -23,11 +23,18 @@ pub(super) struct RetryReason {
     pub(super) next: Option<String>,
     /// Whether a lost quorum would explain the failure.
     pub(super) may_lack_quorum: bool,
+    /// Whether every server has responded, and none is serving a cluster.
+    pub(super) has_no_cluster: bool,
 }
 
 impl RetryReason {
     pub(super) fn of(report: ErrorReport) -> Self {
-        Self { why: report_in_one_line(&report), may_lack_quorum: suggests_no_quorum(report.code), next: report.next }
+        Self {
+            why: report_in_one_line(&report),
+            may_lack_quorum: suggests_no_quorum(report.code),
+            has_no_cluster: false,
+            next: report.next,
+        }
     }
 
     /// Returns the hint to show. A reset or a `restore` is only suggested to a former member, and never if the join

@@ -134,42 +134,48 @@ impl StartContext<'_> {
         let OpenedPort { token, remote } = port.open(Secret::new(password), data, ServerTls::temporary)?;
         let instance = remote.as_ref().map(|remote| remote.access.instance.clone()).unwrap_or_default();
         let is_listed = plan.decision == StartDecision::Found;
-        let own = match FounderService::bootstrap_url(data)?.filter(|_| is_listed) {
-            None if is_listed => founders::wait_for_founder_url(config, &instance).await,
-            begun => begun,
-        };
-        if is_listed && own.is_none() && config.new_cluster {
-            served::update(data, ServedTimelines::begin_empty)?;
-            let plan = StartPlan { decision: StartDecision::NewCluster, ..plan.clone() };
-            let port = remote.map_or(RemotePort::Closed, RemotePort::Open);
-            return StartContext { plan: &plan, ..*self }.create_or_resume(port).await.map(StartStep::Ready);
-        }
-        if let Some(own) = own {
-            let founders = Arc::new(FounderService::load(config, data, own, found != DataState::Absent)?);
-            if let Some(remote) = &remote {
-                remote.serve_founders(&founders);
-            }
-            match Box::pin(self.agree_with_founders(&founders, &given, &instance)).await? {
-                Some(NewClusterSource::Empty) => {
-                    return self.bootstrap_as_founder(token, remote).await.map(StartStep::Ready);
-                }
-                Some(NewClusterSource::Backup(backup)) => return Ok(StartStep::RestoreFirst(backup)),
-                None => {}
-            }
-        } else if let Some(remote) = remote.as_ref().filter(|_| returns) {
-            remote.serve_founders(&Arc::new(FounderService::for_rejoining_server(config, data)));
-        }
         let mut joiner = Joiner {
             config,
             data,
             servers,
             etcd: etcd.clone(),
-            token: given,
+            token: given.clone(),
             member_name: plan.name.clone(),
             returns,
-            instance,
+            is_founder: is_listed,
+            instance: instance.clone(),
         };
-        let joined = joiner.join().await?;
+        // A founder starts over if the cluster that it was about to join is gone.
+        let joined = loop {
+            let own = match FounderService::bootstrap_url(data)?.filter(|_| is_listed) {
+                None if is_listed => founders::wait_for_founder_url(config, &instance).await,
+                begun => begun,
+            };
+            if is_listed && own.is_none() && config.new_cluster {
+                served::update(data, ServedTimelines::begin_empty)?;
+                let plan = StartPlan { decision: StartDecision::NewCluster, ..plan.clone() };
+                let port = remote.map_or(RemotePort::Closed, RemotePort::Open);
+                return StartContext { plan: &plan, ..*self }.create_or_resume(port).await.map(StartStep::Ready);
+            }
+            if let Some(own) = own {
+                let founders = Arc::new(FounderService::load(config, data, own, found != DataState::Absent)?);
+                if let Some(remote) = &remote {
+                    remote.serve_founders(&founders);
+                }
+                match Box::pin(self.agree_with_founders(&founders, &given, &instance)).await? {
+                    Some(NewClusterSource::Empty) => {
+                        return self.bootstrap_as_founder(token, remote).await.map(StartStep::Ready);
+                    }
+                    Some(NewClusterSource::Backup(backup)) => return Ok(StartStep::RestoreFirst(backup)),
+                    None => {}
+                }
+            } else if let Some(remote) = remote.as_ref().filter(|_| returns) {
+                remote.serve_founders(&Arc::new(FounderService::for_rejoining_server(config, data)));
+            }
+            if let Some(joined) = joiner.join().await? {
+                break joined;
+            }
+        };
         Ok(StartStep::Ready(ResolvedStart {
             etcd: joined.etcd,
             identity: joined.identity,
