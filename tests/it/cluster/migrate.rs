@@ -149,11 +149,9 @@ fn moves(ca: &str) {
                 assert_eq!(flags.len(), 4, "endpoints and files");
                 etcdctl(&etcd, &access[node], &["snapshot", "save", &last.to_string_lossy()]);
             }
-            ["quorate", "server", args @ ..] => {
-                let args: Vec<String> =
-                    args.iter().map(|arg| arg.replace("/root/last.db", &last.to_string_lossy())).collect();
-                let args: Vec<&str> = args.iter().map(String::as_str).collect();
-                cluster[node].run_server_with(&args).succeeds();
+            ["quorate", "restore", ..] => {
+                let command = command.replace("/root/last.db", &last.to_string_lossy());
+                run(&mut cluster, &[(node, command.as_str())]);
             }
             _ => run(&mut cluster, &[(node, command)]),
         }
