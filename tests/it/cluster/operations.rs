@@ -1,10 +1,27 @@
-//! docs/operations.md, word for word.
+//! The routine procedures in docs/operate, word for word.
 
 use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
 use crate::kit::{Cluster, Etcd, Timed, eventually};
 
-pub const PAGE: &str = include_str!("../../../docs/operations.md");
+pub const PAGE: &str = concat!(
+    include_str!("../../../docs/operate/maintenance.md"),
+    include_str!("../../../docs/operate/upgrade.md"),
+    include_str!("../../../docs/operate/tokens-and-certificates.md"),
+    include_str!("../../../docs/operate/members.md")
+);
+
+/// The sections that have commands. The removal comes last, because the other sections need three servers.
+const HEADINGS: [&str; 8] = [
+    "Check the cluster",
+    "Change the configuration",
+    "Upgrade quorate or etcd",
+    "Reclaim space",
+    "Rotate keys and CAs",
+    "Maintenance mode",
+    "Change a server's address or name",
+    "Remove a server",
+];
 
 #[test]
 fn each_operation_does_what_its_page_says() {
@@ -19,11 +36,7 @@ fn each_operation_does_what_its_page_says() {
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
-    for section in PAGE.split("\n## ").skip(1) {
-        let heading = section.lines().next().unwrap();
-        if !section.contains("# ") {
-            continue;
-        }
+    for heading in HEADINGS {
         // There is no package here; `install::disasters` has one.
         let mut commands = commands_of(PAGE, heading);
         commands.retain(|(_, command)| !command.starts_with("apt-get"));

@@ -1,4 +1,4 @@
-//! The rows of the table in docs/token-reference.md. `encryption::token` tests those for encrypted snapshots.
+//! The rows of the table in `token_table.md`. `encryption::token` tests those for encrypted snapshots.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ struct Outcome {
 
 /// The rows of an act: subject, state and outcome.
 fn rows(act: &str) -> Vec<(&'static str, &'static str, Outcome)> {
-    let page = include_str!("../../../docs/token-reference.md");
+    let page = include_str!("token_table.md");
     let mut found = Vec::new();
     for line in page.lines().filter(|line| line.starts_with("| ")) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
