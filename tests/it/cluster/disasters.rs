@@ -48,7 +48,9 @@ pub fn run(cluster: &mut Cluster, commands: &[(usize, &str)]) {
         let node = &mut cluster[*number];
         let words: Vec<&str> = command.split_whitespace().collect();
         match words.as_slice() {
-            ["systemctl", "start", "quorate-server"] => node.start(),
+            ["systemctl", "start", "quorate-server"] | ["systemctl", "enable", "--now", "quorate-server"] => {
+                node.start();
+            }
             ["systemctl", "stop", "quorate-server"] => node.stop(),
             ["quorate", "server", args @ ..] => drop(node.run_server_with(args).succeeds()),
             ["quorate", args @ ..] if args[0] == "restore" => {
