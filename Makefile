@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist image test test-quick test-all lint bench soak soak-containers proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist docs image test test-quick test-all lint bench soak soak-containers proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -59,6 +59,9 @@ dist: build ## Build the archive, the Debian package and their checksums in targ
 	packaging/setup.sh dist
 	packaging/dist.sh target/release/quorate target/dist
 
+docs: setup ## Build the manual as a searchable site: target/docs/index.html
+	packaging/docs.sh target/docs
+
 image: build ## Build a container image of the release executable with podman, buildah or docker
 	packaging/container/image.sh target/release/quorate
 
@@ -90,7 +93,7 @@ test-quick:
 	echo 'PostgreSQL, MySQL, Kubernetes, the browser and the packages. To run them, which takes an hour: make test ALL=1'; \
 	exit $$status
 
-test-all: setup-test matrix embedded dist-test test-root pypi debian-tools conda container-tools checker
+test-all: setup-test matrix embedded docs dist-test test-root pypi debian-tools conda container-tools checker
 	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/* tests/containers/*.sh
 	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
 	$(CARGO_TEST) -- $(addprefix --skip ,$(SOAK_ONLY)) || status=$$?; \

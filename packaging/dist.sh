@@ -40,14 +40,20 @@ sed 's|/usr/local/bin/quorate|/usr/bin/quorate|' systemd/quorate-server.service 
 # The package creates this user in packaging/debian/postinst.
 sed 's/^# etcd-user: quorate$/etcd-user: quorate/' config.yaml.example >"$stage/config.yaml"
 
+site=$stage/site
+packaging/docs.sh "$site" 2>"$stage/docs.log" || { cat "$stage/docs.log" >&2; exit 1; }
+
 # Copies the documentation in a layout that keeps the links between pages working in both the archive and the package.
 pages() { # DIR
     mkdir -p "$1/docs" "$1/tests" "$1/packaging"
     cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$1/"
-    cp -r docs/*.md docs/pictures "$1/docs/"
+    cp -r docs/. "$1/docs/"
+    cp -r "$site" "$1/manual"
     cp tests/README.md "$1/tests/"
     cp -r packaging/monitoring "$1/monitoring"
-    cp -r packaging/kubernetes "$1/packaging/"
+    cp -rL packaging/helm packaging/kubernetes "$1/packaging/"
+    mkdir "$1/packaging/container"
+    cp packaging/container/compose*.yaml packaging/container/env.example "$1/packaging/container/"
 }
 
 name=quorate-$version-linux-$machine

@@ -1,7 +1,7 @@
 # One server, which other services reach as etcd.
 #
 # Copy env.example to .env and set the token. Then run `docker compose -f compose.single.yaml up -d`, or the same with
-# podman-compose. See docs/containers.md.
+# podman-compose. See docs/start/containers.md.
 services:
   etcd:
     image: ${IMAGE:-quorate}

@@ -1,7 +1,7 @@
 # Three servers on one host. They survive the loss of a container or a volume, but not the loss of the host.
 #
 # Copy env.example to .env and set the token. Then run `docker compose up -d` or `podman-compose up -d`. Other services
-# reach the servers as node1, node2 and node3, or any of them as etcd. See docs/containers.md.
+# reach the servers as node1, node2 and node3, or any of them as etcd. See docs/start/containers.md.
 x-server: &server
   image: ${IMAGE:-quorate}
   user: ${RUN_AS:-1001:1001}

@@ -1,5 +1,5 @@
 # Backs up a kubeadm cluster's etcd to S3 every six hours, and fails a second job if there is no recent backup.
-# Set the image and the bucket, and create the Secret as docs/external-etcd.md describes.
+# Set the image and the bucket, and create the Secret as docs/backup/existing-etcd.md describes.
 apiVersion: batch/v1
 kind: CronJob
 metadata:

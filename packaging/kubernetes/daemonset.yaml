@@ -1,6 +1,6 @@
 # Backs up and monitors a kubeadm cluster's etcd from every control plane node. Each node keeps its own snapshots, and
 # one of them uploads each scheduled snapshot. Set the image and the bucket, and create the Secret as
-# docs/external-etcd.md describes.
+# docs/backup/existing-etcd.md describes.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

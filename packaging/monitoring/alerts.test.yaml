@@ -37,7 +37,7 @@ tests:
               description: >-
                 The cluster has no healthy server (2 down). It has no quorum or no leader, or etcd is not running. Start
                 any stopped servers, then run `quorate status` on each running server.
-              runbook: docs/disaster-recovery.md#the-quorum-is-lost
+              runbook: docs/recover/lost-servers.md#the-quorum-is-lost
 
   - name: a server is down
     interval: 1m
@@ -86,7 +86,7 @@ tests:
               description: >-
                 If one more of the 3 voters fails, clients will be unable to write. Start the servers that are down. To
                 see why they are unreachable, run `quorate member list` on another server.
-              runbook: docs/disaster-recovery.md#one-server-is-lost
+              runbook: docs/recover/lost-servers.md#one-server-is-lost
 
   - name: certificates expire
     interval: 1m
@@ -192,7 +192,7 @@ tests:
               description: >-
                 etcd has raised the CORRUPT alarm. To find the member with a different hash, run
                 `quorate etcdctl endpoint hashkv --cluster` on any server.
-              runbook: docs/disaster-recovery.md#members-differ-in-their-data
+              runbook: docs/recover/symptoms.md#members-differ-in-their-data
 
   - name: snapshots and uploads fail
     interval: 1m
@@ -327,7 +327,7 @@ tests:
             exp_annotations:
               summary: The leader is changing frequently. The current leader is node2.
               description: "The leader changed 5 times in the last hour, and each change interrupts writes. To check round-trip times and other problems, run `quorate status`."
-              runbook: docs/disaster-recovery.md#slow-cluster-leader-changes
+              runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
 
   - name: a clock is wrong
     interval: 1m

@@ -1,5 +1,5 @@
-# Prometheus alerting rules for quorate. They use quorate's metrics (docs/metrics.md) and etcd's metrics.
-# docs/monitoring.md lists the alerts and explains how to set the `cluster` and `instance` labels.
+# Prometheus alerting rules for quorate. They use quorate's metrics (docs/reference/metrics.md) and etcd's metrics.
+# docs/operate/monitoring.md lists the alerts and explains how to set the `cluster` and `instance` labels.
 #
 # A critical alert should page someone. A warning should be fixed within the week.
 #
@@ -28,7 +28,7 @@ groups:
           description: >-
             The cluster has no healthy server ({{ $value }} down). It has no quorum or no leader, or etcd is not
             running. Start any stopped servers, then run `quorate status` on each running server.
-          runbook: docs/disaster-recovery.md#the-quorum-is-lost
+          runbook: docs/recover/lost-servers.md#the-quorum-is-lost
 
       # Clusters of one or two voters are excluded, because they can never tolerate a failure.
       - alert: QuorateNoFailureTolerated
@@ -47,7 +47,7 @@ groups:
           description: >-
             If one more of the {{ $value }} voters fails, clients will be unable to write. Start the servers that are
             down. To see why they are unreachable, run `quorate member list` on another server.
-          runbook: docs/disaster-recovery.md#one-server-is-lost
+          runbook: docs/recover/lost-servers.md#one-server-is-lost
 
       # Comparing with the member count prevents an alert for a server that was removed from the cluster.
       - alert: QuorateServerDown
@@ -64,7 +64,7 @@ groups:
           description: >-
             The server has been unhealthy or has sent no metrics for 10 minutes. The other servers are still serving
             clients. To see what is wrong, run `quorate status` on {{ $labels.instance }}.
-          runbook: docs/disaster-recovery.md#one-server-is-lost
+          runbook: docs/recover/lost-servers.md#one-server-is-lost
 
       # quorate renews a certificate when a third of its lifetime (121 days) remains, so fewer days mean that the
       # renewal did not happen.
@@ -79,7 +79,7 @@ groups:
             The certificate was not renewed automatically. Run `quorate certificate check` to identify it. Renew
             certificates with `systemctl restart quorate-server`, or replace the CAs with
             `quorate certificate rotate-ca`.
-          runbook: docs/disaster-recovery.md#certificates-have-expired
+          runbook: docs/recover/symptoms.md#certificates-have-expired
 
       - alert: QuorateCertificateExpires
         expr: min by (cluster, instance) (quorate_certificate_days_left) < 7
@@ -98,7 +98,7 @@ groups:
           description: >-
             Run `quorate status` to list the clients, then issue new certificates with
             `quorate certificate client NAME --owner USER`.
-          runbook: docs/clients.md#on-another-machine
+          runbook: docs/start/clients.md#on-another-machine
 
       - alert: QuorateDatabaseNearQuota
         expr: |
@@ -112,7 +112,7 @@ groups:
           description: >-
             The database has reached {{ $value | humanizePercentage }} of its quota, and etcd rejects writes at 100%.
             Run `quorate space` to see what is using the space, then `quorate space --free` to reclaim it.
-          runbook: docs/disaster-recovery.md#database-full
+          runbook: docs/recover/symptoms.md#database-full
 
       - alert: QuorateDatabaseFull
         expr: |
@@ -129,7 +129,7 @@ groups:
           description: >-
             etcd has raised the NOSPACE alarm because the database has reached its quota. Its size is
             {{ $value | humanize1024 }}B. To free space on all servers, run `quorate space --free` on any one of them.
-          runbook: docs/disaster-recovery.md#database-full
+          runbook: docs/recover/symptoms.md#database-full
 
       # etcd rejects requests during this alarm. quorate disarms it once the member with the wrong data is replaced.
       - alert: QuorateDataDiffers
@@ -142,7 +142,7 @@ groups:
           description: >-
             etcd has raised the CORRUPT alarm. To find the member with a different hash, run
             `quorate etcdctl endpoint hashkv --cluster` on any server.
-          runbook: docs/disaster-recovery.md#members-differ-in-their-data
+          runbook: docs/recover/symptoms.md#members-differ-in-their-data
 
       - alert: QuorateEtcdWentBack
         expr: max by (cluster) (quorate_external_etcd_went_back) == 1
@@ -153,7 +153,7 @@ groups:
           summary: "The external etcd has come back with older data."
           description: >-
             It was wiped or restored. To find the last snapshot from before the loss, run `quorate status`.
-          runbook: docs/external-etcd.md#if-etcd-comes-back-empty-or-older
+          runbook: docs/backup/existing-etcd.md#if-etcd-comes-back-empty-or-older
 
       - alert: QuorateCopiesDiffer
         expr: max by (cluster) (quorate_copies_differ) == 1
@@ -165,7 +165,7 @@ groups:
           description: >-
             Their local copies have different hashes at the same revision. To see which copies differ, run
             `quorate status` on any server.
-          runbook: docs/datastore-recovery.md#copies-differ
+          runbook: docs/sql/recovery.md#copies-differ
 
       # Two consecutive failures mean two intervals without a good snapshot, regardless of the schedule.
       - alert: QuorateSnapshotsFail
@@ -177,7 +177,7 @@ groups:
           summary: "Snapshots are failing on {{ $labels.instance }}."
           description: >-
             The last {{ $value }} snapshots failed. To see the error, run `quorate etcd-snapshot save`.
-          runbook: docs/disaster-recovery.md#snapshots-or-uploads-fail
+          runbook: docs/recover/symptoms.md#snapshots-or-uploads-fail
 
       # The threshold is twice the default interval of 12 hours. Update it if you change etcd-snapshot-schedule-cron.
       - alert: QuorateSnapshotOld
@@ -192,7 +192,7 @@ groups:
           description: >-
             The latest good snapshot is {{ $value | humanizeDuration }} old. Run `quorate etcd-snapshot save` to take a
             snapshot now, and `quorate status` to see when the next snapshot is due.
-          runbook: docs/disaster-recovery.md#snapshots-or-uploads-fail
+          runbook: docs/recover/symptoms.md#snapshots-or-uploads-fail
 
       # The eighth attempt is made about an hour after the first.
       - alert: QuorateUploadsFail
@@ -205,7 +205,7 @@ groups:
           description: >-
             An upload has failed {{ $value }} times, and the server is still retrying. To find the cause, run
             `quorate etcd-snapshot s3-check`.
-          runbook: docs/disaster-recovery.md#snapshots-or-uploads-fail
+          runbook: docs/recover/symptoms.md#snapshots-or-uploads-fail
 
       # If etcd-archive-interval is longer than 2 minutes, add it to the threshold here and in the next rule.
       - alert: QuorateArchiveBehind
@@ -221,7 +221,7 @@ groups:
           description: >-
             The changes of the last {{ $value | humanizeDuration }} cannot be restored from this server. To see the
             cause, run `quorate status` on {{ $labels.instance }}.
-          runbook: docs/point-in-time.md#check-the-archive
+          runbook: docs/backup/snapshots.md#check-the-archive
 
       # Any server can upload, so the bucket is behind only if every healthy server reports that it is. A server whose
       # local archive is behind has nothing to upload, and is reported by the previous rule.
@@ -242,7 +242,7 @@ groups:
           description: >-
             If all servers were lost, the changes of the last {{ $value | humanizeDuration }} would be lost too. To find
             the cause, run `quorate etcd-snapshot s3-check`.
-          runbook: docs/point-in-time.md#check-the-archive
+          runbook: docs/backup/snapshots.md#check-the-archive
 
       # This lasts longer than the 10 minutes that a server waits between two base snapshots.
       - alert: QuorateArchiveGap
@@ -258,7 +258,7 @@ groups:
           description: >-
             No snapshot reaches the newest changes in the archive. Run `quorate etcd-snapshot save` on
             {{ $labels.instance }} to take a snapshot, and `quorate status` to see why it was not taken automatically.
-          runbook: docs/point-in-time-reference.md#gaps
+          runbook: docs/reference/backup-rules.md#gaps
 
       - alert: QuorateDiskAlmostFull
         expr: quorate_disk_free_bytes{disk="data"} < 0.1 * quorate_disk_size_bytes >= 256 * 1024 * 1024
@@ -270,7 +270,7 @@ groups:
           description: >-
             The disk has {{ $value | humanize1024 }}B free. Below 16 MiB, the server becomes unhealthy. To see which
             snapshots you could delete, run `quorate etcd-snapshot prune --name etcd-snapshot --keep-last 3 --dry-run`.
-          runbook: docs/disaster-recovery.md#disk-full-or-read-only
+          runbook: docs/recover/symptoms.md#disk-full-or-read-only
 
       - alert: QuorateDiskAlmostFull
         expr: quorate_disk_free_bytes{disk="data"} < 256 * 1024 * 1024
@@ -289,7 +289,7 @@ groups:
           description: >-
             The p99 fsync latency is {{ $value | humanizeDuration }}, and every write has to wait for an fsync. To
             measure the disk again, run `quorate doctor`.
-          runbook: docs/disaster-recovery.md#slow-cluster-leader-changes
+          runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
 
       # A clock counts as wrong if it differs from all other clocks. In a two-server cluster, both servers are reported.
       - alert: QuorateClockOffset
@@ -302,7 +302,7 @@ groups:
           description: >-
             The clock differs from the other servers' clocks by {{ $value | humanizeDuration }}. Check time
             synchronization with `timedatectl`, then confirm the fix with `quorate status`.
-          runbook: docs/disaster-recovery.md#slow-cluster-leader-changes
+          runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
 
       - alert: QuorateLeaderChanges
         expr: |
@@ -318,4 +318,4 @@ groups:
           description: >-
             The leader changed {{ printf "%.0f" $value }} times in the last hour, and each change interrupts writes. To
             check round-trip times and other problems, run `quorate status`.
-          runbook: docs/disaster-recovery.md#slow-cluster-leader-changes
+          runbook: docs/recover/symptoms.md#slow-cluster-leader-changes

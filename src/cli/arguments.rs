@@ -238,7 +238,7 @@ fn of_etcdctl(flag: &str) -> Option<&'static str> {
 /// Returns a tip for a flag that exists in k3s or RKE2, but not in quorate.
 fn of_kubernetes(flag: &str) -> Option<String> {
     if kubernetes::is_of_datastore(flag) {
-        let tip = "to use a SQL datastore, start the server with `--datastore-endpoint`; for TLS, add \
+        let tip = "to use an SQL datastore, start the server with `--datastore-endpoint`; for TLS, add \
                    `--datastore-cafile`, `--datastore-certfile` and `--datastore-keyfile`";
         return Some(tip.to_owned());
     }

@@ -1,5 +1,5 @@
 //! Implements `quorate explain`, which explains an error code, an exit code or a log event. Without an argument, it
-//! lists all error codes. The hidden flag `--markdown` generates `docs/errors.md`.
+//! lists all error codes. The hidden flag `--markdown` generates `docs/reference/errors.md`.
 
 use std::fmt::Write as _;
 
@@ -25,7 +25,7 @@ pub(super) struct ExplainArgs {
     /// The code appears on the `code:` line of an error, and in `quorate status`. The event is the `event` field of a
     /// log line.
     code: Option<String>,
-    /// Print all error codes as the Markdown page docs/errors.md
+    /// Print all error codes as the Markdown page docs/reference/errors.md
     #[arg(long, hide = true, conflicts_with_all = ["code", "output"])]
     markdown: bool,
     /// Output format
@@ -67,7 +67,7 @@ struct ExplainedExitCode {
     codes: Vec<ErrorCode>,
 }
 
-/// Every exit code with its meaning, as in `docs/commands.md`.
+/// Every exit code with its meaning, as in `docs/reference/commands.md`.
 const EXIT_CODES: [(AppExitCode, &str); 8] = [
     (AppExitCode::Done, "The command succeeded, or the server stopped on request."),
     (AppExitCode::Failed, "The command failed. The message explains what went wrong and what to do."),
@@ -173,7 +173,7 @@ fn list() -> String {
     text + "To see what to do about an error: quorate explain CODE\n"
 }
 
-/// Generates `docs/errors.md`.
+/// Generates `docs/reference/errors.md`.
 fn markdown() -> String {
     let mut text = String::from(INTRODUCTION);
     for code in ErrorCode::ALL {
@@ -207,13 +207,13 @@ mod tests {
 
     #[test]
     fn the_page_of_error_codes_is_that_of_the_table() {
-        let hint = "update it: quorate explain --markdown > docs/errors.md";
-        assert_eq!(include_str!("../../docs/errors.md"), markdown(), "{hint}");
+        let hint = "update it: quorate explain --markdown > docs/reference/errors.md";
+        assert_eq!(include_str!("../../docs/reference/errors.md"), markdown(), "{hint}");
     }
 
     #[test]
     fn exit_codes_are_explained_as_in_the_manual() {
-        let page = include_str!("../../docs/commands.md");
+        let page = include_str!("../../docs/reference/commands.md");
         for (exit, meaning) in EXIT_CODES {
             assert!(page.contains(&format!("| {} | {meaning}", exit as u8)), "{meaning}");
         }

@@ -170,7 +170,7 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("cluster-init", "Bootstrap a cluster for other servers to join"),
     ("server", "Join a cluster through https://HOST:9345"),
     ("token-file", "File that contains the cluster's token"),
-    ("datastore-endpoint", "URL of a SQL database or an external etcd [default: etcd]"),
+    ("datastore-endpoint", "URL of an SQL database or an external etcd [default: etcd]"),
     ("etcd-snapshot-schedule-cron", "Schedule [default: 0 */12 * * *]"),
     ("etcd-snapshot-retention", "Snapshots to keep [default: 5]"),
     ("etcd-s3", "Also upload snapshots to S3"),

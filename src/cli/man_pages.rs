@@ -20,7 +20,7 @@ pub(super) struct ManArgs {
 /// The file mode of the manual pages.
 const PAGE_MODE: u32 = 0o644;
 
-/// The exit codes that all commands share, as listed in `docs/commands.md`.
+/// The exit codes that all commands share, as listed in `docs/reference/commands.md`.
 const EXIT_STATUS: [(&str, &str); 8] = [
     ("0", "The command succeeded, or the server stopped on request."),
     ("1", "The command failed. The message explains what went wrong and what to do."),

@@ -596,7 +596,7 @@ mod tests {
         Some(MountedFileSystem { point: "/d".into(), source: "/dev/sdb1".into(), used: 9 })
     }
 
-    /// Changes to a healthy server's facts that together trigger every problem in `docs/status.md`.
+    /// Changes to a healthy server's facts that together trigger every problem in `docs/operate/monitoring.md`.
     const CONDITIONS: &[Change] = &[
         |o| o.archive.local = Some(ArchiveDelay { seconds: 600, failure: None }),
         |o| o.archive.base = Some(ArchiveDelay { seconds: 600, failure: None }),
@@ -732,11 +732,11 @@ mod tests {
                 }
             }
         }
-        let page = include_str!("../../docs/status.md").split_once("## Problems").unwrap().1;
+        let page = include_str!("../../docs/operate/monitoring.md").split_once("## Problems").unwrap().1;
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once(" | "));
         let listed: BTreeSet<&str> =
             rows.flat_map(|(codes, _)| codes.split(", ").map(|code| code.trim_matches('`'))).collect();
-        assert_eq!(seen, listed, "docs/status.md lists the problems");
+        assert_eq!(seen, listed, "docs/operate/monitoring.md lists the problems");
     }
 
     fn problem(code: ErrorCode, message: &str, next: &str) -> HealthProblem {

@@ -1,4 +1,4 @@
-//! The image and the Compose files under podman and podman-compose, with the commands of `docs/containers.md`.
+//! The image and the Compose files under podman and podman-compose, with the commands of `docs/start/containers.md`.
 //!
 //! Each test builds the image with `image.sh` on an isolated host of its own, and configures the shipped files by
 //! editing a copy of `env.example`, as a user does. The tests need root and `packaging/container/test-host.sh tools`.

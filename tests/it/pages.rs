@@ -10,20 +10,24 @@ use std::path::{Path, PathBuf};
 
 use quorate_config::options::{OPTIONS, OptionScope, OptionSpec};
 
-use crate::kit::Timed;
+use crate::kit::{Timed, skip};
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// All pages below `dir`, but not those of dependencies and tests.
 fn pages(dir: &Path) -> Vec<PathBuf> {
+    files(dir, &["md"])
+}
+
+/// Returns the files below `dir` that have one of these extensions, apart from build output and data.
+fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap().flatten() {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         if path.is_dir() && !name.starts_with('.') && !["target", "node_modules", "data"].contains(&name.as_str()) {
-            found.extend(pages(&path));
-        } else if path.extension().is_some_and(|extension| extension == "md") {
+            found.extend(files(&path, extensions));
+        } else if path.extension().is_some_and(|found| extensions.iter().any(|wanted| found == *wanted)) {
             found.push(path);
         }
     }
@@ -119,6 +123,10 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).chain(explicit).collect()
 }
 
+fn exists(page: &Path, anchor: &str) -> bool {
+    page.exists() && (anchor.is_empty() || fs::read_to_string(page).is_ok_and(|text| anchors(&text).contains(anchor)))
+}
+
 /// Relative links of the pages below `dir` that lead nowhere.
 pub fn broken_links(dir: &Path) -> Vec<String> {
     let mut broken = Vec::new();
@@ -131,9 +139,7 @@ pub fn broken_links(dir: &Path) -> Vec<String> {
             }
             let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
             let to = if path.is_empty() { page.clone() } else { page.parent().unwrap().join(path) };
-            let is_there = to.exists()
-                && (anchor.is_empty() || fs::read_to_string(&to).is_ok_and(|text| anchors(&text).contains(anchor)));
-            if !is_there {
+            if !exists(&to, anchor) {
                 broken.push(format!("{}: {target}", page.strip_prefix(dir).unwrap().display()));
             }
         }
@@ -145,6 +151,90 @@ pub fn broken_links(dir: &Path) -> Vec<String> {
 fn each_link_leads_somewhere() {
     let _timed = Timed::start();
     assert_eq!(broken_links(root()), Vec::<String>::new());
+}
+
+/// Messages, alert rules, comments and sample files name pages by their path in the repository.
+#[test]
+fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
+    let _timed = Timed::start();
+    let (mut broken, mut count) = (Vec::new(), 0);
+    let all = files(root(), &["rs", "yaml", "json", "example", "sh", "txt", "service"]);
+    for file in all.iter().filter(|file| !file.ends_with(file!())) {
+        let text = fs::read_to_string(file).unwrap();
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/.#-_".contains(c));
+        let paths = words.map(|word| word.trim_start_matches("../").trim_end_matches('.'));
+        for target in paths.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
+            let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let is_pointer = Path::new(path).parent() == Some(Path::new("docs")) && path != "docs/README.md";
+            count += 1;
+            if is_pointer || !exists(&root().join(path), anchor) {
+                broken.push(format!("{}: {target}", file.display()));
+            }
+        }
+    }
+    assert!(count > 50);
+    assert_eq!(broken, Vec::<String>::new());
+}
+
+/// Operators keep running the alert rules of earlier releases.
+#[test]
+fn links_in_released_alert_rules_still_work() {
+    let _timed = Timed::start();
+    for (page, headings) in [
+        ("clients.md", "on-another-machine"),
+        ("datastore-recovery.md", "copies-differ"),
+        ("disaster-recovery.md", "certificates-have-expired database-full disk-full-or-read-only the-quorum-is-lost"),
+        ("disaster-recovery.md", "members-differ-in-their-data one-server-is-lost slow-cluster-leader-changes"),
+        ("disaster-recovery.md", "snapshots-or-uploads-fail"),
+        ("external-etcd.md", "if-etcd-comes-back-empty-or-older"),
+        ("metrics.md", ""),
+        ("monitoring.md", ""),
+        ("point-in-time-reference.md", "gaps"),
+        ("point-in-time.md", "check-the-archive"),
+        ("runbook.md", "it-is-slow-or-the-leader-changes nospace snapshots-or-uploads-fail"),
+        ("runbook.md", "the-disk-is-full-or-read-only"),
+    ] {
+        for anchor in headings.split(' ') {
+            assert!(exists(&root().join("docs").join(page), anchor), "{page}#{anchor}");
+        }
+    }
+}
+
+/// The site only contains the pages that the index lists, and the internals.
+#[test]
+fn index_lists_every_page() {
+    let _timed = Timed::start();
+    let docs = root().join("docs");
+    let index = fs::read_to_string(docs.join("README.md")).unwrap();
+    for page in pages(&docs).iter().filter(|page| page.parent() != Some(&docs)) {
+        let path = page.strip_prefix(&docs).unwrap();
+        assert!(path.starts_with("internals") || index.contains(&format!("]({})", path.display())), "{}", path.display());
+    }
+}
+
+/// The site has another layout than the repository, and mdBook derives its own anchors from the headings.
+#[test]
+fn each_link_in_the_site_leads_somewhere() {
+    let _timed = Timed::start();
+    let site = root().join("target/docs");
+    if !site.join("index.html").exists() {
+        return skip("the manual's site has not been built (make docs)");
+    }
+    let (all, mut broken) = (files(&site, &["html"]), Vec::new());
+    for page in &all {
+        let text = fs::read_to_string(page).unwrap();
+        let links = [" href=\"", " src=\""].into_iter().flat_map(|attribute| text.split(attribute).skip(1));
+        for target in links.filter_map(|rest| rest.split('"').next()).filter(|target| !target.contains(':')) {
+            let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let to = if path.is_empty() { page.clone() } else { page.parent().unwrap().join(path) };
+            let has_anchor = || fs::read_to_string(&to).is_ok_and(|text| text.contains(&format!("id=\"{anchor}\"")));
+            if !to.is_file() || (!anchor.is_empty() && !has_anchor()) {
+                broken.push(format!("{}: {target}", page.display()));
+            }
+        }
+    }
+    assert!(all.len() > 40);
+    assert_eq!(broken, Vec::<String>::new());
 }
 
 fn option(spec: &OptionSpec) -> String {
@@ -189,5 +279,5 @@ fn the_table_of_options_is_that_of_the_source() {
         }
         table.push('\n');
     }
-    is_current("configuration.md", "options", table.trim_end());
+    is_current("reference/configuration.md", "options", table.trim_end());
 }

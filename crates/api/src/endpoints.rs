@@ -1,7 +1,7 @@
 //! Declares every route of the control API, with its method, path, permission, request type and response type.
 //!
 //! The server registers its handlers with these constants, and the clients send requests with them, so a mismatch
-//! between the two does not compile. `docs/control-api.md` describes what each route does.
+//! between the two does not compile. `docs/reference/api.md` describes what each route does.
 
 use quorate_base::error::ErrorReport;
 use quorate_config::server_url::ServerUrl;

@@ -1,4 +1,4 @@
-//! Types for `/v1/members` and the routes that change the membership. `docs/cluster-internals.md` documents the fields.
+//! Types for `/v1/members` and the routes that change the membership. `docs/reference/json.md` documents the fields.
 
 pub use quorate_plan::membership::MemberRole;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Types for the `/v1/restore` routes, which restore a snapshot on all servers of a cluster.
 //!
 //! Users start a restore with a [`RestoreRequest`], and follow it with [`RestoreOutcome`]. The types from
-//! [`PrepareRequest`] onward belong to the protocol between servers, which `docs/restore-internals.md` describes. Every
+//! [`PrepareRequest`] onward belong to the protocol between servers, which `docs/internals/restore.md` describes. Every
 //! `operation` field holds the ID of a restore.
 
 use std::collections::BTreeMap;

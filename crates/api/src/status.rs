@@ -1,4 +1,4 @@
-//! Types for `GET /v1/status`, which returns everything that `quorate status` shows. `docs/status-fields.md` documents
+//! Types for `GET /v1/status`, which returns everything that `quorate status` shows. `docs/reference/json.md` documents
 //! the fields.
 
 use quorate_base::clock;

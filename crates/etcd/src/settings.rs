@@ -1,7 +1,7 @@
 //! Builds etcd's command-line flags from the configuration, the member's start options and the etcd version.
 //!
 //! quorate uses flags instead of a configuration file because every etcd version rejects unknown flags, but ignores
-//! unknown keys in a file. None of the flags contains a secret. `docs/etcd-settings.md` lists the differences between
+//! unknown keys in a file. None of the flags contains a secret. `docs/reference/etcd-settings.md` lists the differences between
 //! versions, and a test keeps that table in sync with this module.
 
 use std::fs::File;
@@ -97,7 +97,7 @@ impl EtcdFlag {
 /// An etcd flag that quorate sets for a range of etcd versions.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionedFlag {
-    /// What the flag is for, as shown in `docs/etcd-settings.md`.
+    /// What the flag is for, as shown in `docs/reference/etcd-settings.md`.
     pub purpose: &'static str,
     /// The first version that gets the flag.
     pub from: EtcdVersion,
@@ -600,11 +600,11 @@ mod tests {
 
     #[test]
     fn the_documented_table_is_this_one() {
-        let page = include_str!("../../../docs/etcd-settings.md");
+        let page = include_str!("../../../docs/reference/etcd-settings.md");
         for row in VERSIONED_FLAGS {
             let until = if row.until == NO_END_VERSION { "–".to_owned() } else { row.until.to_string() };
             let line = format!("| {} | {} | {} | `{}={}` |", row.purpose, row.from, until, row.key, row.value);
-            assert!(page.contains(&line), "docs/etcd-settings.md lacks: {line}");
+            assert!(page.contains(&line), "docs/reference/etcd-settings.md lacks: {line}");
         }
     }
 }

@@ -71,7 +71,7 @@ enum ChildError {
     Membership(#[from] MembershipError),
     #[error("cannot listen on {0}")]
     Listen(String, #[source] std::io::Error),
-    #[error("{} contains etcd data, not a SQL datastore", .0.display())]
+    #[error("{} contains etcd data, not an SQL datastore", .0.display())]
     OfEtcd(std::path::PathBuf),
     #[error("operating system error: {0}")]
     System(#[from] std::io::Error),
@@ -195,7 +195,7 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
     flags.check_complete()?;
     let mut terminated = signal(SignalKind::terminate())?;
     for name in &flags.ignored {
-        log(LogLevel::Warn, "this setting has no effect with a SQL datastore", &[("setting", name)]);
+        log(LogLevel::Warn, "this setting has no effect with an SQL datastore", &[("setting", name)]);
     }
     let member = flags.data_dir.join(DataDir::MEMBER_NAME);
     let settings =

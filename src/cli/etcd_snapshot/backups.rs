@@ -186,5 +186,5 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
     if catalog.bucket.is_none() || (context.stores.is_local(false) && context.stores.dir.is_dir()) {
         file.write(&context.stores.dir)?;
     }
-    Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favour of {kept}\n"))?)
+    Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
 }

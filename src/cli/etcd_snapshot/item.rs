@@ -1,6 +1,6 @@
 //! Defines how `ls -o json` and `save -o json` describe a snapshot.
 //!
-//! The fields are documented in `docs/snapshot-json.md`. They may be added, but are never renamed. Unknown values are
+//! The fields are documented in `docs/reference/json.md`. They may be added, but are never renamed. Unknown values are
 //! `null`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! `CoreDNS` answers from a cluster of quorate, with the configuration of docs/clients.md: also while a server is lost,
+//! `CoreDNS` answers from a cluster of quorate, with the configuration of docs/start/clients.md: also while a server is lost,
 //! and after a restore.
 
 use std::fs;
@@ -59,7 +59,7 @@ fn it_answers_while_a_server_is_lost_and_after_a_restore() {
     let put = |key: &str, host: &str| cluster[0].etcdctl(&["put", key, &format!("{{\"host\":\"{host}\"}}")]);
     put("/skydns/org/example/kept", "192.0.2.7");
 
-    let mut config = blocks_of_section("docs/clients.md", "CoreDNS", "").concat();
+    let mut config = blocks_of_section("docs/start/clients.md", "CoreDNS", "").concat();
     for (number, node) in cluster.nodes().iter().enumerate() {
         let address = format!("{}:{}", node.host.address, node.ports.client());
         config = config.replace(&format!("10.0.0.{}:2379", number + 1), &address);

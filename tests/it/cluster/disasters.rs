@@ -1,4 +1,4 @@
-//! docs/disaster-recovery.md, word for word: each section is what an operator types after its disaster.
+//! The pages in docs/recover, word for word: each section is what an operator types after its disaster.
 
 use std::fs;
 use std::process::Command;
@@ -10,9 +10,9 @@ use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir};
 
 const PAGE: &str = concat!(
-    include_str!("../../../docs/disaster-recovery.md"),
-    include_str!("../../../docs/undo.md"),
-    include_str!("../../../docs/troubleshooting.md")
+    include_str!("../../../docs/recover/lost-servers.md"),
+    include_str!("../../../docs/recover/restore.md"),
+    include_str!("../../../docs/recover/symptoms.md")
 );
 
 /// The commands below a heading of the page on disasters, with the number of their server.

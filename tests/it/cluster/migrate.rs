@@ -1,4 +1,4 @@
-//! docs/migrate.md, word for word: a cluster of plain etcd becomes one of quorate, while a client writes with the
+//! docs/migrate/etcd.md, word for word: a cluster of plain etcd becomes one of quorate, while a client writes with the
 //! certificate that it had.
 
 use std::fs::{self, File};
@@ -9,7 +9,7 @@ use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
 use crate::kit::{Access, Cluster, Etcd, MemberProcess, Ran, Timed, Writer, eventually, member_command};
 
-const PAGE: &str = include_str!("../../../docs/migrate.md");
+const PAGE: &str = include_str!("../../../docs/migrate/etcd.md");
 
 /// CAs as other programs make them: the kind of their key, their subject and their extensions.
 const KUBEADM: &str = "openssl genrsa -traditional -out ca.key 2048 && openssl req -x509 -new -key ca.key -days 3650 -subj /CN=etcd-ca \

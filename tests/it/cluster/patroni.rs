@@ -85,7 +85,7 @@ fn binaries() -> Option<PathBuf> {
     versions.map(|version| version.path().join("bin")).find(|dir| dir.join("postgres").exists())
 }
 
-/// The section `etcd3` is that of docs/clients.md. The times are those that docs/restore.md has for a slow restore, as
+/// The section `etcd3` is that of docs/start/clients.md. The times are those that docs/recover/restore.md has for a slow restore, as
 /// one on a busy machine is: a primary demotes itself after `retry_timeout` without etcd (`_handle_dcs_error` in
 /// patroni/ha.py).
 fn start(name: &str, etcd: &str, dir: &Path, patroni: &Path, bin: &Path) -> Member {
@@ -156,7 +156,7 @@ fn find_installation() -> Option<Installation> {
     Some(Installation { patroni, bin, dir })
 }
 
-/// Runs Patroni with the settings in docs/client-passwords.md, with which it discovers the endpoints.
+/// Runs Patroni with the settings in docs/operate/access.md, with which it discovers the endpoints.
 fn becomes_primary_with_a_password(mut node: Node) {
     let Some(Installation { patroni, bin, dir }) = find_installation() else { return };
     let url = ClientUrl::add(&mut node, "client-urls-password", "https");
@@ -165,7 +165,7 @@ fn becomes_primary_with_a_password(mut node: Node) {
     let ca_file = dir.path().join("server-ca.crt");
     fs::copy(node.server_dir().join("tls/etcd/server-ca.crt"), &ca_file).unwrap();
     fs::set_permissions(&ca_file, fs::Permissions::from_mode(0o644)).unwrap();
-    let section = blocks_of_section("docs/client-passwords.md", "Patroni", "yaml")
+    let section = blocks_of_section("docs/operate/access.md", "Patroni", "yaml")
         .concat()
         .replace("10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389", &format!("127.0.0.1:{}", url.ports.client()))
         .replace("/etc/patroni/server-ca.crt", &ca_file.to_string_lossy())
@@ -207,7 +207,7 @@ fn the_primary_stays_through_a_rolling_restart_and_a_restore_from_before_it_was_
     let out = files.to_string_lossy().into_owned();
     cluster[0].quorate(&["certificate", "client", "patroni", "--owner", "postgres", "--out", &out]).succeeds();
 
-    let mut section = blocks_of_section("docs/clients.md", "Patroni", "yaml").concat();
+    let mut section = blocks_of_section("docs/start/clients.md", "Patroni", "yaml").concat();
     for (number, node) in cluster.nodes().iter().enumerate() {
         let address = format!("{}:{}", node.host.address, node.ports.client());
         section = section.replace(&format!("10.0.0.{}:2379", number + 1), &address);

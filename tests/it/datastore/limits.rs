@@ -1,4 +1,4 @@
-//! The limits in docs/datastore-limits.md.
+//! The limits in docs/reference/sql.md.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -17,7 +17,7 @@ fn server_ca(node: &Node) -> Vec<u8> {
     fs::read(node.server_dir().join("tls/etcd/server-ca.crt")).unwrap()
 }
 
-/// Runs the commands of the emergency procedure in docs/encryption.md, and types the password when `age` asks for it.
+/// Runs the commands of the emergency procedure in docs/backup/encryption.md, and types the password when `age` asks for it.
 #[test]
 fn the_emergency_procedure_needs_only_age_zstd_and_the_newest_token() {
     let _timed = Timed::start();
@@ -31,7 +31,7 @@ fn the_emergency_procedure_needs_only_age_zstd_and_the_newest_token() {
     assert_no_plaintext(&store.path("prod"));
     assert_no_plaintext(&snapshot_dir(&node));
 
-    let page = include_str!("../../../docs/encryption.md");
+    let page = include_str!("../../../docs/backup/encryption.md");
     let section = page.split_once("## Decrypt a snapshot without quorate").unwrap().1;
     let commands = section.split("```").nth(1).unwrap().trim_start_matches("sh\n");
     let key_file = store.objects("prod/.keys").into_iter().find(|file| file.ends_with("-2.age")).unwrap();
@@ -155,7 +155,7 @@ fn a_rotation_reports_a_key_file_that_is_not_in_the_bucket_yet() {
     node.stop();
 }
 
-/// These are the rows for encrypted snapshots in the table of docs/token-reference.md.
+/// These are the rows for encrypted snapshots in `launch/token_table.md`.
 #[test]
 fn a_restore_needs_a_key_and_is_refused_before_anything_changes() {
     let _timed = Timed::start();
@@ -163,7 +163,7 @@ fn a_restore_needs_a_key_and_is_refused_before_anything_changes() {
     let mut node = started(&format!("{}{}", store.config(), spare.config("true")));
     let name = save(&node);
     node.stop();
-    let page = include_str!("../../../docs/token-reference.md");
+    let page = include_str!("../launch/token_table.md");
     let rows: Vec<Vec<&str>> = page
         .lines()
         .filter_map(|line| Some(line.strip_prefix("| key |")?.split('|').map(str::trim).collect()))

@@ -1,4 +1,4 @@
-//! Backups of an etcd that quorate does not run, as docs/external-etcd.md describes them.
+//! Backups of an etcd that quorate does not run, as docs/backup/existing-etcd.md describes them.
 
 mod access;
 mod one_shot;

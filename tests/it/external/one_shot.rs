@@ -238,7 +238,7 @@ fn documented_cleanup_removes_the_snapshots_from_before_a_wipe() {
     cluster.snapshots(&with(&["release", &earlier[2]], &s3)).succeeds();
     cluster.snapshots(&with(&["delete", "--force", &earlier[0]], &s3)).fails(ErrorCode::SnapshotHeld, &[&earlier[0]]);
 
-    let page = include_str!("../../../docs/external-etcd.md");
+    let page = include_str!("../../../docs/backup/existing-etcd.md");
     let verbs = page.lines().filter_map(|line| line.strip_prefix("    quorate etcd-snapshot ")?.strip_suffix(" NAME…"));
     for verb in verbs {
         cluster.snapshots(&with(&[verb, &earlier[0], &earlier[1], &earlier[2]], &s3)).succeeds();

@@ -76,7 +76,7 @@ mod cases {
         node.set_clock(middle_of_hour(-1));
         node.wait_event("drill-passed", &[]);
         node.hint(ErrorCode::AlarmNoSpace, "alarm disarm");
-        let routes = include_str!("../../../docs/control-api.md")
+        let routes = include_str!("../../../docs/reference/api.md")
             .lines()
             .filter_map(|line| line.strip_prefix("| `")?.split_once('`')?.0.split_once(' '));
         let routes: Vec<_> = routes.filter(|(method, _)| ["GET", "POST"].contains(method)).collect();

@@ -1,4 +1,4 @@
-//! docs/disaster-recovery.md and docs/operations.md on three booted Debians with one network: what is typed there is
+//! docs/recover/symptoms.md and docs/operate/maintenance.md on three booted Debians with one network: what is typed there is
 //! typed here, `systemctl` and `apt-get` included.
 
 use std::thread;

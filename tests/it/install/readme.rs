@@ -10,14 +10,14 @@ use crate::pages::{broken_links, commands_of_section as commands};
 
 /// What is typed on an installed server, in this order.
 const TYPED: [(&str, &str); 8] = [
-    ("docs/install.md", "First start"),
-    ("docs/configuration.md", "Configuration"),
-    ("docs/snapshots.md", "Snapshots"),
+    ("docs/start/install.md", "First start"),
+    ("docs/reference/configuration.md", "Configuration"),
+    ("docs/backup/snapshots.md", "Snapshots"),
     ("README.md", "Back up and restore"),
-    ("docs/restore.md", "Restore a single server"),
-    ("README.md", "Three servers"),
-    ("docs/tokens.md", "The cluster token"),
-    ("docs/commands.md", "Commands"),
+    ("docs/recover/restore.md", "Restore a single server"),
+    ("docs/operate/tokens-and-certificates.md", "The cluster token"),
+    ("docs/operate/tokens-and-certificates.md", "Rotate the token"),
+    ("docs/reference/commands.md", "Commands"),
 ];
 
 #[test]
@@ -38,13 +38,14 @@ fn what_the_pages_say_about_installing_works_word_by_word() {
         follow("/clone", page, heading, "");
     }
     assert_eq!(broken_links(&machine.tree.root().join("usr/share/doc/quorate")), Vec::<String>::new());
-    follow("/dist", "docs/install.md", "Uninstall", "apt-get");
+    machine.must("test -s /usr/share/doc/quorate/manual/recover/lost-servers.html");
+    follow("/dist", "docs/start/install.md", "Uninstall", "apt-get");
 
-    follow("/dist", "docs/install.md", "With the archive", "");
-    follow("/dist", "docs/install.md", "First start", "");
+    follow("/dist", "docs/start/install.md", "With the archive", "");
+    follow("/dist", "docs/start/install.md", "First start", "");
     assert_eq!(broken_links(&machine.tree.root().join("dist")), Vec::<String>::new());
-    follow("/dist", "docs/install.md", "Uninstall", "quorate-uninstall.sh");
-    follow("/dist", "docs/install.md", "With the package", "");
+    follow("/dist", "docs/start/install.md", "Uninstall", "quorate-uninstall.sh");
+    follow("/dist", "docs/start/install.md", "With the package", "");
     machine.must("quorate status");
 }
 
@@ -79,7 +80,7 @@ fn what_is_said_about_another_machine_works() {
     let token = node.quorate(&["token", "show"]).succeeds().to_owned();
     fs::write(elsewhere.path().join("token"), token).unwrap();
     std::os::unix::fs::symlink(&node.executable, elsewhere.path().join("quorate")).unwrap();
-    for command in commands("docs/commands.md", "From another machine") {
+    for command in commands("docs/reference/commands.md", "From another machine") {
         let command = command.replace("https://10.0.0.5:9345", &node.control_url());
         let path = format!("{}:/usr/bin:/bin", elsewhere.path().display());
         let ran = Command::new("sh").args(["-c", &command]).env("PATH", path).current_dir(elsewhere.path()).output();
@@ -99,7 +100,7 @@ fn what_is_said_about_object_storage_works() {
     fs::create_dir_all(&path).unwrap();
     std::os::unix::fs::symlink(&node.executable, path.join("quorate")).unwrap();
     let mut command = Command::new("sh");
-    let script = commands("docs/s3.md", "Snapshots in object storage").join("\n");
+    let script = commands("docs/backup/s3.md", "Snapshots in object storage").join("\n");
     command.args(["-c", &format!("set -e\n{script}")]).stdin(Stdio::null());
     command.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     command.env("QUORATE_DATA_DIR", &node.data_dir).env("QUORATE_CONFIG", node.config_path());

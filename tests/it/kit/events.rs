@@ -1,5 +1,5 @@
-//! Searches a server's log by stable names instead of wording, using events (docs/log.md) and error codes
-//! (docs/errors.md).
+//! Searches a server's log by stable names instead of wording, using events (docs/reference/log.md) and error codes
+//! (docs/reference/errors.md).
 
 use quorate::logging::events::EVENTS;
 use quorate_base::error::ErrorCode;

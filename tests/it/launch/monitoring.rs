@@ -76,10 +76,10 @@ fn metrics_and_probes_are_served_on_loopback() {
         let socket = std::os::unix::net::UnixStream::connect(node.server_dir().join("quorate.sock")).unwrap();
         assert_eq!(http_get_over(socket, path).0, 200, "{path} on the control socket");
     }
-    let documented = include_str!("../../../docs/metrics.md");
+    let documented = include_str!("../../../docs/reference/metrics.md");
     let names = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")).filter_map(|line| line.split(' ').next());
     for name in names {
-        assert!(documented.contains(&format!("`{name}")), "{name} is not in docs/metrics.md");
+        assert!(documented.contains(&format!("`{name}")), "{name} is not in docs/reference/metrics.md");
     }
     for line in [
         "quorate_child_state{state=\"ready\"} 1",

@@ -187,12 +187,12 @@ fn what_the_configuration_lists_is_kept_fresh_and_what_cannot_be_is_a_problem() 
     node.stop();
 }
 
-/// docs/clients.md: the programs that can run here, with the files of the page.
+/// docs/start/clients.md: the programs that can run here, with the files of the page.
 #[test]
 fn what_the_page_about_clients_says_connects() {
     let _timed = Timed::start();
     let Some((node, clients)) = node() else { return };
-    let page = "docs/clients.md";
+    let page = "docs/start/clients.md";
     let list = blocks_of_section(page, "On a server", "yaml").concat();
     // These users come with their programs.
     let owner = format!("owner: {USER}");
@@ -238,7 +238,7 @@ fn what_the_page_about_clients_says_connects() {
     node.stop();
 }
 
-/// Follows docs/users.md on etcd and on SQLite, with a program whose certificate names its user.
+/// Follows docs/operate/access.md on etcd and on SQLite, with a program whose certificate names its user.
 #[test]
 fn a_certificate_that_names_a_user_has_the_rights_of_its_role() {
     let _timed = Timed::start();
@@ -253,7 +253,7 @@ fn follow_the_guide_for_users(mut node: Node) {
     fs::create_dir(&bin).unwrap();
     std::os::unix::fs::symlink(&node.executable, bin.join("quorate")).unwrap();
     for section in ["Enable authentication", "Reset a lost root password"] {
-        let script = blocks_of_section("docs/users.md", section, "sh").concat();
+        let script = blocks_of_section("docs/operate/access.md", section, "sh").concat();
         let mut command = Command::new("sh");
         command.args(["-ec", &script]).env("PATH", format!("{}:/usr/bin:/bin", bin.display()));
         command.env("QUORATE_DATA_DIR", &node.data_dir).env("QUORATE_CONFIG", node.config_path());

@@ -1,4 +1,4 @@
-//! Restores under a real kube-apiserver and controller manager, as docs/kubernetes.md describes them.
+//! Restores under a real kube-apiserver and controller manager, as docs/recover/kubernetes.md describes them.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

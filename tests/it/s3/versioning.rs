@@ -1,4 +1,4 @@
-//! Versioned buckets and Object Lock. The tests run the commands in docs/s3.md against moto.
+//! Versioned buckets and Object Lock. The tests run the commands in docs/backup/s3.md against moto.
 
 use std::fs;
 use std::path::Path;
@@ -14,9 +14,9 @@ use crate::encryption::TOKEN_MODE;
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Node, Ran, TOKEN, Timed, delete_dir, eventually, skip};
 
-const PAGE: &str = include_str!("../../../docs/s3.md");
+const PAGE: &str = include_str!("../../../docs/backup/s3.md");
 
-/// Returns the code blocks in the section of docs/s3.md that has this heading.
+/// Returns the code blocks in the section of docs/backup/s3.md that has this heading.
 fn code_blocks(heading: &str) -> Vec<&'static str> {
     let section = PAGE.split_once(heading).unwrap().1.split("\n#").next().unwrap();
     section.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap().1).collect()

@@ -15,7 +15,7 @@ use quorate_boltdb::page::{LeafPair, MetaPage};
 
 use crate::kit::{Ran, Timed, executable};
 
-/// What `docs/snapshot-internals.md` says that a snapshot takes at most, whatever it holds.
+/// What `docs/internals/backup-formats.md` says that a snapshot takes at most, whatever it holds.
 const BOUND_KIB: usize = 320 << 10;
 /// Milliseconds are right; a busy machine may need longer, and 16 TiB take for ever.
 const PROMPT: Duration = Duration::from_secs(10);

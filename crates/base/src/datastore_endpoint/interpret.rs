@@ -1,7 +1,7 @@
 //! Converts the parameters of a connection string into connection settings.
 //!
 //! Each parameter of libpq and of Go's drivers is either honoured, ignored because that is harmless, or rejected by
-//! name. Any other parameter becomes a setting of the database session, as in kine. `docs/datastore-endpoint.md` lists
+//! name. Any other parameter becomes a setting of the database session, as in kine. `docs/sql/connections.md` lists
 //! them all.
 
 use std::net::IpAddr;
@@ -375,7 +375,7 @@ mod tests {
         let go = "allowAllFiles allowCleartextPasswords allowFallbackToPlaintext allowNativePasswords allowOldPasswords checkConnLiveness \
             clientFoundRows charset collation columnsWithAlias compress interpolateParams loc multiStatements parseTime readTimeout \
             rejectReadOnly serverPubKey strict timeout timeTruncate tinyInt1IsBool tls writeTimeout maxAllowedPacket connectionAttributes";
-        let page = include_str!("../../../../docs/datastore-endpoint.md");
+        let page = include_str!("../../../../docs/sql/connections.md");
         for (kind, names) in [(DatabaseKind::Postgres, libpq), (DatabaseKind::Mysql, go)] {
             for name in names.split_whitespace() {
                 assert!(page.contains(&format!("`{name}`")), "{name} is not documented");

@@ -1,4 +1,4 @@
-//! The table of stable error codes, from which `docs/errors.md` and `quorate explain` are generated.
+//! The table of stable error codes, from which `docs/reference/errors.md` and `quorate explain` are generated.
 //!
 //! Each row lists the variant, the printed name, the exit code, the cause and the remedy. The table covers every
 //! failure that a user can encounter, and also the problems that a running server reports in `quorate status`.
@@ -20,7 +20,7 @@ macro_rules! codes {
         }
 
         impl ErrorCode {
-            /// Every code, in the order in which `docs/errors.md` lists them.
+            /// Every code, in the order in which `docs/reference/errors.md` lists them.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
             /// Returns the code as it is printed, in lower-case words that are joined by hyphens.
@@ -230,13 +230,13 @@ codes! {
         "This server was a member of a cluster, but its etcd data is missing. The server refuses to start, because it \
         would create an empty cluster.",
         "Check that the data disk is mounted. If the data is lost and other servers are still running, point `server` \
-        at one of them and remove `cluster-init`, so that this server rejoins. Otherwise, restore a snapshot, or \
+        at one of them and remove `cluster-init`, so that this server rejoins. Otherwise, run `quorate restore`, or \
         create an empty cluster with `--new-cluster`.";
     SnapshotsExist "snapshots-exist" Refused
         "This server has no etcd data, but there are backups with its token or its node name. The server refuses to \
         start, because it would create an empty cluster.",
         "Check that the data disk is mounted. If the data is lost and other servers are still running, point `server` \
-        at one of them and remove `cluster-init`, so that this server rejoins. Otherwise, restore a snapshot, or \
+        at one of them and remove `cluster-init`, so that this server rejoins. Otherwise, run `quorate restore`, or \
         create an empty cluster with `--new-cluster`.";
     DataIncomplete "data-incomplete" Refused
         "etcd's data directory contains a database, but no write-ahead log that etcd can start from.",
@@ -336,13 +336,13 @@ codes! {
         status` on each server to see which journal entry it has reached, and run `quorate server --cluster-reset` on \
         the server with the highest entry number. If another server is still running, or you loaded a dump on \
         purpose, keep the database's data by running `quorate server --rejoin` on each stopped server. Then start the \
-        servers. For details, see docs/datastore-recovery.md.";
+        servers. For details, see docs/sql/recovery.md.";
     SqliteWalMismatch "sqlite-wal-mismatch" Refused
         "The SQLite write-ahead log, `state.db-wal`, is missing or damaged, or does not belong to `state.db`. The \
         server refuses to start, because it would lose acknowledged writes and reuse their revisions.",
         "If you still have the correct `state.db-wal`, put it back. Otherwise, restore a snapshot with \
         `quorate restore @latest`, or accept the remaining older data with `quorate server \
-        --cluster-reset`. Both commands bump the revision. For details, see docs/datastore-sqlite.md.";
+        --cluster-reset`. Both commands bump the revision. For details, see docs/sql/recovery.md.";
     DatastoreUnfit "datastore-unfit" Refused
         "This type of datastore does not support the operation, or this particular database is unsuitable. For \
         example, SQLite supports only one server, and quorate cannot share a database with kine.",
@@ -351,7 +351,7 @@ codes! {
     ImportSourceInvalid "import-source-invalid" Usage
         "The source of `quorate datastore migrate --from` is not a kine database, or contains a row that etcd cannot \
         store.",
-        "Give the path of k3s's `state.db`, or the value of its `datastore-endpoint`. See docs/import-kine.md.";
+        "Give the path of k3s's `state.db`, or the value of its `datastore-endpoint`. See docs/migrate/kine.md.";
     ImportSourceNotFound "import-source-not-found" NotFound
         "The file in `--from` or `--from-file` does not exist.",
         "Check the path. By default, k3s stores its data in `/var/lib/rancher/k3s/server/db/state.db`.";
@@ -469,7 +469,7 @@ codes! {
         "Decide which data to keep. To compare the data, use `quorate etcd-snapshot diff`, which accepts both \
         snapshots and the old data that `quorate status` lists. To replace a server's data with the other servers' \
         data, run `quorate server --rejoin` on it. If a server was reset by mistake, run `quorate server \
-        --undo-reset` on it. Both commands keep the data that they replace. For details, see docs/undo.md.";
+        --undo-reset` on it. Both commands keep the data that they replace. For details, see docs/recover/restore.md.";
     MemberRemoved "member-removed" Refused
         "This server has left its cluster or was removed from it. Its data is kept, but etcd can no longer run on that \
         data.",
@@ -542,8 +542,8 @@ codes! {
     WrongToken "wrong-token" Refused
         "The token does not match the token of the cluster or snapshot.",
         "Use the token in `server/token` on a server in the cluster. On a server that is already a member, you can \
-        also remove `token` and `token-file` from the configuration. For a snapshot, use the token that was valid \
-        when the snapshot was taken.";
+        also remove `token` and `token-file` from the configuration. For a backup, use the cluster's newest token. \
+        If that fails, use the token that was valid when the backup was taken.";
     TokenRequired "token-required" Usage
         "A server needs the token to join a cluster, or to bootstrap a cluster with other servers.",
         "Run `quorate token show` on a server in the cluster, and pass the token to this server with `token-file` or \
@@ -736,7 +736,7 @@ codes! {
         "Check that `etcd-archive` is on. On a new machine, configure the bucket and the token.";
     ArchiveGap "archive-gap" NotFound
         "The moment cannot be restored exactly, because it is outside the archive, in a gap, or after a damaged segment. \
-         In `quorate status`, it means that no snapshot reaches the newest changes.",
+         In `quorate status`, it means that there is no snapshot to replay the newest changes onto.",
         "Use one of the nearest moments in the message. If `quorate status` reports this problem, take a snapshot.";
     ArchiveBehind "archive-behind" Failed
         "Recent changes have not been written to the archive on disk or in S3, so they cannot be restored.",
@@ -1097,7 +1097,7 @@ codes! {
         server is only cut off from the network, the other servers may still be serving clients.",
         "Start the servers that are down. If this server is cut off, fix the network. The server then recovers \
         automatically. Run `quorate restore` on this server only if half or more of the servers are \
-        permanently gone. For details, see docs/disaster-recovery.md.";
+        permanently gone. For details, see docs/recover/symptoms.md.";
     NoFailureTolerated "no-failure-tolerated" Failed
         "The cluster is serving clients, but will lose quorum if one more voting member fails.",
         "Start the servers that are down, and remove any that are permanently gone with `quorate member remove`. If \

@@ -2,7 +2,7 @@
 //!
 //! Each module defines its own error types. The message states what failed and on what, and the chain of sources
 //! explains why. The `diagnostic!` macro implements [`Diagnostic`] for such a type, which adds the next command to run
-//! and a stable [`ErrorCode`]. The code also determines the exit code, and is documented in `docs/errors.md`.
+//! and a stable [`ErrorCode`]. The code also determines the exit code, and is documented in `docs/reference/errors.md`.
 //!
 //! Start with [`Diagnostic`]. [`AppError`] boxes any such error on its way to `main`, and [`ErrorReport`] is the form
 //! that is sent between processes. Always return an error instead of logging and discarding it.

@@ -104,8 +104,9 @@ pub const CLUSTER_RESET_RESTORE_PATH: OptionSpec = spec(
     "cluster-reset-restore-path",
     OptionKind::Snapshot,
     "",
-    "Snapshot to restore with cluster-reset. Accepts a name from etcd-snapshot ls, a base name (for the newest good \
-     snapshot with that name), latest, a path (any value that contains a /), or s3://BUCKET/KEY.",
+    "Backup to restore with cluster-reset. Accepts a name from etcd-snapshot ls, a base name (for the newest good \
+     snapshot with that name), latest (the newest snapshot), a moment such as @latest (the newest state) or @-15m, a \
+     path (any value that contains a /), or s3://BUCKET/KEY.",
 );
 
 pub const CLUSTER_RESET_BUMP_REVISION: OptionSpec = spec(
@@ -323,8 +324,8 @@ pub const SERVER: OptionSpec = list(
         OptionKind::ServerUrl,
         "",
         "URL of a server in the cluster to join (https://HOST:9345), or a list of URLs. To bootstrap a new cluster, \
-         list the URLs of all its servers, including this server, and use the same list on every server. Ignored once \
-         this server has data.",
+         list the URLs of all its servers, including this server, and use the same list on every server. Once this \
+         server has data, the URLs are only used to check that the data is current and that no clone is running.",
     ),
 );
 
@@ -619,7 +620,8 @@ pub const ETCD_ARCHIVE_RETENTION: OptionSpec = live(spec(
     "etcd-archive-retention",
     OptionKind::Duration,
     "7d",
-    "How long changes are kept, at least 1h. Changes from before the oldest snapshot are never kept.",
+    "Longest time to keep changes, at least 1h. Changes from before the oldest snapshot are never kept, so the default \
+     snapshot schedule and retention limit the archive to about two days.",
 ));
 
 pub const ETCD_ARCHIVE_MAX_SIZE: OptionSpec = live(spec(

@@ -61,6 +61,9 @@ pub(super) enum SharedRefusal {
     OthersRun(String),
 }
 
+/// `quorate restore` has no `--force`, so the advice names the commands that do.
+const FORCE_FLAG: &str = "To override this check, add --force, which `datastore migrate` and `server --cluster-reset` accept";
+
 diagnostic! { SharedRefusal {
     Self::NothingToReset(invocation) => ClusterHasQuorum(
         "start this server: {}. To restore a snapshot on all servers instead: {}", service("start"), invocation.restore("NAME")
@@ -77,14 +80,14 @@ diagnostic! { SharedRefusal {
     ),
     Self::OtherCluster(_) => WrongToken(
         "check the host and the database name in datastore-endpoint. If they are correct, set token-file to that \
-         cluster's token, or add --force"
+         cluster's token. {FORCE_FLAG}"
     ),
     Self::NotStartedYet(_) => DatastoreUnfit(
-        "start the server that ran the restore or import ({}), then run this command again. Add --force only if that \
-         server is permanently lost", service("start")
+        "start the server that ran the restore or import ({}), then run this command again. Go ahead without it only if it \
+         is permanently lost. {FORCE_FLAG}", service("start")
     ),
     Self::AlreadyRecovered => NewerDataElsewhere(
-        "start this server, which then loads the database's data: {}. To replace that data anyway, add --force",
+        "start this server, which then loads the database's data: {}. {FORCE_FLAG}",
         service("start")
     ),
     Self::Damaged(..) => DatabaseDamaged(

@@ -3,7 +3,7 @@
 //!
 //! Messages can be reworded at any time, but an event name never changes. Failures have a `code` field instead
 //! ([`ErrorCode`](quorate_base::error::ErrorCode)). The names are written out wherever the lines are logged, and tests
-//! check that this table matches both the source code and docs/log.md.
+//! check that this table matches both the source code and docs/reference/log.md.
 
 /// The name and description of each event.
 pub const EVENTS: &[(&str, &str)] = &[
@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     fn the_page_has_the_table() {
-        let page = include_str!("../../../../docs/log.md");
+        let page = include_str!("../../../../docs/reference/log.md");
         let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
         let expected: Vec<String> = EVENTS.iter().map(|(name, means)| format!("| `{name}` | {means} |")).collect();
         assert_eq!(rows, expected);

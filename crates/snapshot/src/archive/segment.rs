@@ -1,4 +1,4 @@
-//! Encodes and decodes a segment, which holds the changes of consecutive revisions. `docs/snapshot-formats.md`
+//! Encodes and decodes a segment, which holds the changes of consecutive revisions. `docs/internals/backup-formats.md`
 //! describes the format.
 //!
 //! The changes are stored as the records that etcd writes to its bucket `key`, so a replay only has to copy them. The

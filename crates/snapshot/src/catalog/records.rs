@@ -1,5 +1,5 @@
 //! Reads and writes timeline records, which are the files in `.timelines` in the snapshot directory and in the bucket.
-//! `docs/snapshot-formats.md` describes the format.
+//! `docs/internals/backup-formats.md` describes the format.
 //!
 //! A record's ID is derived from its contents, so it is the same in every store and cannot be chosen by renaming a
 //! file.

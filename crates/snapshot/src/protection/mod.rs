@@ -1,4 +1,4 @@
-//! Encrypts and signs backups, and checks their signatures. `docs/snapshot-formats.md` describes the formats.
+//! Encrypts and signs backups, and checks their signatures. `docs/internals/backup-formats.md` describes the formats.
 //!
 //! - [`keyring`] holds the keys of this process. Every save and every read consults it, so no caller can forget to
 //!   encrypt.

@@ -182,7 +182,7 @@ impl Maintenance for ApiServer {
         self.require_root(&request).await?;
         if request.get_ref().action == DowngradeAction::Enable as i32 {
             return Err(Status::unimplemented(
-                "quorate: a SQL datastore cannot be downgraded, because its version is \
+                "quorate: an SQL datastore cannot be downgraded, because its version is \
                  determined by the installed quorate",
             ));
         }

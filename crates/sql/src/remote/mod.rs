@@ -9,7 +9,7 @@
 //! An entry is identified by its sequence number and a random *mark*, because a failover can reuse sequence numbers.
 //!
 //! Start with `tables`, which lists the operations on the database, and then read `journal` and `local_copy`.
-//! `docs/datastore-protocol.md` describes the whole protocol.
+//! `docs/internals/sql-protocol.md` describes the whole protocol.
 
 mod abandoned;
 mod client;

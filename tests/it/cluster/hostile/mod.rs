@@ -165,9 +165,9 @@ fn ten_thousand_connections_cost_little_and_stop_nothing() {
     cluster.stop();
 }
 
-/// The routes of docs/control-api.md: method, path and right.
+/// The routes of docs/reference/api.md: method, path and right.
 fn routes() -> Vec<(String, String, String)> {
-    let document = include_str!("../../../../docs/control-api.md");
+    let document = include_str!("../../../../docs/reference/api.md");
     let rows = document.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| `")?.split(" | ");
         let (method, path) = cells.next()?.trim_end_matches('`').split_once(' ')?;

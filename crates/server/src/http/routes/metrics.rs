@@ -1,4 +1,4 @@
-//! Serves `/metrics` in OpenMetrics format for Prometheus. The metrics are documented in `docs/metrics.md`.
+//! Serves `/metrics` in OpenMetrics format for Prometheus. The metrics are documented in `docs/reference/metrics.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
