@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist docs image test test-quick test-all lint bench soak soak-containers proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist docs image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -124,26 +124,52 @@ bench: build matrix conda container-tools ## Benchmark quorate against plain etc
 	    --bench relay --bench archive; \
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/embedded) $(SAME_BYTES) cargo bench --locked --bench pods
 
-soak: setup-test matrix embedded debian-tools conda checker ## Inject random faults, run the slow tests and all etcd versions, then repeat tests for SOAK seconds
-	seed=$$(date +%s); echo "PROPTEST_RNG_SEED=$$seed"; PROPTEST_RNG_SEED=$$seed cargo test --locked --features fault-injection --lib
-	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_FAULT_SECONDS=180 cargo test --locked --features fault-injection --test it -- --nocapture nothing_acknowledged
-	cargo test --locked --features fault-injection --test it -- --ignored --nocapture absent_at_any_step
-	cargo test --locked --features fault-injection --test it -- --ignored archive:: kit::database:: datastore::branches:: restore::kubernetes::
-	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_SIMULATIONS=40 cargo test --locked --features fault-injection --lib -- --nocapture simulation::
-	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture --test-threads=2 robustness::
-	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
-	QUORATE_TEST_SEED=$$(date +%s) cargo test --locked --features fault-injection --test it -- --ignored --nocapture datastore::soak:: datastore::auth::
+# The parts of `make soak`, which can also be run one at a time.
+SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clients sql databases versions containers repeat)
+.PHONY: $(SOAK_PARTS)
+SOAK_TOOLS := setup-test matrix embedded debian-tools conda
+# Runs tests with a new seed, which make prints as part of the command.
+SEED := $(shell date +%s)
+SEEDED_TEST = QUORATE_TEST_SEED=$(SEED) cargo test --locked --features fault-injection
+
+soak: ## Run all of the soak-* targets, which takes hours
+	$(MAKE) --no-print-directory --keep-going -j1 $(SOAK_PARTS)
+
+soak-models: setup-test ## Run the property tests and the simulation of a shared database with new seeds
+	PROPTEST_RNG_SEED=$(SEED) cargo test --locked --features fault-injection --lib
+	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib -- --nocapture simulation::
+
+soak-faults: $(SOAK_TOOLS) ## Inject random faults into a cluster, and lose a server at every step of a restore
+	QUORATE_TEST_FAULT_SECONDS=180 $(SEEDED_TEST) --test it -- --nocapture nothing_acknowledged
+	$(SEEDED_TEST) --test it -- --ignored --nocapture absent_at_any_step
+
+soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of diverged databases and of Kubernetes restores
+	$(SEEDED_TEST) --test it -- --ignored archive:: kit::database:: datastore::branches:: restore::kubernetes::
+
+soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
+	$(SEEDED_TEST) --test it -- --ignored --nocapture --test-threads=2 robustness::
+
+soak-upgrades: $(SOAK_TOOLS) ## Upgrade from quorate 0.3.0, and between versions of etcd
 	packaging/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
-	cargo test --locked --features fault-injection --test it -- --ignored --nocapture released::upgrade:: etcd_versions::
+	$(SEEDED_TEST) --test it -- --ignored --nocapture released::upgrade:: etcd_versions::
+
+soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
 	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
-	cargo test --locked --features fault-injection --test it -- --ignored datastore::kine::
 	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
-	cargo test --locked --features fault-injection --test it -- --ignored --nocapture coredns
-	QUORATE_TEST_SEED=$$(date +%s) QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 cargo test --locked --features fault-injection \
-	    --test it -- --nocapture datastore::
-	cargo test --locked --features fault-injection --test it -- $(SOAK_ONLY)
-	QUORATE_TEST_ALL_MINORS=1 cargo test --locked --features fault-injection --test it -- ::v3_
-	$(MAKE) --no-print-directory soak-containers
+	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::kine:: coredns
+
+soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
+	QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it -- --nocapture datastore::
+
+soak-databases: $(SOAK_TOOLS) ## Run the slow tests of shared databases, and the tests for further databases
+	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
+	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::soak:: datastore::auth::
+	$(SEEDED_TEST) --test it -- $(SOAK_ONLY)
+
+soak-versions: $(SOAK_TOOLS) ## Run the tests that depend on etcd's version on every supported version
+	QUORATE_TEST_ALL_MINORS=1 $(SEEDED_TEST) --test it -- ::v3_
+
+soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restores for SOAK seconds
 	end=$$(( $$(date +%s) + $(SOAK) )); runs=0; \
 	while [ $$(date +%s) -lt $$end ]; do \
 	    cargo test --locked --features fault-injection --test it -q -- launch:: snapshot:: restore::; \
