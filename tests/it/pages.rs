@@ -208,7 +208,11 @@ fn index_lists_every_page() {
     let index = fs::read_to_string(docs.join("README.md")).unwrap();
     for page in pages(&docs).iter().filter(|page| page.parent() != Some(&docs)) {
         let path = page.strip_prefix(&docs).unwrap();
-        assert!(path.starts_with("internals") || index.contains(&format!("]({})", path.display())), "{}", path.display());
+        assert!(
+            path.starts_with("internals") || index.contains(&format!("]({})", path.display())),
+            "{}",
+            path.display()
+        );
     }
 }
 

@@ -1,8 +1,8 @@
 //! Builds etcd's command-line flags from the configuration, the member's start options and the etcd version.
 //!
 //! quorate uses flags instead of a configuration file because every etcd version rejects unknown flags, but ignores
-//! unknown keys in a file. None of the flags contains a secret. `docs/reference/etcd-settings.md` lists the differences between
-//! versions, and a test keeps that table in sync with this module.
+//! unknown keys in a file. None of the flags contains a secret. `docs/reference/etcd-settings.md` lists the differences
+//! between versions, and a test keeps that table in sync with this module.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

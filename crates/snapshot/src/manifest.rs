@@ -1,7 +1,7 @@
 //! Reads and writes the manifest of a local snapshot, which is `.metadata/<file name>.json` in the snapshot directory.
 //!
-//! `docs/internals/backup-formats.md` documents the fields. Fields may be added but are never renamed. Rewriting a manifest
-//! preserves any fields that a newer version of quorate has added.
+//! `docs/internals/backup-formats.md` documents the fields. Fields may be added but are never renamed. Rewriting a
+//! manifest preserves any fields that a newer version of quorate has added.
 
 use std::collections::BTreeMap;
 use std::fmt;

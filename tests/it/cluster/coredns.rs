@@ -1,5 +1,5 @@
-//! `CoreDNS` answers from a cluster of quorate, with the configuration of docs/start/clients.md: also while a server is lost,
-//! and after a restore.
+//! `CoreDNS` answers from a cluster of quorate, with the configuration of docs/start/clients.md: also while a server is
+//! lost, and after a restore.
 
 use std::fs;
 use std::net::UdpSocket;

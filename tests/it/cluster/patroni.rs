@@ -85,9 +85,9 @@ fn binaries() -> Option<PathBuf> {
     versions.map(|version| version.path().join("bin")).find(|dir| dir.join("postgres").exists())
 }
 
-/// The section `etcd3` is that of docs/start/clients.md. The times are those that docs/recover/restore.md has for a slow restore, as
-/// one on a busy machine is: a primary demotes itself after `retry_timeout` without etcd (`_handle_dcs_error` in
-/// patroni/ha.py).
+/// The section `etcd3` is that of docs/start/clients.md. The times are those that docs/recover/restore.md has for a
+/// slow restore, as one on a busy machine is: a primary demotes itself after `retry_timeout` without etcd
+/// (`_handle_dcs_error` in patroni/ha.py).
 fn start(name: &str, etcd: &str, dir: &Path, patroni: &Path, bin: &Path) -> Member {
     let ports = Ports::claim();
     let (postgres, rest, data) = (ports.client(), ports.peer(), dir.join(name));

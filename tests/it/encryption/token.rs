@@ -17,7 +17,8 @@ fn server_ca(node: &Node) -> Vec<u8> {
     fs::read(node.server_dir().join("tls/etcd/server-ca.crt")).unwrap()
 }
 
-/// Runs the commands of the emergency procedure in docs/backup/encryption.md, and types the password when `age` asks for it.
+/// Runs the commands of the emergency procedure in docs/backup/encryption.md, and types the password when `age` asks
+/// for it.
 #[test]
 fn the_emergency_procedure_needs_only_age_zstd_and_the_newest_token() {
     let _timed = Timed::start();

@@ -1,5 +1,5 @@
-//! docs/recover/symptoms.md and docs/operate/maintenance.md on three booted Debians with one network: what is typed there is
-//! typed here, `systemctl` and `apt-get` included.
+//! docs/recover/symptoms.md and docs/operate/maintenance.md on three booted Debians with one network: what is typed
+//! there is typed here, `systemctl` and `apt-get` included.
 
 use std::thread;
 

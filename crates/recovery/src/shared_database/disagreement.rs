@@ -62,7 +62,8 @@ pub(super) enum SharedRefusal {
 }
 
 /// `quorate restore` has no `--force`, so the advice names the commands that do.
-const FORCE_FLAG: &str = "To override this check, add --force, which `datastore migrate` and `server --cluster-reset` accept";
+const FORCE_FLAG: &str =
+    "To override this check, add --force, which `datastore migrate` and `server --cluster-reset` accept";
 
 diagnostic! { SharedRefusal {
     Self::NothingToReset(invocation) => ClusterHasQuorum(

@@ -331,7 +331,8 @@ mod tests {
             let right = rest.split_once(" |")?.0;
             (route.starts_with("GET ") || route.starts_with("POST ")).then(|| format!("{route} {right}").to_lowercase())
         };
-        let described: BTreeSet<_> = include_str!("../../../../docs/reference/api.md").lines().filter_map(row).collect();
+        let described: BTreeSet<_> =
+            include_str!("../../../../docs/reference/api.md").lines().filter_map(row).collect();
         assert_eq!(described, served);
     }
 }
