@@ -398,8 +398,8 @@ codes! {
     // An external etcd.
     EtcdExternal "etcd-external" Refused
         "This server backs up an etcd that it does not run, so it does not change, reset or replace that etcd.",
-        "Use `quorate etcdctl` or the tool that manages that etcd. To restore it, run `quorate etcd-snapshot restore \
-         NAME --members-out DIR`.";
+        "Use `quorate etcdctl` or the tool that manages that etcd. To restore it, run `quorate restore \
+         --members-out DIR`.";
     EtcdTls "etcd-tls" Failed
         "The external etcd's certificate is not trusted, or that etcd rejected the client certificate.",
         "Check the CA, the client certificate and the host name in the endpoint, as the message describes.";
@@ -411,8 +411,8 @@ codes! {
         "List the members of only one cluster, and back up each cluster to its own directory or folder.";
     EtcdWentBack "etcd-went-back" Failed
         "The external etcd has older data than before, because it was wiped or restored. Earlier snapshots are kept.",
-        "If data was lost, restore the snapshot in the message. Otherwise, release its hold, and delete the earlier \
-         snapshots when you no longer need them.";
+        "If data was lost, restore the snapshot in the message. Otherwise, release and delete each held \
+         snapshot when you no longer need it.";
     SnapshotTooOld "snapshot-too-old" Failed
         "The snapshot is older than `--max-age`, or was taken without a quorum, so there is no recent backup.",
         "Check why the backup job did not run or failed.";
