@@ -176,7 +176,8 @@ soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restor
 	    runs=$$((runs + 1)); echo "soak: $$runs runs without a failure"; \
 	done
 
-soak-containers: setup-test embedded container-tools ## Run the slow tests of the Helm chart and the Compose files in real containers
+soak-containers: setup-test embedded container-tools pypi ## Run the slow tests of the Helm chart and the Compose files in real containers
+	packaging/container/test-host.sh tools target/tools/podman || [ $$? = 3 ]
 	cargo test --locked --features fault-injection --test containers -- --ignored --nocapture --test-threads=1
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
