@@ -29,7 +29,8 @@ sed -i 's|](\.\./|](project/|g' "$src/index.md"
 cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$src/project/"
 cp tests/README.md "$src/project/tests/"
 cp -rL packaging/helm packaging/kubernetes "$src/project/packaging/"
-find "$src/project" -name '*.md' -exec sed -i 's|docs/README\.md)|docs/index.md)|g; s|](\(\(\.\./\)*\)docs/|](\1../|g' {} +
+find "$src/project" -name '*.md' -exec \
+    sed -i 's|\(docs/\)README\.md)|\1index.md)|g; s|](\(\(\.\./\)*\)docs/|](\1../|g' {} +
 
 chapter() { printf -- '- [%s](%s)\n' "$(sed -n '1s/^# //p' "$src/$1")" "$1"; }
 {
