@@ -1,6 +1,7 @@
 //! The container image: nothing but quorate in it, and it serves.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -52,8 +53,14 @@ fn the_image_serves_and_has_no_shell() {
     ];
     let options: Vec<&str> =
         ["/usr/bin/quorate", "server"].into_iter().chain(options.iter().map(String::as_str)).collect();
-    let mut server =
-        command("buildah", &inside(&container, &options)).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    // A container engine gives a new volume the mode from the image, but buildah's own volumes lose the sticky bit.
+    let data = dir.path().join("volume");
+    fs::create_dir(&data).unwrap();
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o1777)).unwrap();
+    let volume = format!("--volume={}:/var/lib/quorate", data.display());
+    let mut args = inside(&container, &options);
+    args.insert(1, &volume);
+    let mut server = command("buildah", &args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     eventually("the server in the container", || {
         assert!(server.try_wait().unwrap().is_none(), "it has ended");
         let address = ([127, 0, 0, 1], ports.metrics()).into();
