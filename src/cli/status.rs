@@ -678,6 +678,7 @@ mod tests {
             o.root_setup_failure = Some(ErrorReport { code: ErrorCode::RootNotSetUp, ..report.clone() });
             o.host_not_switched = Some(report);
         },
+        |o| o.lost_address = "10.0.0.1".parse().ok(),
         |o| o.kept = vec![("/d/server/db/etcd-old-1".into(), 3)],
         |o| o.differing_copies = vec!["node2".into()],
         |o| o.clone_url = Some("https://10.0.0.2:2379".into()),

@@ -118,16 +118,18 @@ pub struct RemoveMemberResponse {
 
 /// The request for `POST /v1/members/keep`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct KeepMembersRequest {
     /// The node names of the servers that belong to the cluster. They do not have to be members yet.
     pub nodes: Vec<String>,
     /// The IDs of the members that the operator has agreed to remove. If this is set, the request fails instead of
     /// removing any other member.
+    #[serde(default)]
     pub confirmed: Option<Vec<String>>,
     /// Whether to skip the snapshot that is normally saved before the first removal.
+    #[serde(default)]
     pub no_snapshot: bool,
     /// Whether to only report what would change.
+    #[serde(default)]
     pub dry_run: bool,
 }
 

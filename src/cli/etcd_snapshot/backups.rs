@@ -120,7 +120,8 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     }
     let catalog = block_on(async {
         context.flush_archive().await;
-        context.locator(args.which).catalog().await
+        let mut catalog = context.locator(args.which).catalog().await?;
+        catalog.list_bucket_tails().await.map(|()| catalog)
     })??;
     match &args.verb {
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,

@@ -99,6 +99,24 @@ fn founders_that_lost_their_disks_refuse_to_start_empty() {
     cluster.stop();
 }
 
+/// Regression test: a server whose newest snapshot was not uploaded, such as a server that had just joined, reported
+/// that the bucket lacked the changes before that snapshot.
+#[test]
+fn local_snapshot_does_not_hide_the_changes_in_the_bucket() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let mut node = machine(&store, "n1");
+    start_archiving(&mut node);
+    for value in ["1", "2", "3"] {
+        put(&node, "key", value);
+        wait_uploaded(&node);
+    }
+    node.quorate(&["backup", "--s3=false"]).succeeds();
+    let history = &histories(&node)[0];
+    assert_eq!(history["newest_in_bucket"]["revision"], history["newest"]["revision"], "{history}");
+    node.stop();
+}
+
 /// Regression test: members that had all lost their data were only advised to reset the cluster, which needs data.
 #[test]
 fn members_that_all_lost_their_data_are_told_how_to_restore() {

@@ -97,7 +97,8 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
         (listed["size"]["reachable"] == 2 && listed["size"]["failures_tolerated"] == 0).then_some(())
     });
     // This loses nothing that the majority has acknowledged.
-    let commands = commands("Two clusters are running after a reset");
+    let mut commands = commands("Two clusters are running after a reset");
+    commands.retain(|(server, _)| *server == 0);
     run(&mut cluster, &commands[..1]);
     let planned = said(&cluster[0].run_server_with(&["--undo-reset", "--dry-run"]));
     assert!(planned.contains("etcd-old-"), "{planned}");

@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir};
+use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
 
 const PAGE: &str = concat!(
     include_str!("../../../docs/recover/lost-servers.md"),
@@ -55,6 +55,10 @@ pub fn run(cluster: &mut Cluster, commands: &[(usize, &str)]) {
             ["quorate", "server", args @ ..] => drop(node.run_server_with(args).succeeds()),
             ["quorate", args @ ..] if args[0] == "restore" => {
                 crate::recovery::restore(node, &args[1..]).succeeds();
+            }
+            // The other servers need a moment to notice that this server is back.
+            ["quorate", "status"] => {
+                eventually("a healthy server", || (node.quorate(&["status"]).code == Some(0)).then_some(()))
             }
             ["quorate", args @ ..] => {
                 if node.is_started() {

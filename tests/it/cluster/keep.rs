@@ -25,6 +25,7 @@ fn removed_servers_stay_out_until_they_are_named_again() {
 
     cluster[0].quorate(&["member", "keep", "other", "--yes"]).fails(ErrorCode::MemberNotFound, &["node2"]);
     cluster[0].quorate(&["member", "keep", "node1.example.com", "node2", "--yes"]).exits(2, &["domain"]);
+    cluster[0].quorate(&["member", "keep", "node2"]).fails(ErrorCode::Usage, &["--yes"]);
     assert_eq!(removed(&keep(&cluster[0], &["node2", "--dry-run"])), ["node3", "node1"]);
     assert!(cluster[0].sees_voters(3));
 
@@ -33,7 +34,8 @@ fn removed_servers_stay_out_until_they_are_named_again() {
     assert_eq!(removed(&shrunk), ["node3", "node1"]);
     assert!(shrunk["snapshot"].is_string());
     for index in [0, 2] {
-        cluster[index].wait_event("refusal-waiting", &["member-removed"]);
+        cluster[index]
+            .wait_event("refusal-waiting", &["member-removed", "--cluster-reset-restore-path=@latest --force"]);
     }
     let repeated = keep(&cluster[1], &["node2"]);
     assert!(removed(&repeated).is_empty() && repeated["snapshot"].is_null() && cluster[1].sees_voters(1));

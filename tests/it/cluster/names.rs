@@ -186,3 +186,29 @@ fn server_moves_while_the_leader_has_an_address_that_it_does_not_know() {
     wait_for_host(&cluster[2], "127.0.0.13");
     cluster.stop();
 }
+
+#[test]
+fn rolling_restart_fails_if_a_server_cannot_switch() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
+    cluster.start_ready();
+    wait_until_healthy(&cluster);
+    std::fs::write(cluster[1].config_path(), "advertise-host: missing.test\n").unwrap();
+    cluster[0].quorate(&["rolling-restart"]).fails(ErrorCode::HostNotSwitched, &["missing.test"]);
+    cluster.all_mut(Node::wait_ready);
+    cluster.stop();
+}
+
+#[test]
+fn status_reports_that_the_address_is_gone() {
+    let _timed = Timed::start();
+    let Some(mut cluster) = Cluster::independent_in_network(&Etcd::usual(), 1) else { return };
+    advertise(&mut cluster[0], Some("node1.test"));
+    cluster.start_ready();
+    cluster.network().set_address(0, false);
+    cluster[0].hint(ErrorCode::AddressUnavailable, "restart");
+    cluster.network().set_address(0, true);
+    cluster[0].wait_resolved(ErrorCode::AddressUnavailable);
+    cluster.stop();
+}

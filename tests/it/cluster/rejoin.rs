@@ -333,7 +333,8 @@ fn a_server_is_not_reset_while_the_others_have_a_quorum() {
     cluster[1].start_ready();
     assert!(cluster[1].retire().is_empty());
     // An operator chooses the data of the reset server.
-    let commands = commands("Keep the data of the server that you reset");
+    let mut commands = commands("Two clusters are running after a reset");
+    commands.retain(|(server, _)| *server != 0);
     let (last, first) = commands.split_last().unwrap();
     run(&mut cluster, first);
     run(&mut cluster, std::slice::from_ref(last));

@@ -16,20 +16,29 @@ fn follow(machines: &[Machine], heading: &str) {
 
 #[track_caller]
 fn run(machines: &[Machine], commands: &[(usize, &'static str)]) {
-    let starts = |(_, command): &(usize, &str)| command.starts_with("systemctl start");
+    let starts = |(_, command): &(usize, &str)| {
+        command.starts_with("systemctl start") || command.starts_with("systemctl enable")
+    };
     for group in commands.chunk_by(|first, second| starts(first) && starts(second)) {
         println!("{group:?}");
         thread::scope(|scope| {
-            let typed: Vec<_> = group
-                .iter()
-                .map(|(node, line)| scope.spawn(move || machines[*node].must(&format!("cd /dist && {line}"))))
-                .collect();
+            let typed: Vec<_> =
+                group.iter().map(|(node, line)| scope.spawn(move || type_command(&machines[*node], line))).collect();
             for typed in typed {
                 typed.join().unwrap_or_else(|panic| go_on(panic));
             }
         });
     }
     has_voters(machines);
+}
+
+fn type_command(machine: &Machine, line: &str) {
+    // The other servers need a moment to notice that a server is back.
+    if line == "quorate status" {
+        eventually("a healthy server", || (machine.run(line).code == Some(0)).then_some(()));
+    } else {
+        machine.must(&format!("cd /dist && {line}"));
+    }
 }
 
 /// Every server sees three voters, and the data.

@@ -4,11 +4,11 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::archive::bucket::{uploading, wait_uploaded};
+use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::put;
 use crate::cluster::join::wait_for_voters;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, Timed, delete_dir, eventually};
 
 fn value(node: &Node) -> String {
     node.etcdctl(&["get", "key", "--print-value-only"]).trim_end().to_owned()
@@ -60,6 +60,7 @@ fn founders_restore_the_newest_state_once() {
     assert_eq!(restores(&cluster), 1);
     assert_eq!(cluster.all(value), ["precious"; 3]);
     assert_eq!(cluster.all(ca), [authority.as_str(); 3]);
+    eventually("a new snapshot", || store.objects("prod").into_iter().find(|name| name.starts_with("after-restore")));
     cluster.stop();
 }
 
@@ -160,5 +161,27 @@ fn import_is_not_repeated_once_the_cluster_has_backups() {
     node.run_server_with(&["--cluster-init"]).fails(ErrorCode::SnapshotsExist, &["does not apply with cluster-init"]);
     node.start_ready();
     assert_eq!(value(&node), "newer");
+    node.stop();
+}
+
+/// The configured token does not change with a rotation, and only opens the backups from before it.
+#[test]
+fn token_from_before_a_rotation_does_not_restore_older_data() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let config = format!("{}etcd-snapshot-encryption: token\nrestore-if-new: true\n", uploading_config(&store));
+    let mut node = uploading(Node::new(&Etcd::usual()), &store).config(&config).arg(&format!("--token={TOKEN}"));
+    node.start_ready();
+    put(&node, "key", "before");
+    wait_uploaded(&node);
+    node.quorate(&["token", "rotate"]).succeeds();
+    put(&node, "key", "after");
+    node.quorate(&["backup"]).succeeds();
+    let newest = node.quorate(&["token", "show"]).succeeds().trim().to_owned();
+    lose_disk(&mut node);
+    node.run_server().fails(ErrorCode::WrongToken, &["restore-if-new", "newest token"]);
+    set(&mut node, "token", &newest);
+    node.start_ready();
+    assert_eq!(value(&node), "after");
     node.stop();
 }

@@ -55,6 +55,9 @@ pub enum DataDirError {
 }
 
 diagnostic! { DataDirError [Write, Held] {
+    Self::ForeignOwner { owner, wanted, .. } if host::container_runtime().is_some() => WrongOwner(
+        "run the container as user {owner}, or give the files in its volume to user {wanted}"
+    ),
     Self::ForeignOwner { path, owner, wanted } => WrongOwner(
         "if etcd previously ran as user {owner}, set etcd-user to that user. Otherwise, change the owner: chown -R \
          {wanted} {}",

@@ -1,5 +1,6 @@
 //! The facts on which a server's health assessment is based. They are plain data, which the server collects.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -170,6 +171,8 @@ pub struct ServerFacts {
     pub copied: Option<ErrorReport>,
     /// Set if a change of `advertise-host` was not applied.
     pub host_not_switched: Option<ErrorReport>,
+    /// The address that this server listens on, if it advertises a name and the host no longer has that address.
+    pub lost_address: Option<IpAddr>,
     /// Why authentication cannot be enabled with `root-password-file`.
     pub root_setup_failure: Option<ErrorReport>,
     /// True if the other servers have a quorum without this server.

@@ -25,6 +25,7 @@
 //! | `copies-differ` | `differing_copies_problem` | `services::etcd_health` |
 //! | `writes-not-in-cluster` | `retired_writes_problems` | `quorate_recovery::retired` |
 //! | `cluster-conflict` | `diverged_cluster_problem` | `services::cluster::reset_watch` |
+//! | `address-unavailable` | `lost_address_problem` | `services::condition` |
 //! | `host-not-switched` | [`assess`] | `launcher::start::advertised_host` |
 //! | `root-not-set-up` | [`assess`] | `services::root_user` |
 //! | `operation-undecided` | `undecided_restore_problem` | `services::restore_all` |
@@ -93,6 +94,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let mut problems: Vec<HealthProblem> = storage::file_problems(seen);
     problems.extend(storage::disk_problems(seen));
     problems.extend(lost_certificate_problem(seen));
+    problems.extend(lost_address_problem(seen));
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
     let reported = [&seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
@@ -161,6 +163,13 @@ fn lost_certificate_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let path = seen.lost_certificate.as_ref().filter(|_| seen.is_running)?;
     let message = format!("{} is missing, so etcd rejects all new clients", path.display());
     Some(problem(HealthCondition::Unhealthy, ErrorCode::CertificateLost, message, service("restart")))
+}
+
+/// Reports that the host has a new address, on which this server does not listen until it is restarted.
+fn lost_address_problem(seen: &ServerFacts) -> Option<HealthProblem> {
+    let message = format!("this server listens on {}, but the host no longer has that address", seen.lost_address?);
+    let next = format!("correct node-ip if it is set, and restart this server: {}", service("restart"));
+    Some(problem(HealthCondition::Unhealthy, ErrorCode::AddressUnavailable, message, next))
 }
 
 /// Returns the next step for a database that has reached, or is close to, its quota.

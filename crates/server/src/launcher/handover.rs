@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::client::socket::{self, LocalSocket};
-use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
+use quorate_api::recovery::{AssessRequest, RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
 use quorate_base::job::JobControl;
@@ -157,22 +157,28 @@ pub(super) async fn restore_new_cluster(
 ) -> Result<NextStep, AppError> {
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
+    let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
+    if wants_newest {
+        let Some(checked) = stay_alive(config, signals, Box::pin(check_newest_is_known(config))).await else {
+            return Ok(NextStep::Exit);
+        };
+        checked.map_err(not_restored)?;
+    }
     let request = RecoverRequest {
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
-        allow_empty: !matches!(config.restore_if_new, Some(InitialBackup::Named(_))),
+        allow_empty: wants_newest,
         is_planned: true,
         ..RecoverRequest::default()
     };
     match run_until_stopped(config, &request, &JobControl::default(), Arc::new(|_, _, _| {}), signals).await {
         None | Some((_, NextStep::Exit)) => Ok(NextStep::Exit),
-        Some((Err(failure), _)) => {
-            let report = failure.to_report();
-            let because = std::iter::once(report.message.clone()).chain(report.because.clone()).collect();
-            let message = "cannot restore the backup that restore-if-new selects, so no cluster was created".to_owned();
-            Err(ErrorReport { message, because, ..report }.into())
-        }
+        Some((Err(failure), _)) => Err(not_restored(failure.to_report())),
         Some((Ok(report), next)) => {
+            // Like any new machine, this server backs up the restored data once it is serving.
+            if let Err(error) = durable::write_file(&config.data().snapshot_due(), b"", durable::PRIVATE_FILE_MODE) {
+                log_failure!(warn, ErrorReport::of(&error), "cannot schedule a snapshot of the restored data");
+            }
             report.notes.iter().for_each(|note| tracing::warn!("{note}"));
             let (from, keys) = (report.from.as_ref().map(|from| from.display().to_string()), report.keys);
             let (dropped_leases, has_new_cas) = (report.dropped.leases, report.has_new_cas);
@@ -180,6 +186,26 @@ pub(super) async fn restore_new_cluster(
             Ok(next)
         }
     }
+}
+
+/// Makes the same check as `quorate restore`, which fails if newer backups exist but cannot be used. That is the case
+/// if the configured token predates a rotation.
+async fn check_newest_is_known(config: &Config) -> Result<(), ErrorReport> {
+    let request = AssessRequest { needs_backups: true, ..AssessRequest::default() };
+    let assessed = offline::assess(config, &request).await.map_err(|failure| failure.to_report())?;
+    assessed.backups_failure.map_or(Ok(()), Err)
+}
+
+fn not_restored(cause: ErrorReport) -> AppError {
+    let next = (cause.code == ErrorCode::WrongToken)
+        .then(|| "set token or token-file to the cluster's newest token on every server, and restart them".to_owned());
+    ErrorReport {
+        message: "cannot restore the backup that restore-if-new selects, so no cluster was created".to_owned(),
+        because: std::iter::once(cause.message).chain(cause.because).collect(),
+        next: next.or(cause.next),
+        ..cause
+    }
+    .into()
 }
 
 /// Runs `request`, and rolls it back if a stop signal arrives. Returns its result and what to do next, or `None` after

@@ -80,6 +80,19 @@ impl Catalog {
         Ok(())
     }
 
+    /// Lists the segments after the newest base in the bucket, which [`Self::newest_in_bucket`] needs. Otherwise, the
+    /// listing may only begin at a newer base on this server.
+    pub async fn list_bucket_tails(&mut self) -> Result<(), AppError> {
+        let bases = self.facts.index.bases.iter().filter(|base| !base.is_local).cloned().collect();
+        let index = ArchiveIndex { segments: Vec::new(), bases };
+        for timeline in self.listed.keys().cloned().collect::<Vec<_>>() {
+            if let Some(tail) = BaseIntervals::of(&index, &timeline).tail() {
+                self.list_range(&timeline, &tail).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Forgets the bucket's segments of `timeline` that lie before its tail, so that a search through a year of them
     /// needs little memory. They remain part of [`Self::seen`].
     pub(crate) fn forget_older_segments(&mut self, timeline: &Timeline) {

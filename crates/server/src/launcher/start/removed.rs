@@ -51,7 +51,7 @@ fn removal_details_suffix(removal: Option<&MemberRemoval>) -> String {
     let Some(removal) = removal else { return String::new() };
     let at = escape_control(&removal.at);
     match removal.by {
-        RemovedBy::Person => format!(" by `quorate member remove` or `leave` at {at}"),
+        RemovedBy::Person => format!(" by `quorate member remove`, `keep` or `leave` at {at}"),
         RemovedBy::Automatic => format!(" automatically at {at}"),
     }
 }
@@ -77,8 +77,8 @@ impl Diagnostic for RemovedFromCluster {
         // Suggest a restore, because etcd cannot create a cluster from data whose log contains the removal of its only
         // member. `--force` is needed because the old cluster may still be serving and would object.
         let own = format!(
-            "To create a separate cluster from the newest backup instead: {} --force",
-            self.invocation.restore("@latest")
+            "To create a separate cluster from the newest backup instead: {}",
+            self.invocation.server("--cluster-reset --cluster-reset-restore-path=@latest --force")
         );
         let may_return = self.removal.as_ref().is_some_and(|removal| removal.may_return);
         Some(if may_return && self.joins {
