@@ -336,12 +336,10 @@ fn three_servers_are_seen_from_one() {
     assert!(browser.wait("#database .scale", "iB").ends_with('0'));
     has_no_barrier(&browser);
     browser.assert_readable("healthy-overview");
-    browser.picture("overview", (1280, 1000));
     browser.open(&format!("{}snapshots?sort=server", pages.address));
     let table = browser.wait("#all tbody", "node3");
     assert!(table.contains("node1") && table.contains("node2"), "{table}");
     has_no_barrier(&browser);
-    browser.picture("snapshots", (1280, 800));
     browser.script("document.querySelector('#now [name=target]').value = 'all'");
     browser.write("#now [name=name]", "everywhere");
     browser.click("#now button.first");

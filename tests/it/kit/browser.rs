@@ -169,19 +169,6 @@ impl Browser {
         self.runtime.block_on(self.client.execute(text, Vec::new())).unwrap()
     }
 
-    /// Saves a screenshot for the manual in `docs/pictures`, if `QUORATE_TEST_WRITE_PAGES` is set. Run the
-    /// `dashboard::` tests with that variable to update the screenshots.
-    pub fn picture(&self, name: &str, (width, height): (u32, u32)) {
-        if std::env::var_os("QUORATE_TEST_WRITE_PAGES").is_none() {
-            return;
-        }
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/pictures");
-        std::fs::create_dir_all(&dir).unwrap();
-        self.runtime.block_on(self.client.set_window_size(width, height)).unwrap();
-        let image = self.runtime.block_on(self.client.screenshot()).unwrap();
-        std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
-    }
-
     /// Sends a command in Chromium's developer tools protocol, which can make the page narrower than the smallest
     /// window.
     fn devtools(&self, command: &str, parameters: &Value) {
