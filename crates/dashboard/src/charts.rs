@@ -4,6 +4,7 @@
 //! The data comes from all servers and the bucket, so the charts are rendered in the background, at most every five
 //! minutes. Pages show the cached charts instead of waiting.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,7 +160,8 @@ impl ScheduleRow {
 fn scheduled_times(schedule: &Schedule, week: &Week) -> Vec<u64> {
     const MAX_SLOTS: usize = 24 * 7;
     let mut slots = Vec::new();
-    let mut at = week.begin;
+    // The search finds the first slot after a time, and the week's first second can be a slot too.
+    let mut at = week.begin.saturating_sub(1);
     while slots.len() <= MAX_SLOTS {
         let moment = i64::try_from(at).ok().and_then(|at| Local.timestamp_opt(at, 0).single());
         let next = moment.and_then(|moment| schedule.next_slot(&moment));
@@ -365,10 +367,12 @@ fn fsync_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
 
 /// Renders the round-trip times from the server `from` to each other server.
 fn round_trip_chart(week: &Week, from: Option<&MetricsHistory>) -> Markup {
-    let Some(from) = from.filter(|from| from.samples.last().is_some_and(|last| !last.round_trips.is_empty())) else {
+    let Some(from) = from else { return Markup::default() };
+    // The last sample is not enough, because it lacks a server that is down, and lacks all servers after a restart.
+    let others: BTreeSet<&String> = from.samples.iter().flat_map(|sample| sample.round_trips.keys()).collect();
+    if others.is_empty() {
         return Markup::default();
-    };
-    let others: Vec<&String> = from.samples.last().into_iter().flat_map(|last| last.round_trips.keys()).collect();
+    }
     let largest = from.samples.iter().flat_map(|sample| sample.round_trips.values()).copied().fold(1.0, f64::max);
     let scale = Scale { top: round_up(largest), limit: None, label: format_millis };
     html! {
@@ -415,6 +419,18 @@ mod tests {
         assert!((6..=7).contains(&daily.len()) && daily.windows(2).all(|two| two[1] - two[0] == DAY), "{daily:?}");
         assert!(all("@every 5m").windows(2).all(|two| two[1] - two[0] == 3600));
         assert!(all("@every 5m").len() <= 24 * 7);
+        let first = Local.timestamp_opt(i64::try_from(week.begin).unwrap(), 0).unwrap();
+        assert_eq!(all(&first.format("%M %H * * *").to_string())[0], week.begin);
+    }
+
+    #[test]
+    fn round_trips_are_shown_for_a_server_that_the_last_sample_lacks() {
+        let week = Week::until(NOW);
+        let round_trips = [("node3".to_owned(), 0.4)].into();
+        let before = HistorySample { at: NOW - 1200, round_trips, ..HistorySample::default() };
+        let samples = vec![before, HistorySample { at: NOW, ..HistorySample::default() }];
+        let history = MetricsHistory { samples, ..MetricsHistory::default() };
+        assert!(round_trip_chart(&week, Some(&history)).into_string().contains("node3"));
     }
 
     #[test]
