@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist docs image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist docs pictures image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -61,6 +61,9 @@ dist: build ## Build the archive, the Debian package and their checksums in targ
 
 docs: setup ## Build the manual as a searchable site: target/docs/index.html
 	packaging/docs.sh target/docs
+
+pictures: setup-test embedded pypi ## Retake the dashboard's screenshots in docs/pictures (needs root)
+	packaging/pictures.py target/embedded/quorate
 
 image: build ## Build a container image of the release executable with podman, buildah or docker
 	packaging/container/image.sh target/release/quorate
