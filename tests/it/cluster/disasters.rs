@@ -58,7 +58,7 @@ pub fn run(cluster: &mut Cluster, commands: &[(usize, &str)]) {
             }
             // The other servers need a moment to notice that this server is back.
             ["quorate", "status"] => {
-                eventually("a healthy server", || (node.quorate(&["status"]).code == Some(0)).then_some(()))
+                eventually("a healthy server", || (node.quorate(&["status"]).code == Some(0)).then_some(()));
             }
             ["quorate", args @ ..] => {
                 if node.is_started() {
