@@ -1,5 +1,5 @@
 # Three plain etcd members on DNS names, which benches/pods.rs compares with the chart. They have the chart's probe and
-# preStop delay. They do not use TLS, because etcd would then also check its peers through DNS, which slows recovery.
+# delays. They do not use TLS, because etcd would then also check its peers through DNS, which slows recovery.
 apiVersion: v1
 kind: Service
 metadata: {name: etcd}
@@ -23,6 +23,7 @@ spec:
   serviceName: etcd-headless
   replicas: 3
   podManagementPolicy: Parallel
+  minReadySeconds: 30
   selector:
     matchLabels: {app.kubernetes.io/component: server}
   template:

@@ -52,6 +52,7 @@ const REPLACEMENTS: [Event; 4] = [Event::OnePod, Event::RollingUpdate, Event::Tw
 
 struct Sample {
     /// The time from the command until all pods are ready, which includes the three seconds of the `preStop` hook.
+    /// A rolling update also includes `minReadySeconds` before each pod.
     ready: Duration,
     /// The longest time between two acknowledged writes.
     pause: Duration,

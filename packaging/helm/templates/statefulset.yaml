@@ -11,6 +11,9 @@ spec:
   serviceName: {{ $name }}-headless
   # No pod can become ready before a majority of the pods is running.
   podManagementPolicy: Parallel
+  # DNS can return a replaced pod's old address for 30 seconds. If a rolling update went on sooner, two new pods could
+  # not reach each other, and the cluster would have no quorum while the third pod is replaced.
+  minReadySeconds: 30
   # With `whenScaled: Delete`, scaling to zero would delete all data.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
