@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_base::datadir::{DataDir, DataDirError, PermissionFix, lock};
 use quorate_base::error::{AppError, system_error};
-use quorate_base::{durable, faults};
+use quorate_base::{durable, faults, host};
 use quorate_config::Config;
 use quorate_etcd::orphan;
 
@@ -41,7 +41,8 @@ fn remove_temporary_files(data: &DataDir, snapshots: &Path) -> Result<(), DataDi
     Ok(())
 }
 
-/// Logs the corrections. Corrected modes share one line, because Kubernetes opens every file in a volume to `fsGroup`.
+/// Logs each correction. In a container, corrected modes share one line, because Kubernetes opens every file in a
+/// volume to `fsGroup`.
 pub fn log_fixes(fixes: &[PermissionFix]) {
     let (mut closed, mut transferred) = (Vec::new(), Vec::new());
     for fix in fixes {
@@ -50,7 +51,8 @@ pub fn log_fixes(fixes: &[PermissionFix]) {
             PermissionFix::OwnerChanged(path) => transferred.push(path),
         }
     }
-    if let Some((path, others)) = closed.split_first() {
+    let paths_per_line = if host::container_runtime().is_some() { usize::MAX } else { 1 };
+    for (path, others) in closed.chunks(paths_per_line).filter_map(<[_]>::split_first) {
         let others = (!others.is_empty()).then_some(others.len());
         tracing::warn!(event = "access-closed", path = %path.display(), others, "permissions were too open; fixed");
     }

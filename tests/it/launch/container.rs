@@ -101,15 +101,16 @@ fn server_runs_on_the_mounts_of_a_pod() {
 
 /// Kubernetes opens every file in a volume to `fsGroup`, unless the pod sets `fsGroupChangePolicy`.
 #[test]
-fn repaired_permissions_are_summarized() {
+fn repaired_permissions_are_summarized_in_a_container() {
     let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
+    let Some(_volume) = Mount::tmpfs(&node.data_dir, "size=1g,mode=0700") else { return };
     node.start_settled();
     node.stop();
     assert!(Command::new("chmod").args(["-R", "g+rwX"]).arg(node.server_dir()).status().unwrap().success());
-    node.start_ready();
+    let _exec = start_in_container(&mut node, "true");
     assert_eq!(node.count_events("access-closed"), 1, "{}", node.log_since_start());
-    node.stop();
+    node.kill_launcher();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::kit::{Etcd, Node, Timed, etcds_on};
 
 /// Every task that `launcher::assemble` starts, except for the three that most servers do not have: `reaper`,
 /// `copy-progress` and `relay`.
-const TASKS: [&str; 28] = [
+const TASKS: [&str; 30] = [
     "supervisor",
     "control",
     "schedule",
@@ -35,6 +35,8 @@ const TASKS: [&str; 28] = [
     "dashboard",
     "history",
     "client-certificates",
+    "root-user",
+    "moved",
 ];
 
 /// A background task that ended was not noticed, and what it had seen last was shown for ever.
