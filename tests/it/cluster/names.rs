@@ -187,6 +187,31 @@ fn server_moves_while_the_leader_has_an_address_that_it_does_not_know() {
     cluster.stop();
 }
 
+/// Regression test: the server asked for confirmation at the other server's old address, and so kept its own address.
+#[test]
+fn server_switches_to_its_name_after_another_server_has_moved() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
+    let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
+    cluster.start_ready();
+    wait_until_healthy(&cluster);
+    cluster[2].stop();
+    cluster[1].stop();
+    cluster[1].move_to(12);
+    cluster[1].start_ready();
+    let has_moved =
+        |server: &serde_json::Value| server["control_url"].as_str().is_some_and(|url| url.contains("127.0.0.12"));
+    eventually("the new control URL", || {
+        cluster[0].status_json()["servers"].as_array()?.iter().any(has_moved).then_some(())
+    });
+
+    let name = cluster[2].dns_name();
+    advertise(&mut cluster[2], Some(&name));
+    cluster[2].start_ready();
+    wait_for_host(&cluster[2], &name);
+    cluster.stop();
+}
+
 #[test]
 fn rolling_restart_fails_if_a_server_cannot_switch() {
     let _timed = Timed::start();

@@ -7,11 +7,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_api::client::post_to_all;
+use quorate_api::client::ClientTls;
+use quorate_api::client::{ControlCredentials, RemoteConnection, post_to_all};
 use quorate_api::cluster::JoinerProbeRequest;
 use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, diagnostic, system_error};
+use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{clock, log_failure, random, systemd};
 use quorate_config::Config;
@@ -76,7 +78,9 @@ pub(super) async fn check_change(
     }
     let has_moved = previous.address().is_some_and(|address| !config.node_ips.contains(&address));
     let timeout = if has_moved { DNS_UPDATE_TIMEOUT } else { RETRY_TIMEOUT };
-    let Some(why) = wait_until_reached(config, data, &others, &wanted, timeout).await? else { return Ok(None) };
+    let Some(why) = wait_until_reached(config, data, &record.member_id, others, &wanted, timeout).await? else {
+        return Ok(None);
+    };
     let name = previous.address().is_none().then(|| previous.host.clone());
     let problem = ErrorReport::of(&HostNotSwitched { previous, wanted, why, invocation: config.invocation.clone() });
     log_failure!(error, problem.clone(), "ignoring the change of advertise-host until the next start");
@@ -88,7 +92,8 @@ pub(super) async fn check_change(
 async fn wait_until_reached(
     config: &Config,
     data: &DataDir,
-    others: &[ServerUrl],
+    member_id: &str,
+    mut others: Vec<ServerUrl>,
     wanted: &ServerUrl,
     timeout: Duration,
 ) -> Result<Option<String>, AppError> {
@@ -102,9 +107,16 @@ async fn wait_until_reached(
     let obstacle = loop {
         let urls: Vec<_> = others.iter().map(|url| (url.to_string(), url.clone())).collect();
         let answers = post_to_all(data, urls, endpoints::PROBE_JOINER, &request, PROBE_TIMEOUT).await?;
+        let confirmed = others.iter().find(|url| answers.get(&url.to_string()).is_some_and(Result::is_ok)).cloned();
         let Some((url, error)) = answers.into_iter().find_map(|(url, answer)| Some((url, answer.err()?))) else {
             break None;
         };
+        // The record is out of date if another server moved just before this server stopped.
+        if let Some(confirmed) = confirmed
+            && let Some(current) = list_others(data, &confirmed, member_id).await
+        {
+            others = current;
+        }
         let why = format!("{url} could not confirm the new URL: {}", report_in_one_line(&ErrorReport::of(&error)));
         if begun.elapsed() >= timeout {
             break Some(why);
@@ -118,4 +130,15 @@ async fn wait_until_reached(
     // Release the peer port for etcd.
     answering.shutdown().await;
     Ok(obstacle)
+}
+
+/// Asks `server` for the current control URLs of all members except `member_id`. Returns `None` unless it has them all.
+async fn list_others(data: &DataDir, server: &ServerUrl, member_id: &str) -> Option<Vec<ServerUrl>> {
+    let data = data.clone();
+    let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await.ok()?.ok()?);
+    let request = async { RemoteConnection::open(server, &credentials).await?.get(endpoints::STATUS).await };
+    let servers = tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()?.servers;
+    // A server without a view of the cluster lists only itself.
+    servers.iter().find(|server| server.id == member_id)?;
+    servers.into_iter().filter(|server| server.id != member_id).map(|server| server.control_url).collect()
 }
