@@ -195,6 +195,14 @@ fn server_switches_to_its_name_after_another_server_has_moved() {
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
     wait_until_healthy(&cluster);
+    // Let node3 record an address of node2 that will stop responding.
+    cluster[1].stop();
+    cluster[1].move_to(11);
+    cluster[1].start_ready();
+    let record = cluster[2].server_dir().join("cluster.json");
+    let control_url = format!("https://127.0.0.11:{}", cluster[1].ports.supervisor());
+    eventually("the record", || std::fs::read_to_string(&record).ok()?.contains(&control_url).then_some(()));
+    wait_until_healthy(&cluster);
     cluster[2].stop();
     cluster[1].stop();
     cluster[1].move_to(12);
