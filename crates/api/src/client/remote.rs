@@ -56,6 +56,14 @@ pub enum ControlCredentials {
     Token(Secret),
 }
 
+impl ControlCredentials {
+    /// Loads the certificate with which this server's launcher connects to other servers.
+    pub async fn of_launcher(data: &DataDir) -> Result<Self, AppError> {
+        let data = data.clone();
+        Ok(Self::Launcher(blocking(move || ClientTls::launcher(&data)).await??))
+    }
+}
+
 /// A connection to another server's control API. Requests are sent one after another.
 #[derive(Debug)]
 pub struct RemoteConnection {
@@ -482,8 +490,7 @@ pub async fn post_to_all<R: Serialize + Sync, T: DeserializeOwned + Send + 'stat
     request: &R,
     timeout: Duration,
 ) -> Result<BTreeMap<String, Result<T, RemoteError>>, AppError> {
-    let data = data.clone();
-    let credentials = &ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??);
+    let credentials = &ControlCredentials::of_launcher(data).await?;
     let asked = servers.into_iter().map(|(name, url)| async move {
         let post = async { RemoteConnection::open(&url, credentials).await?.post(endpoint, request).await };
         let answer = with_timeout(timeout, &url, post).await;

@@ -7,13 +7,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_api::client::ClientTls;
 use quorate_api::client::{ControlCredentials, RemoteConnection, post_to_all};
 use quorate_api::cluster::JoinerProbeRequest;
 use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, diagnostic, system_error};
-use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{clock, log_failure, random, systemd};
 use quorate_config::Config;
@@ -134,8 +132,7 @@ async fn wait_until_reached(
 
 /// Asks `server` for the current control URLs of all members except `member_id`. Returns `None` unless it has them all.
 async fn list_others(data: &DataDir, server: &ServerUrl, member_id: &str) -> Option<Vec<ServerUrl>> {
-    let data = data.clone();
-    let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await.ok()?.ok()?);
+    let credentials = ControlCredentials::of_launcher(data).await.ok()?;
     let request = async { RemoteConnection::open(server, &credentials).await?.get(endpoints::STATUS).await };
     let servers = tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()?.servers;
     // A server without a view of the cluster lists only itself.

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection};
+use quorate_api::client::{ControlCredentials, RemoteConnection};
 use quorate_api::endpoints;
 use quorate_api::restore_all::{PrepareRequest, PrepareResponse, RestoreOperationRequest};
 use quorate_base::error::{AppError, ErrorReport};
-use quorate_base::job::{JobControl, blocking};
+use quorate_base::job::JobControl;
 use quorate_base::log_failure;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use tokio::task::JoinSet;
@@ -59,8 +59,7 @@ async fn prepare_all(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<PrepareResponse, AppError> {
-    let data = state.context.data.clone();
-    let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??);
+    let credentials = ControlCredentials::of_launcher(&state.context.data).await?;
     let mut others = JoinSet::new();
     for server in request.servers.iter().filter(|server| server.node != request.coordinator) {
         let (server, credentials, request) = (server.clone(), credentials.clone(), request.clone());

@@ -169,8 +169,7 @@ pub(super) async fn copy_from(
     size: u64,
     progress: impl Fn(&'static str, u64, u64),
 ) -> Result<PathBuf, AppError> {
-    let of_data = data.clone();
-    let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&of_data)).await??);
+    let credentials = ControlCredentials::of_launcher(data).await?;
     let path = clear_downloads(data)?.join(Path::new(name).file_name().unwrap_or_default());
     let mut file = durable::create(&path, PRIVATE_FILE_MODE)?;
     let mut done = 0;

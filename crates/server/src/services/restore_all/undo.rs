@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection};
+use quorate_api::client::{ControlCredentials, RemoteConnection};
 use quorate_api::endpoints;
 use quorate_api::restore_all::{RestoreOperationRequest, RetiredDataResponse, UndoableRestore};
 use quorate_base::datadir::DataDir;
@@ -157,8 +157,7 @@ pub(super) async fn fetch_newest_previous_data(
     let there = newest.1.and_then(|node| Some((node, participants.get(node)?)));
     let Some((node, url)) = there else { return export(service, &operation, job, progress).await };
     tracing::info!(node, "the newest previous data is on another server");
-    let data = service.context.data.clone();
-    let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??);
+    let credentials = ControlCredentials::of_launcher(&service.context.data).await?;
     let mut connection = RemoteConnection::open(url, &credentials).await?;
     connection.stream(endpoints::EXPORT_RETIRED_DATA, &request, STALL_TIMEOUT, |_, _, _| {}).await?;
     fetch::copy_from(&service.context.data, url, &operation, EXPORT_FILE, 0, progress).await
