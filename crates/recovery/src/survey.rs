@@ -3,12 +3,13 @@
 //! A survey only collects answers and changes nothing. `quorate_plan::rejoin` decides what the answers mean, and
 //! `survey` is the server side.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection, RemoteError};
+use quorate_api::client::{ControlCredentials, RemoteConnection, RemoteError};
 use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, Diagnostic as _, ErrorReport};
@@ -24,9 +25,10 @@ use tokio::net::TcpStream;
 /// Timeout for each server's answer. An unreachable host delays a start by this long, whereas a refused connection
 /// fails immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for connecting to a former server, which may have been gone since a reset. If its host responds, the server
-/// gets the full [`RESPONSE_TIMEOUT`], because it may be serving another incarnation of the cluster.
-const FORMER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for connecting to a server that is probably gone: a former server, or a server that this survey has already
+/// failed to reach. If its host responds, the server gets the full [`RESPONSE_TIMEOUT`], because it may be serving
+/// another incarnation of the cluster.
+const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the servers that could accept a join: those in the `server` option, followed by those in the cluster record.
 /// The list may include URLs that lead back to this server, which only shows when they are queried.
@@ -104,6 +106,8 @@ pub struct ClusterSurvey {
     /// The answers by control URL. `None` means that the server responded with an error, for example because it has no
     /// cluster yet or belongs to a different cluster.
     heard: BTreeMap<ServerUrl, Option<SurveyAnswer>>,
+    /// The servers whose host has not responded. A name may still lead to the address of a replaced pod.
+    unreachable: BTreeSet<ServerUrl>,
     /// The error from a server of this cluster that has newer CAs, and therefore rejects this server.
     pub newer_cas: Option<RemoteError>,
     /// True if a server did not answer in time. It may be busy or gone.
@@ -160,8 +164,8 @@ impl ClusterSurvey {
     }
 
     /// Sends `request` concurrently to the servers in `urls` and `former` that have not responded yet, and records
-    /// their answers. Former servers get a shorter connection timeout. Returns early if `is_decisive` accepts an
-    /// answer. Does nothing if this server's certificates cannot be loaded.
+    /// their answers. Former servers, and hosts that an earlier call could not reach, get a shorter connection timeout.
+    /// Returns early if `is_decisive` accepts an answer. Does nothing if this server's certificates cannot be loaded.
     pub async fn query(
         &mut self,
         data: &DataDir,
@@ -170,18 +174,19 @@ impl ClusterSurvey {
         request: &SurveyRequest,
         is_decisive: impl Fn(&SurveyAnswer) -> bool,
     ) {
-        let of_data = data.clone();
-        let tls = match blocking(move || ClientTls::launcher(&of_data)).await {
-            Ok(Ok(tls)) => tls,
+        let credentials = &match ControlCredentials::of_launcher(data).await {
+            Ok(credentials) => credentials,
             // Certificate problems are reported or repaired later, when the certificates are required.
-            Ok(Err(error)) => return tracing::debug!(%error, "cannot query the other servers without certificates"),
-            Err(_) => return,
+            Err(error) => {
+                let error = error.to_report().message;
+                return tracing::debug!(error, "cannot query the other servers without certificates");
+            }
         };
-        let credentials = &ControlCredentials::Launcher(tls);
         let mut asked = FuturesUnordered::new();
         for url in urls.iter().chain(former).filter(|url| !self.heard.contains_key(url)).cloned() {
+            let is_probably_gone = !urls.contains(&url) || self.unreachable.contains(&url);
             asked.push(async move {
-                if !urls.contains(&url) && !host_responds(&url).await {
+                if is_probably_gone && !host_responds(&url).await {
                     return (url, None);
                 }
                 let answer = tokio::time::timeout(RESPONSE_TIMEOUT, query_server(&url, credentials, request)).await;
@@ -193,6 +198,11 @@ impl ClusterSurvey {
                 None => {
                     self.is_incomplete = true;
                     tracing::debug!(%url, "another server did not respond in time");
+                    self.unreachable.insert(url);
+                }
+                Some(Err(RemoteError::Unreachable { source, .. })) if source.kind() == ErrorKind::HostUnreachable => {
+                    tracing::debug!(%url, "another server's host is unreachable");
+                    self.unreachable.insert(url);
                 }
                 Some(Ok(answer)) => {
                     // Record the time of arrival now, because the other servers may take much longer to answer.
@@ -223,7 +233,7 @@ impl ClusterSurvey {
 
 /// Returns false if a connection attempt times out. A refused connection counts as a response.
 async fn host_responds(url: &ServerUrl) -> bool {
-    tokio::time::timeout(FORMER_CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await.is_ok()
+    tokio::time::timeout(SHORT_CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await.is_ok()
 }
 
 async fn query_server(

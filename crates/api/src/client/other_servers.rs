@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_base::error::{AppError, Diagnostic as _, ErrorCode, diagnostic, verbatim};
-use quorate_base::job::blocking;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
@@ -16,7 +15,6 @@ use serde::de::DeserializeOwned;
 
 use crate::client::remote::{ControlCredentials, RemoteConnection};
 use crate::client::target::ControlTarget;
-use crate::client::trust::ClientTls;
 use crate::cluster::{ClusterInfo, ClusterMember};
 use crate::endpoint::Get;
 use crate::endpoints;
@@ -164,10 +162,7 @@ async fn url_and_credentials(
     let url = server.control_url.as_ref().and_then(|url| url.parse().ok()).ok_or(ServerQueryError::NoUrl)?;
     let credentials = match target {
         ControlTarget::Remote { credentials, .. } => credentials.clone(),
-        ControlTarget::Local(data) => {
-            let data = data.clone();
-            ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??)
-        }
+        ControlTarget::Local(data) => ControlCredentials::of_launcher(data).await?,
     };
     Ok((url, credentials))
 }

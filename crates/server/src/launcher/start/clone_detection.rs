@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection};
+use quorate_api::client::{ControlCredentials, RemoteConnection};
 use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, ReportDeduplicator};
@@ -370,10 +370,9 @@ async fn find_original_via_peers(
     record: &ClusterRecord,
     own: &MemberIdentity,
 ) -> Option<OriginalServer> {
-    let of_data = data.clone();
     // No server can be queried without usable certificates. A later startup step repairs them.
-    let Ok(Ok(tls)) = blocking(move || ClientTls::launcher(&of_data)).await else { return None };
-    let (servers, credentials) = (survey::other_servers(config, Some(record)), ControlCredentials::Launcher(tls));
+    let credentials = ControlCredentials::of_launcher(data).await.ok()?;
+    let servers = survey::other_servers(config, Some(record));
     let present = ListenAddresses::client_url(config);
     match first_some(servers.iter().map(|url| locate_member_via(data, (url, &credentials), own, &present))).await? {
         MemberLocation::Elsewhere(original) => Some(original),

@@ -24,7 +24,6 @@ use quorate_api::cluster::{
 use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, Diagnostic as _, ErrorCode, ErrorReport, system_error, verbatim};
-use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, durable, faults, log_failure, random, systemd};
@@ -82,9 +81,7 @@ pub(in crate::launcher) const NO_CLUSTER_HINT: &str = "if no server has data yet
 /// was away. The other servers hand it to any client with a launcher certificate, which a former member still has after
 /// losing its data. If no server responds, the local token is left unchanged.
 pub(in crate::launcher) async fn fetch_current_token(data: &DataDir, servers: &[ServerUrl]) {
-    let of_data = data.clone();
-    let Ok(Ok(tls)) = blocking(move || ClientTls::launcher(&of_data)).await else { return };
-    let credentials = ControlCredentials::Launcher(tls);
+    let Ok(credentials) = ControlCredentials::of_launcher(data).await else { return };
     let asked = async {
         for url in servers {
             let shared = async {

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection, post_to_all};
+use quorate_api::client::{ControlCredentials, RemoteConnection, post_to_all};
 use quorate_api::endpoints;
 use quorate_api::restore_all::{
     FoundSnapshot, LocateRequest, NewClusterMember, RestoreOperationRequest, RestoreRequest,
@@ -90,9 +90,8 @@ pub(super) async fn ask_others(
 
 /// Asks the server at `url` to verify its snapshot, so that any corruption is recorded on that server.
 pub(super) async fn request_verification(data: &DataDir, url: &ServerUrl, name: String) {
-    let data = data.clone();
     let verified = async {
-        let credentials = ControlCredentials::Launcher(blocking(move || ClientTls::launcher(&data)).await??);
+        let credentials = ControlCredentials::of_launcher(data).await?;
         let mut connection = RemoteConnection::open(url, &credentials).await?;
         let request = VerifyRequest { name };
         Ok::<VerifyResponse, AppError>(
