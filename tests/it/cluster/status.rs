@@ -143,6 +143,9 @@ fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
     assert_eq!(row(&status, "node3")["role"], "unreachable");
     assert_eq!((&status["failures_tolerated"], &status["size"]["reachable"]), (&0.into(), &2.into()));
     assert_eq!(status["health"], "degraded");
+    // The table shows each server's own health, whichever server is asked.
+    let running = status["servers"].as_array().unwrap().iter().filter(|row| row["reachable"] == "control-api");
+    assert_eq!(running.map(|row| &row["health"]).collect::<Vec<_>>(), ["healthy", "healthy"]);
     assert!(cluster[0].is_serving());
     assert_eq!(metric(&cluster[0], "quorate_cluster_reachable"), Some(2.0));
     assert_eq!(metric(&cluster[0], "quorate_cluster_failures_tolerated"), Some(0.0));

@@ -16,8 +16,8 @@ use quorate_plan::cluster_health::{LauncherReachability, ObservedServer};
 use quorate_plan::membership::{ClusterSize, ListedMember, Member};
 
 use crate::services::cluster::poll::ServersView;
-use crate::services::members;
 use crate::services::state::ServerState;
+use crate::services::{condition, members};
 
 /// Adds the list of servers, the cluster size and the number of tolerated failures to `status`.
 pub(super) fn add_to_status(status: &mut ServerStatus, state: &ServerState, view: Option<&ServersView>) {
@@ -31,7 +31,8 @@ pub(super) fn add_to_status(status: &mut ServerStatus, state: &ServerState, view
     status.size = quorum_summary(state, view);
     status.failures_tolerated = status.size.failures_tolerated;
     for server in status.servers.iter_mut().filter(|server| server.is_self) {
-        server.health = Some(status.health);
+        // The other rows leave out the problems of the cluster too.
+        server.health = Some(condition::assess_own(state).condition);
         server.version = Some(status.launcher.version.clone());
     }
 }
