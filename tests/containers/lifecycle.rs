@@ -142,6 +142,34 @@ fn data_and_token_survive_uninstalling_and_installing_again() {
     assert!(release.quorate(0, "token show").succeeds().contains(&token));
 }
 
+/// Regression test: a rollback tried to put the token from before the rotation back into the Secret.
+#[test]
+#[ignore = "slow: make soak-containers"]
+fn volume_is_replaced_after_rotations_and_a_rollback() {
+    let Some(node) = Node::start(DnsCache::Short) else { return };
+    let release = Release::install(&node, "");
+    release.wait_healthy(3);
+    let writer = Writer::start(&release.certificate_client());
+    // This changes no pod, but gives the rollback a revision to leave.
+    release.upgrade("replicas=3");
+
+    release.quorate(0, "certificate rotate-ca").succeeds();
+    release.certificate_client();
+    release.quorate(0, "certificate rotate-ca --drop-old").succeeds();
+    release.quorate(0, "token rotate").succeeds();
+    release.wait_status(1, "token-setting-outdated");
+    let update = "kubectl exec etcd-0 -- quorate token show | cut -d: -f4- >token
+        kubectl create secret generic etcd-token --from-file=token --dry-run=client -o yaml | kubectl apply -f -";
+    node.shell(update).succeeds();
+    let secret = node.get("secret etcd-token")["data"].clone();
+    node.run("helm rollback etcd 1").succeeds();
+    assert_eq!(node.get("secret etcd-token")["data"], secret);
+
+    release.lose_volumes(&[2]);
+    release.wait_healthy(3);
+    writer.verify();
+}
+
 #[test]
 #[ignore = "slow: make soak-containers"]
 fn password_clients_must_log_in() {
