@@ -88,7 +88,7 @@ impl Diagnostic for ResetRefusal {
                 nodes.join(" and ")
             ),
             Self::Fresher { node, again, .. } => format!(
-                "reset the cluster on {node} instead, then start this server. To discard the newer entries: {again}"
+                "run `quorate restore` on {node} instead, then start this server. To discard the newer entries: {again}"
             ),
             Self::Announced { node, again, .. } => format!(
                 "start {node}, then start this server so that it joins. If {node} is permanently lost, add \

@@ -106,8 +106,14 @@ impl RestoreSummary {
                     .to_owned(),
             )
         } else {
-            let loses = match (excluded.as_slice(), found.situation.database) {
+            // A server that has lost its data responds, but cannot say which writes it had.
+            let mut unknown = found.other_nodes.clone();
+            unknown.retain(|node| !found.responding.contains(node) || excluded.contains(node));
+            let loses = match (unknown.as_slice(), found.situation.database) {
                 (_, Some(_)) => "any writes that only the copies on other servers have".to_owned(),
+                ([], None) if found.uploads && found.backups_failure.is_some() => {
+                    "any writes that only the backups have".to_owned()
+                }
                 ([], None) => "nothing".to_owned(),
                 (nodes, None) => format!("any writes that only reached {}", sentence_list(nodes)),
             };

@@ -277,8 +277,8 @@ async fn run_rounds(
                 )
             } else {
                 is_silent.then_some(
-                    "start the missing servers. If they are permanently lost and no server has data, start this \
-                     server once with --new-cluster",
+                    "start the missing servers, or check why they refuse to start. If they are permanently lost and no \
+                     server has data, start this server once with --new-cluster",
                 )
             };
             tracing::info!(event = "founders-waiting", next, "waiting to bootstrap the cluster: {why}");

@@ -14,6 +14,7 @@ use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_base::secret::Secret;
+use quorate_etcd::cluster::record_file;
 use quorate_pki::token_holder::TokenHolder;
 use quorate_pki::{PkiError, SERVER_CA};
 use tokio::sync::watch;
@@ -125,6 +126,11 @@ impl RemoteListener {
     async fn run(mut self, state: Arc<ServerState>) {
         let (mut certificates, mut health) = (state.certificates.clone(), state.context.health.clone());
         certificates.mark_changed();
+        // etcd only reports its cluster once it has a quorum. Until then, founders must not take this server for empty.
+        let data = state.context.data.clone();
+        if let Ok(Ok(Some(record))) = blocking(move || record_file::load(&data)).await {
+            self.cluster_id.send_replace(record.cluster_id);
+        }
         let router = rights::remote_router(&self.access, &ServedRoutes::Server(&state));
         loop {
             if let EtcdHealth::Healthy(facts) = &*health.borrow_and_update() {
