@@ -37,7 +37,7 @@ pub struct ServerStatus {
     /// The current problems, most severe first.
     #[serde(default)]
     pub problems: Vec<HealthProblem>,
-    /// Security warnings, which do not affect `health`.
+    /// Warnings about security and the token, which do not affect `health`.
     #[serde(default)]
     pub warnings: Vec<SecurityWarning>,
     /// The node name of the responding server.

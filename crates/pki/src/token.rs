@@ -216,6 +216,9 @@ struct FormerTokens {
     /// The SHA-256 hashes of the passwords, in hexadecimal. A former password only decrypts old copies of the CAs,
     /// which are in the same directory anyway.
     passwords: Vec<String>,
+    /// The CA hash in the token that was configured during the last restore. This server may never have had that CA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored_with: Option<String>,
 }
 
 impl FormerTokens {
@@ -242,6 +245,19 @@ pub fn remember(data: &DataDir) -> Result<(), PkiError> {
         list.extend(present);
         list.drain(..list.len().saturating_sub(MAX_FORMER_TOKENS));
     }
+    durable::write_if_changed(&data.former_tokens(), &json_file(&former), PRIVATE_FILE_MODE)?;
+    Ok(())
+}
+
+/// Records the CA hash in the token that a restore was given, so that the restored server starts with the same
+/// configuration. The hash differs from the restored CA's hash if the token was saved before a rotation of the CAs.
+///
+/// # Errors
+/// Fails if the token is malformed, or if a file cannot be read or written.
+pub fn accept_hash_after_restore(data: &DataDir, given: &Secret) -> Result<(), PkiError> {
+    let own = hash_of(&data.certificate("server-ca").certificate)?;
+    let Some(hash) = parse(given.reveal())?.hash.filter(|hash| !is_same_hash(hash, &own)) else { return Ok(()) };
+    let former = FormerTokens { restored_with: Some(hash.to_ascii_lowercase()), ..FormerTokens::read(data)? };
     durable::write_if_changed(&data.former_tokens(), &json_file(&former), PRIVATE_FILE_MODE)?;
     Ok(())
 }
@@ -283,8 +299,8 @@ pub fn given_or_successor(data: &DataDir, given: Option<&Secret>) -> Result<Opti
     if successor.is_some() {
         tracing::warn!(
             event = "token-outdated",
-            "the configured token has been rotated, so the server is using the current token instead. Update the \
-             configuration with the output of: quorate token show"
+            "the configured token is from before a rotation of the token or the CAs, so the server is using the \
+             current token instead. Update the configuration with the output of: quorate token show"
         );
     }
     Ok(Some(successor.unwrap_or_else(|| given.clone())))
@@ -294,7 +310,8 @@ pub fn given_or_successor(data: &DataDir, given: Option<&Secret>) -> Result<Opti
 pub fn current_token_if_former(data: &DataDir, given: &Secret) -> Result<Option<Secret>, PkiError> {
     let Some(present) = read(data)? else { return Ok(None) };
     let (theirs, ours) = (parse(given.reveal())?, parse(present.reveal())?);
-    let former = FormerTokens::read(data)?;
+    let mut former = FormerTokens::read(data)?;
+    former.authorities.extend(former.restored_with.take());
     let is_known = |theirs: &str, ours: Option<&str>, former: &[String]| {
         is_same_hash(theirs, ours.unwrap_or_default()) || former.iter().any(|one| is_same_hash(theirs, one))
     };

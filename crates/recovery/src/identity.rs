@@ -168,7 +168,7 @@ impl RecoveryOperation<'_> {
         }
         let (data, names) = (self.data.clone(), self.config.certificate_names());
         let token = if let Some((bundle, password)) = identity.sealed {
-            let staged = staged_identity(self.data);
+            let (staged, configured) = (staged_identity(self.data), self.config.token.clone());
             blocking(move || {
                 faults::point("restore::identity").on("prepare the CAs in", &data.restore())?;
                 discard_staged_identity(&data)?;
@@ -176,6 +176,9 @@ impl RecoveryOperation<'_> {
                 staged.prepare_for_lock()?;
                 staged.prepare()?;
                 quorate_pki::ensure(&staged, &names, CaSource::Received(&bundle), EtcdState::Stopped)?;
+                if let Some(configured) = &configured {
+                    quorate_pki::token::accept_hash_after_restore(&staged, configured)?;
+                }
                 Ok::<_, AppError>(Some(quorate_pki::token::with_hash(&staged, &password)?))
             })
             .await??
@@ -184,6 +187,7 @@ impl RecoveryOperation<'_> {
             if let Some(given) = quorate_pki::token::given_or_successor(self.data, self.config.token.as_ref())? {
                 let (token, is_of_another) = quorate_pki::token::given_or_new(self.data, &given)?;
                 if is_of_another {
+                    quorate_pki::token::accept_hash_after_restore(self.data, &given)?;
                     report.notes.push(
                         "the given token refers to a different CA, so its password was kept and combined with the \
                          hash of this server's CA"

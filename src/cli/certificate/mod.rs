@@ -148,8 +148,8 @@ fn rotate_ca(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitCode, App
         rolling::run_without_report(&target, RollingAction::SignWithCa)?;
         rolling::run(&target, RollingAction::DropOldCa, args.output)?;
         output::print_note(
-            "the old CAs are no longer trusted, and the token now contains the new CA's hash. To print it: quorate \
-             token show\n",
+            "the old CAs are no longer trusted, and the token now contains the new CA's hash. Update any setting that \
+             has the full token with the output of: quorate token show\n",
         );
         return Ok(AppExitCode::Done);
     }
@@ -168,7 +168,9 @@ fn rotate_ca(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitCode, App
     rolling::run(&target, RollingAction::SignWithCa, args.output)?;
     output::print_note(&format!(
         "all servers now use certificates from the new CAs. Clients can keep using their current files until those \
-         expire or you drop the old CAs, which expire at {old_expires}.\nBefore then, give them server-ca.crt, client.crt and client.key from {dir}\nnext: once \
+         expire or you drop the old CAs, which expire at {old_expires}.\nBefore then, issue new files with `quorate \
+         certificate client`, or give the clients server-ca.crt, client.crt and client.key from {dir}\nThe CA hash in \
+         the token has changed, so update any setting that has the full token: quorate token show\nnext: once \
          all clients have the new files: quorate certificate rotate-ca --drop-old\n"
     ));
     Ok(AppExitCode::Done)

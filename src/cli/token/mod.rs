@@ -191,8 +191,11 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
                 .into(),
         );
     }
-    let which = if done.encrypts_backups { "snapshot that is not encrypted" } else { "snapshot" };
-    paragraphs.push(format!("To recover the CAs from an earlier {which}, you still need the old token."));
+    paragraphs.push(
+        "Restore with the new token from now on. Keep the old token too, in case only a snapshot from before the \
+         rotation survives."
+            .into(),
+    );
     paragraphs.iter().map(|text| format!("{}\n", output::wrap_text(text, 0, output::DEFAULT_WIDTH))).collect()
 }
 

@@ -397,6 +397,16 @@ fn a_restore_never_brings_back_revoked_cas_or_a_revoked_token() {
     restores_identity(&before);
     restores_identity("@latest");
 
+    // A token that was saved between the two rotations has the current password, but the hash of an earlier CA.
+    let (old_hash, current) = (revoked.rsplit_once(':').unwrap().0, token(&node));
+    let mut new = with_token(&format!("{old_hash}:{}", current.rsplit_once(':').unwrap().1));
+    restore(&new, "@latest").succeeds();
+    new.args.push("--etcd-s3=false".into());
+    new.start_ready();
+    assert_eq!(token(&new), current);
+    assert_eq!(new.status_json()["warnings"][0]["code"], ErrorCode::TokenSettingOutdated.name());
+    new.stop();
+
     // Without those snapshots, the new identity is only in the archived changes.
     for name in store.objects("prod") {
         fs::remove_file(store.path(&format!("prod/{name}"))).unwrap();

@@ -171,6 +171,31 @@ fn a_rotation_takes_effect_at_once_and_leaves_no_trace_of_the_old_token() {
     other.quorate(&["token", "show"]).fails(ErrorCode::NotRunning, &[]);
 }
 
+#[test]
+fn status_warns_until_the_token_file_is_updated_after_a_rotation() {
+    let _timed = Timed::start();
+    let mut node = Node::new(&Etcd::usual());
+    let file = node.dir.path().join("configured-token");
+    fs::write(&file, crate::kit::TOKEN).unwrap();
+    node.args.push(format!("--token-file={}", file.display()));
+    node.start_ready();
+    let wait_for_warnings = |expected: &[&str]| {
+        crate::kit::eventually("the warnings", || {
+            let status = node.status_json();
+            let codes: Vec<_> = status["warnings"].as_array()?.iter().map(|warning| &warning["code"]).collect();
+            (codes == expected && status["healthy"] == true).then_some(())
+        });
+    };
+    wait_for_warnings(&[]);
+    for rotation in [["token", "rotate"], ["certificate", "rotate-ca"]] {
+        node.quorate(&rotation).succeeds();
+        wait_for_warnings(&[ErrorCode::TokenSettingOutdated.name()]);
+        fs::write(&file, node.quorate(&["token", "show"]).out).unwrap();
+        wait_for_warnings(&[]);
+    }
+    node.stop();
+}
+
 /// Each step of a rotation, failing and killed: afterwards the old or the new token is in the file and in etcd.
 #[test]
 fn an_interrupted_rotation_leaves_one_token_everywhere() {

@@ -19,6 +19,7 @@ use quorate_config::S3Config;
 use quorate_etcd::cluster;
 use quorate_pki::{PEER_CA, PEER_LEAF, SERVER_CA, SERVER_LEAF};
 use quorate_plan::disk_space::{DiskContents, SnapshotGroup};
+use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_recovery::retired;
@@ -28,8 +29,10 @@ use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::manifest::Manifest;
 use tokio::task::JoinHandle;
 
+use crate::services::context::ServerContext;
 use crate::services::snapshots::service;
 use crate::services::snapshots::service::SnapshotService;
+use crate::services::token;
 
 /// How long a request waits for a new sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,6 +64,8 @@ pub struct DiskSample {
     pub last_good: Option<Manifest>,
     /// The first missing file among the certificates and keys that etcd needs for new connections.
     pub lost_certificate: Option<PathBuf>,
+    /// The warning that the configured token is outdated.
+    pub outdated_token: Option<SecurityWarning>,
 }
 
 /// What is using the disks that this server writes to.
@@ -91,16 +96,21 @@ pub struct DiskSampler {
 impl DiskSampler {
     /// Takes a new sample, or returns the previous sample if the disk does not respond within a second. If `snapshots`
     /// is set, the sample includes the newest good snapshot in that directory.
-    pub async fn sample(&self, data: &DataDir, snapshots: Option<PathBuf>, s3: S3Config) -> Arc<DiskSample> {
-        let _ = tokio::time::timeout(SAMPLE_TIMEOUT, self.refresh(data, snapshots, s3)).await;
+    pub async fn sample(
+        &self,
+        context: &Arc<ServerContext>,
+        snapshots: Option<PathBuf>,
+        s3: S3Config,
+    ) -> Arc<DiskSample> {
+        let _ = tokio::time::timeout(SAMPLE_TIMEOUT, self.refresh(context, snapshots, s3)).await;
         self.last.lock().clone()
     }
 
-    async fn refresh(&self, data: &DataDir, snapshots: Option<PathBuf>, s3: S3Config) {
+    async fn refresh(&self, context: &Arc<ServerContext>, snapshots: Option<PathBuf>, s3: S3Config) {
         let mut running = self.running.lock().await;
-        let data = data.clone();
+        let context = context.clone();
         // If the previous sample is still blocked, wait for it, because a new thread would block too.
-        let observe = move || take_sample(&data, snapshots.as_deref(), &s3);
+        let observe = move || take_sample(&context, snapshots.as_deref(), &s3);
         let task = running.get_or_insert_with(|| tokio::task::spawn_blocking(observe));
         let seen = task.await;
         *running = None;
@@ -170,7 +180,8 @@ fn lost_certificate(data: &DataDir) -> Option<PathBuf> {
     files.into_iter().find(|file| !file.exists())
 }
 
-fn take_sample(data: &DataDir, snapshots: Option<&Path>, s3: &S3Config) -> DiskSample {
+fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config) -> DiskSample {
+    let data = &context.data;
     let listed = snapshots.map(|dir| list::list(dir).unwrap_or_default()).unwrap_or_default();
     // Skip snapshots that are dated in the future because of a wrong clock.
     let now = clock::unix_seconds(clock::now());
@@ -185,6 +196,7 @@ fn take_sample(data: &DataDir, snapshots: Option<&Path>, s3: &S3Config) -> DiskS
             .filter(|id| !id.is_empty()),
         old_data: retired::list(data),
         lost_certificate: lost_certificate(data),
+        outdated_token: token::setting::check(&context.config, data),
         drills: DrillRecord::read(data),
         s3: match s3.target() {
             Ok(target) => Some(Ok(target.to_string())),

@@ -33,7 +33,10 @@ enum RootSetupError {
 }
 
 diagnostic! { RootSetupError {
-    Self::File { .. } => RootNotSetUp("write the password to that file, as a single line"),
+    Self::File { .. } => RootNotSetUp(
+        "write the password to that file as a single line, and let user {} read the file",
+        nix::unistd::geteuid()
+    ),
     _ => RootNotSetUp("see quorate status"),
 }}
 

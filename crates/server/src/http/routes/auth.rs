@@ -41,8 +41,8 @@ enum AuthError {
 }
 
 diagnostic! { AuthError [Failed] {
-    Self::WrongToken => WrongToken(verbatim("use the contents of server/token from any server in the cluster. To \
-         print it, run this on that server: quorate token show")),
+    Self::WrongToken => WrongToken(verbatim("use the cluster's current token, which changes with each rotation. To \
+         print it, run this on any of its servers: quorate token show")),
     Self::TooMany => TooManyAttempts("wait a minute, then retry with the correct token"),
     Self::Malformed => RequestRefused,
     Self::NoAuthority => CaMissing,

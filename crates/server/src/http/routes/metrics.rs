@@ -35,7 +35,7 @@ pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply>
     server.view.refresh_if_stale();
     let wal_fsync = etcd_metrics::fetch_fsync_histogram(&server.context.config).await.quantile_99();
     let s3 = server.snapshots.settings.borrow().s3.clone();
-    let sample = server.disk_sampler.sample(&server.context.data, None, s3).await;
+    let sample = server.disk_sampler.sample(&server.context, None, s3).await;
     let mut text = String::new();
     match encode(&mut text, &build_registry(&server, wal_fsync, &sample.drills)) {
         Ok(()) => Reply::new(([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)),

@@ -86,7 +86,7 @@ async fn sample_disk(state: &ServerState) -> Arc<DiskSample> {
     let is_listed = state.snapshots.history().last_good.is_some();
     let snapshots = (!is_listed).then(|| services::snapshots::service::dir(&state.snapshots));
     let s3 = state.snapshots.settings.borrow().s3.clone();
-    state.disk_sampler.sample(&state.context.data, snapshots, s3).await
+    state.disk_sampler.sample(&state.context, snapshots, s3).await
 }
 
 fn build_status(
@@ -167,7 +167,7 @@ fn build_status(
             fsync_p99_ms: Some((state.context.fsync_p99.as_secs_f64() * 100_000.0).round() / 100.0),
         },
         problems,
-        warnings: Vec::new(),
+        warnings: sample.outdated_token.iter().cloned().collect(),
     }
 }
 
