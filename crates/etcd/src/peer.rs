@@ -140,6 +140,9 @@ pub async fn probe(data: &DataDir, url: &str, nonce: &str) -> Result<(), ProbeEr
         Ok(answer) if answer.trim() == nonce => Ok(()),
         // The response came from a different launcher, or from another program that does not implement probes.
         Ok(_) => Err(ProbeError::Other { url: url.to_owned() }),
+        Err(ProbeError::Answer { .. }) if probe_etcd(data, url).await.is_ok() => {
+            Err(ProbeError::Other { url: url.to_owned() })
+        }
         Err(error) => Err(error),
     }
 }

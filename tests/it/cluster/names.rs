@@ -77,6 +77,39 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
     cluster.stop();
 }
 
+/// A server issues itself new certificates when it moves, so they depend on its current CAs and on its clock.
+#[test]
+fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
+    let _timed = Timed::start();
+    let Some((mut cluster, dns)) = named_founders(3) else { return };
+    cluster.nodes_mut().iter_mut().for_each(|node| node.take_clock(0));
+    cluster.start_ready();
+    wait_until_healthy(&cluster);
+    cluster[0].etcdctl(&["put", "key", "kept"]);
+    let ids = cluster.all(Node::member_id);
+    let mut addresses = 11..;
+    let mut move_all = |cluster: &mut Cluster| {
+        cluster.stop();
+        cluster.nodes_mut().iter_mut().zip(&mut addresses).for_each(|(node, last)| node.move_to(last));
+        dns.update(cluster.nodes());
+        cluster.start_ready();
+        cluster.all(|node| assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]), "kept\n"));
+    };
+
+    cluster[0].quorate(&["certificate", "rotate-ca"]).succeeds();
+    move_all(&mut cluster);
+    wait_until_healthy(&cluster);
+    cluster[1].quorate(&["certificate", "rotate-ca", "--drop-old"]).succeeds();
+    cluster[2].quorate(&["token", "rotate"]).succeeds();
+    cluster[0].set_clock(200);
+    cluster[1].set_clock(-200);
+    move_all(&mut cluster);
+    cluster.all(|node| node.set_clock(0));
+    wait_until_healthy(&cluster);
+    assert_eq!(cluster.all(Node::member_id), ids);
+    cluster.stop();
+}
+
 #[test]
 fn servers_switch_to_names_and_back_under_load() {
     let _timed = Timed::start();

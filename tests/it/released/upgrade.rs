@@ -1,18 +1,55 @@
 //! A cluster of the previous release is upgraded one server at a time, without a gap in its backups.
 
+use std::path::PathBuf;
+
 use crate::archive::bucket::{uploading, wait_uploaded};
 use crate::archive::json;
+use crate::kit::dns::Dns;
 use crate::kit::s3::Store;
 use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Timed, Writer};
+
+fn released_executable() -> Option<PathBuf> {
+    let path = kit::target().join("released/892be88e/quorate");
+    if !path.exists() {
+        kit::skip("the released executable was not built (packaging/build-released.sh)");
+    }
+    Some(path).filter(|path| path.exists())
+}
+
+/// The Compose file sets `advertise-host`, so its first upgraded server switches while the others are still old.
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn servers_switch_to_names_during_a_rolling_upgrade() {
+    let _timed = Timed::start();
+    let Some(released) = released_executable() else { return };
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
+    cluster.nodes_mut().iter_mut().for_each(|node| node.executable.clone_from(&released));
+    cluster.start_ready();
+    let writer = Writer::start(cluster.all(Node::access), 1);
+    for node in cluster.nodes_mut() {
+        writer.wait_for_more(20);
+        node.stop();
+        node.executable = kit::executable();
+        node.args.push(format!("--advertise-host={}", node.dns_name()));
+        node.start_ready();
+        kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(()));
+    }
+    let ledger = writer.stop();
+
+    cluster.stop();
+    cluster.nodes_mut().iter_mut().zip(11..).for_each(|(node, last)| node.move_to(last));
+    dns.update(cluster.nodes());
+    cluster.start_ready();
+    ledger.verify(&cluster[0].access());
+    cluster.stop();
+}
 
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn bucket_has_every_write_after_a_rolling_upgrade() {
     let _timed = Timed::start();
-    let released = kit::target().join("released/892be88e/quorate");
-    if !released.exists() {
-        return kit::skip("the released executable was not built (packaging/build-released.sh)");
-    }
+    let Some(released) = released_executable() else { return };
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {
         node.executable.clone_from(&released);
