@@ -1,6 +1,8 @@
-//! Implements `quorate space`, which shows what uses space in the database, and reclaims space with `--free`.
+//! Implements `quorate space`, which shows what uses space in the database, reclaims space with `--free`, and
+//! deletes old data directories with `--delete-old`.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_api::endpoints;
@@ -13,6 +15,8 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic, with_given_flags};
 use quorate_base::text::format_bytes;
 use quorate_config::{Config, RawOptions};
 use quorate_plan::defrag;
+use quorate_recovery::offline::is_restore_unfinished;
+use quorate_recovery::retired;
 use quorate_server::services::space;
 use quorate_server::services::space::SpaceLimits;
 
@@ -38,7 +42,8 @@ const SECOND_COLUMN_OFFSET: usize = 13;
 Examples:
   quorate space
   quorate space --top 30 -o json
-  quorate space --free")]
+  quorate space --free
+  quorate space --delete-old etcd-old-1767225600")]
 pub(super) struct SpaceArgs {
     /// Compact the history, defragment, and disarm the NOSPACE alarm. A member serves no requests while it is being
     /// defragmented
@@ -47,6 +52,9 @@ pub(super) struct SpaceArgs {
     /// With --free, wait if a snapshot is being taken
     #[arg(long, requires = "free")]
     wait: bool,
+    /// Permanently delete old data directories that a reset or restore has replaced. `quorate status` lists them
+    #[arg(long, value_name = "DIR", num_args = 1.., conflicts_with = "free")]
+    delete_old: Vec<PathBuf>,
     /// Number of prefixes to show
     #[arg(long, default_value_t = 10, value_name = "N")]
     top: usize,
@@ -70,7 +78,18 @@ diagnostic!(StillFull => QuotaStillFull(
     with_given_flags("quorate space --free")
 ));
 
+#[derive(Debug, thiserror::Error)]
+#[error("a reset or restore is unfinished, and may need the old data; nothing was deleted")]
+struct RestoreUnfinished;
+
+diagnostic!(RestoreUnfinished => OperationUndecided(
+    "make sure that the server is running, and see what the restore is waiting for: quorate status"
+));
+
 pub(super) fn run(given: &RawOptions, args: &SpaceArgs) -> Result<AppExitCode, AppError> {
+    if !args.delete_old.is_empty() {
+        return delete_old_data(&load_config(given, CommandAccess::Write)?, args);
+    }
     let config = load_config(given, CommandAccess::Read)?;
     if EtcdctlFlags::default().resolve(&config, given)?.into_external().is_some() {
         return Err(ExternalRefusal::Space.into());
@@ -87,6 +106,20 @@ pub(super) fn run(given: &RawOptions, args: &SpaceArgs) -> Result<AppExitCode, A
     })??;
     if !output::print_structured(&report, args.output)? {
         output::print_stdout(&render_report(&report, &config.invocation.command("space --free")))?;
+    }
+    Ok(AppExitCode::Done)
+}
+
+fn delete_old_data(config: &Config, args: &SpaceArgs) -> Result<AppExitCode, AppError> {
+    let data = config.data();
+    if is_restore_unfinished(&data)? {
+        return Err(RestoreUnfinished.into());
+    }
+    let deleted = retired::delete(&data, &args.delete_old)?;
+    if !output::print_structured(&serde_json::json!({ "deleted": deleted }), args.output)? {
+        for old in deleted {
+            output::print_stdout(&format!("deleted {} ({})\n", old.path.display(), format_bytes(old.bytes)))?;
+        }
     }
     Ok(AppExitCode::Done)
 }

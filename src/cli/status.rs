@@ -250,7 +250,7 @@ impl StatusTable {
         self.problems(&status.problems);
         for warning in &status.warnings {
             let label = painted("WARNING", &Style::new().yellow().bold());
-            self.row("security", format!("{label}: {}", escape_control(&warning.message)));
+            self.row("", format!("{label}: {}", escape_control(&warning.message)));
             self.row("", format!("code: {}", warning.code));
             self.0 += &output::format_next_step(&warning.next, COLUMN);
         }
@@ -379,7 +379,7 @@ impl StatusTable {
         let Some(s3) = &snapshots.s3 else { return };
         // The last upload may have gone to a bucket or folder that is no longer configured.
         let last = s3.last.as_ref().filter(|last| last.name.starts_with(&s3.place)).map_or_else(
-            || "nothing uploaded yet".to_owned(),
+            || "this server has not uploaded a snapshot yet".to_owned(),
             |last| {
                 format!("last upload {}, revision {}, {}", past(&last.created), last.revision, format_bytes(last.size))
             },
@@ -456,7 +456,8 @@ impl StatusTable {
         };
         if status.member.is_some() {
             self.row("", format!("Once you have checked the current data, delete {what}:"));
-            self.command(&escape_control(&format!("rm -r {}", shell::quote_path(&path))));
+            let command = format!("quorate space --delete-old {}", shell::quote_path(&path));
+            self.command(&escape_control(&with_given_flags(&command)));
         } else {
             // Do not suggest deletion yet, because the current data may belong to a restore that is still in progress.
             self.row("", "Keep the old data until etcd is serving the current data.");

@@ -43,6 +43,12 @@ impl CliInvocation {
         format!("{} && {} && {}", service("stop"), self.server(more), service("start"))
     }
 
+    /// Returns the command that deletes old data directories. `dirs` must be quoted for a shell.
+    #[must_use]
+    pub fn delete_old(&self, dirs: &str) -> String {
+        self.command(&format!("space --delete-old {dirs}"))
+    }
+
     /// Returns the command that shows another server's status through its control API.
     #[must_use]
     pub fn status_of(&self, control_url: &str) -> String {

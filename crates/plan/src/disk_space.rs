@@ -188,9 +188,9 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> String
         let paths: Vec<String> = contents.old_data.iter().map(|(path, _)| shell::quote_path(path)).collect();
         format!(
             "{} is used by old data that a reset or restore replaced. If the current data is good, delete the \
-             old data: rm -r {}",
+             old data: {}",
             format_bytes(old),
-            paths.join(" ")
+            invocation.delete_old(&paths.join(" "))
         )
     } else if largest == snapshots {
         let group = contents
@@ -305,7 +305,7 @@ mod tests {
         let nothing = DiskContents { etcd: GIB, ..DiskContents::default() };
         assert!(next(nothing.clone()).ends_with(search), "a file next to the data");
         let old = DiskContents { old_data: old_data(40 * GIB), ..nothing.clone() };
-        assert!(next(old).ends_with("rm -r /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
+        assert!(next(old).contains("--delete-old /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
         let snapshots = vec![group("daily", 9, 50 * GIB), group("before-x", 2, 20 * GIB), group("one", 1, 25 * GIB)];
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");

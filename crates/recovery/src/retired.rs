@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 pub use quorate_api::retired::{MissingWrites, RetiredData};
 use quorate_base::datadir::{DataDir, SQLITE_FILE};
 use quorate_base::durable::{DirError, DirHandle, PathContext as _};
-use quorate_base::error::AppError;
+use quorate_base::error::{AppError, diagnostic};
 use quorate_base::raft::LogPosition;
 use quorate_base::{datadir, durable, faults, shell};
 use quorate_etcd::cluster::record_file;
@@ -303,6 +303,33 @@ pub fn delete_oldest(data: &DataDir, keep: usize) -> Result<Vec<RetiredData>, Di
         removed.push(aside);
     }
     Ok(removed)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{} is not one of this server's old data directories; nothing was deleted", .0.display())]
+struct UnknownOldData(PathBuf);
+
+diagnostic!(UnknownOldData => Usage("use a name from the `old data` row of: quorate status"));
+
+/// Deletes the retired directories with the given paths or names, even if they have missing writes, and returns them.
+/// The caller must check that no reset or restore is unfinished.
+///
+/// # Errors
+/// Deletes nothing if one of the paths is not a retired directory.
+pub fn delete(data: &DataDir, wanted: &[PathBuf]) -> Result<Vec<RetiredData>, AppError> {
+    // An empty path would match every directory.
+    let is_named = |old: &RetiredData, path: &Path| path.file_name().is_some() && old.path.ends_with(path);
+    let dirs = retired_dirs(data);
+    let mut found: Vec<(&DirHandle, RetiredData)> =
+        dirs.iter().flat_map(|(dir, path)| list_in_dir(dir, path).into_iter().map(move |old| (dir, old))).collect();
+    if let Some(unknown) = wanted.iter().find(|path| !found.iter().any(|(_, old)| is_named(old, path))) {
+        return Err(UnknownOldData(unknown.clone()).into());
+    }
+    found.retain(|(_, old)| wanted.iter().any(|path| is_named(old, path)));
+    for (dir, old) in &found {
+        dir.remove_all(old.path.file_name().unwrap_or_default())?;
+    }
+    Ok(found.into_iter().map(|(_, old)| old).collect())
 }
 
 /// Writes the cluster record into the retired directory `dir`.

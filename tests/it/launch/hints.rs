@@ -105,7 +105,7 @@ fn what_fills_the_disk_of_the_data_is_found() {
     node.run_server_with(&["--cluster-reset"]).succeeds();
     disk.remount("size=400m");
     node.start_ready();
-    node.follow(ErrorCode::DiskLow, "rm -r");
+    node.follow(ErrorCode::DiskLow, "--delete-old");
     node.wait_resolved(ErrorCode::DiskLow);
     node.stop();
 }

@@ -9,7 +9,7 @@ use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
 use crate::datastore::shared::start_two;
 use crate::kit::database::{Database, Kind};
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, Timed, delete_dir, eventually};
 use crate::restore::coordinated::leave_undecided;
 use crate::restore::save;
 
@@ -59,6 +59,25 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     let plan = cluster[0].quorate(&undelete);
     assert!(plan.succeeds().contains("before a reset"), "{plan:#?}");
     cluster.stop();
+}
+
+/// Regression test: the emptied servers took the restarted survivor for empty too, and its plan promised to lose
+/// nothing.
+#[test]
+fn the_plan_names_the_servers_whose_writes_may_be_lost() {
+    let _timed = Timed::start();
+    let mut cluster = three_servers();
+    cluster.stop();
+    for index in [1, 2] {
+        delete_dir(&cluster[index].data_dir);
+    }
+    cluster.nodes_mut().iter_mut().for_each(Node::start);
+    for index in [1, 2] {
+        cluster[index].wait_event("join-waiting", &[]);
+    }
+    let plan = json(&restore(&cluster[0], &["--dry-run", "-o", "json"]));
+    assert_eq!(plan["method"], "reset");
+    assert!(plan["loses"].as_str().unwrap().contains("node2 and node3"), "{plan:#}");
 }
 
 #[test]
@@ -147,6 +166,7 @@ fn an_unfinished_restore_blocks_another_and_is_completed() {
     node.stop();
     leave_undecided(&mut node, &snapshot, true);
     restore(&node, &["--yes"]).fails(ErrorCode::OperationUndecided, &["start"]);
+    node.quorate(&["space", "--delete-old", "etcd-old-1"]).fails(ErrorCode::OperationUndecided, &[]);
     node.start();
     eventually("the undecided restore", || node.status().out.contains("operation-undecided").then_some(()));
     restore(&node, &[&snapshot, "--yes"]).fails(ErrorCode::OperationUndecided, &["--undo"]);

@@ -74,7 +74,21 @@ fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healt
     assert!(table.succeeds().contains("old data"), "{table:?}");
     // Each directory has its own command, but the advice is shared.
     let count = |text: &str| table.out.matches(text).count();
-    assert_eq!([count("--undo-reset=etcd-old-"), count("To return to"), count("rm -r ")], [2, 1, 1], "{}", table.out);
+    assert_eq!(
+        [count("--undo-reset=etcd-old-"), count("To return to"), count("--delete-old ")],
+        [2, 1, 1],
+        "{}",
+        table.out
+    );
+
+    let [newer, older] = [0, 1].map(|index| old[index]["path"].as_str().unwrap());
+    let in_use = node.server_dir().join("db/etcd").display().to_string();
+    for wrong in [in_use.as_str(), ".", "/elsewhere/etcd-old-1"] {
+        node.quorate(&["space", "--delete-old", older, wrong]).fails(ErrorCode::Usage, &[wrong]);
+    }
+    assert_eq!(node.status_json()["old_data"].as_array().unwrap().len(), 2);
+    node.quorate(&["space", "--delete-old", older.rsplit('/').next().unwrap()]).succeeds();
+    assert_eq!([newer, older].map(|path| std::path::Path::new(path).exists()), [true, false]);
     node.stop();
 }
 

@@ -536,6 +536,12 @@ codes! {
         server that runs etcd accepts only the old token, and a server on a shared database accepts no token at all.",
         "Check that this server can reach another server's control API. If no server has the new token any more, run \
         `quorate token rotate`.";
+    TokenSettingOutdated "token-setting-outdated" Failed
+        "The token in `token` or `token-file` is from before a rotation of the token or the CAs. The server works, but \
+        could not rejoin with that token if it lost its data. This is a warning, and does not affect the server's \
+        health.",
+        "Update the setting and your saved copy of the token with the output of `quorate token show`. Restart the \
+        server unless it uses `token-file`.";
     TokenUnchanged "token-unchanged" Usage
         "The new token has the same password as the current token.",
         "Choose another password, or omit `--token-file` to generate a random password.";
@@ -1091,7 +1097,7 @@ codes! {
         "Old data on this server contains acknowledged writes that the cluster does not have. quorate never \
         deletes this data automatically.",
         "Compare the old data with the current data, and copy back the keys that you need. `quorate status` prints \
-        the commands. When you no longer need the old data, delete the directory named in the message.";
+        the commands. When you no longer need the old data, delete it with `quorate space --delete-old DIR`.";
     NoQuorum "no-quorum" Failed
         "Too few voting members are reachable from this server to form a quorum, so it cannot serve requests. If this \
         server is only cut off from the network, the other servers may still be serving clients.",

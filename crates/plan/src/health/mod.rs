@@ -401,10 +401,11 @@ fn retired_writes_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthPro
         let next = format!(
             "see which keys differ (+ marks keys that are only in the old data): {} && {}. To copy back the keys \
              that no longer exist: {}. Neither command covers changes to users and roles. If you are sure that you will \
-             never return to the old data, delete it: rm -r {path_word}",
+             never return to the old data, delete it: {}",
             seen.invocation.command("etcd-snapshot save"),
             seen.invocation.command(&format!("etcd-snapshot diff latest {path_word}")),
             seen.invocation.command(&format!("etcd-snapshot copy-back {path_word} --all")),
+            seen.invocation.delete_old(&path_word),
         );
         let message =
             format!("{} contains {} missing from the data that replaced it", path.display(), lacking(*writes));

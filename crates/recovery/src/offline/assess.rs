@@ -111,6 +111,11 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     Ok(found)
 }
 
+/// Returns true if a reset or restore has begun, and was neither committed nor rolled back.
+pub fn is_restore_unfinished(data: &DataDir) -> Result<bool, AppError> {
+    Ok(VoteRecord::read(data)?.is_some_and(|vote| vote.is_undecided()) || RecoveryJournal::read(data)?.is_some())
+}
+
 /// Finds out who has a quorum, who has data, and what an undo would bring back.
 async fn assess_cluster(
     config: &Config,
@@ -138,9 +143,8 @@ async fn assess_cluster(
     let (reachable, silent): (Vec<String>, Vec<String>) = peers.silent.iter().cloned().partition(is_reachable);
     responding.extend(reachable);
     let previous = last_replaced(data, &record, &peers)?;
-    let is_voting = VoteRecord::read(data)?.is_some_and(|vote| vote.is_undecided());
     found.situation = RestoreSituation {
-        is_unfinished: is_voting || RecoveryJournal::read(data)?.is_some(),
+        is_unfinished: is_restore_unfinished(data)?,
         activity,
         data: match data_state(data)? {
             DataState::Present => LocalData::Intact,

@@ -13,7 +13,7 @@ mod input;
 mod kine_import;
 mod peers;
 
-pub use assess::{assess, describe_newest};
+pub use assess::{assess, describe_newest, is_restore_unfinished};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::{DataDir, datastore_of};

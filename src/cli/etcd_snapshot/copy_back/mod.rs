@@ -206,8 +206,9 @@ fn print_retired_data_note(config: &Config, given: &Path) {
             "quorate: every key from the old data now exists, but lost deletions are not replayed, and lost \
              updates are only copied with --overwrite. Before you delete the data, save a snapshot and compare the \
              two: {} latest {dir}\nquorate: this server's status shows a problem until you delete the old data: \
-             rm -r {dir}\n",
+             {}\n",
             config.invocation.command("etcd-snapshot diff"),
+            config.invocation.delete_old(&shell::quote_path(given)),
             dir = shell::quote_path(given)
         ));
     }
