@@ -42,6 +42,18 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
     dns.update(cluster.nodes());
     cluster.start_ready();
     ledger.verify(&cluster[0].access());
+
+    // The changelog's way back: each server gives up its name before it returns to the previous release.
+    for executable in [kit::executable(), released] {
+        for node in cluster.nodes_mut() {
+            node.stop();
+            node.executable.clone_from(&executable);
+            node.args.retain(|arg| !arg.starts_with("--advertise-host"));
+            node.start_ready();
+            kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(()));
+        }
+    }
+    ledger.verify(&cluster[0].access());
     cluster.stop();
 }
 

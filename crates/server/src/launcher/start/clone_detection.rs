@@ -82,7 +82,7 @@ pub(in crate::launcher) async fn retire_if_clone(
         original = await_original(config, data, &record, &own).await;
     }
     let Some(original) = original else {
-        remember_former_urls(config, data, &own).await?;
+        remember_former_urls(config, data, &record, &own).await?;
         return Ok(false);
     };
     clone::decide(copied_server(config, data, &record), original.clone())?;
@@ -141,8 +141,21 @@ async fn await_original(
 
 /// Records this member's previous client URLs if its address has changed. The server may simply have moved, but it may
 /// also be a clone whose original is not responding at the moment.
-async fn remember_former_urls(config: &Config, data: &DataDir, own: &MemberIdentity) -> Result<(), AppError> {
+async fn remember_former_urls(
+    config: &Config,
+    data: &DataDir,
+    record: &ClusterRecord,
+    own: &MemberIdentity,
+) -> Result<(), AppError> {
     let (data, own, present) = (data.clone(), own.clone(), ListenAddresses::client_url(config));
+    // A name that leads to no other host cannot reveal an original, and 0.3.0 would take this server itself for one.
+    let mut own_names = Vec::new();
+    for url in record.own_entry().iter().flat_map(|server| &server.client_urls).filter(|url| **url != present) {
+        let is_name = url.parse::<ServerUrl>().is_ok_and(|url| url.address().is_none());
+        if is_name && urls_of_other_hosts(config, vec![url.clone()]).await.is_empty() {
+            own_names.push(url.clone());
+        }
+    }
     blocking(move || {
         record_file::change(&data, |mut record| {
             let server = record.servers.iter_mut().find(|server| server.member_id == own.member_id);
@@ -150,7 +163,7 @@ async fn remember_former_urls(config: &Config, data: &DataDir, own: &MemberIdent
             let Some(server) = server.filter(|server| has_moved(&server.client_urls)) else { return Ok(None) };
             let mut former = server.client_urls.clone();
             former.extend(std::mem::take(&mut server.former_urls));
-            former.retain(|url| *url != present);
+            former.retain(|url| *url != present && !own_names.contains(url));
             former.dedup();
             former.truncate(MAX_FORMER_URLS);
             server.former_urls = former;
