@@ -16,6 +16,25 @@ pub fn replace(node: &mut Node, option: &str, value: &str) {
     node.args.push(format!("{prefix}{value}"));
 }
 
+/// Regression test: a joiner kept trying its first token for as long as any listed server was unreachable.
+#[test]
+fn waiting_joiner_uses_a_corrected_token_file() {
+    let _timed = Timed::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    let file = cluster[1].dir.path().join("configured-token");
+    std::fs::write(&file, format!("K10{}::server:{TOKEN}", "0".repeat(64))).unwrap();
+    cluster[1].args.retain(|arg| !arg.starts_with("--token="));
+    let unreachable = format!("--server=https://127.0.0.99:{}", cluster[0].ports.supervisor());
+    cluster[1].args.extend([format!("--token-file={}", file.display()), unreachable]);
+    cluster[0].start_ready();
+    cluster[1].start();
+    cluster[1].wait_event("join-waiting", &[]);
+    std::fs::write(&file, TOKEN).unwrap();
+    cluster[1].wait_ready();
+    super::join::wait_for_voters(&cluster[0], 2);
+    cluster.stop();
+}
+
 /// Nothing is written on the joiner, and the membership is as before.
 #[test]
 fn a_wrong_token_name_setting_or_etcd_is_one_clear_refusal() {

@@ -51,6 +51,8 @@ pub(crate) enum LoopExit {
     Recover(Box<PendingRecovery>),
     /// `restore-if-new` has selected the backup with this name. The server starts again once it is restored.
     RestoreFirst(String),
+    /// The token file has changed during the startup, which must be repeated with the new token.
+    TokenChanged,
 }
 
 /// The state that is carried over when the server restarts within the same process.

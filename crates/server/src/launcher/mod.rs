@@ -107,6 +107,10 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 continue;
             }
             Ok(LoopExit::Recover(pending)) => NextStep::Recover(pending),
+            Ok(LoopExit::TokenChanged) => {
+                wait_for_own_lock(&config.data()).await;
+                NextStep::Start
+            }
             Ok(LoopExit::RestoreFirst(backup)) => {
                 wait_for_own_lock(&config.data()).await;
                 match Box::pin(handover::restore_new_cluster(&config, backup, &mut signals)).await {
@@ -201,6 +205,7 @@ async fn run_once(
         probes.spawn(http::serve_starting(listener));
     }
     let (config, prepared) = {
+        let mut token_change = std::pin::pin!(start::token_file::wait_for_change(config.clone()));
         let mut preparing = std::pin::pin!(async {
             let config = start::token_file::wait_for_token(config).await?;
             let mut waiting = LogThrottle::default();
@@ -218,6 +223,7 @@ async fn run_once(
                 // Keep feeding the watchdog, because an in-process restart can wait here for the other servers.
                 _ = feeding.tick() => watchdog.feed(),
                 Some(pending) = requests.recv() => return Ok(LoopExit::Recover(Box::new(pending))),
+                () = &mut token_change => return Ok(LoopExit::TokenChanged),
                 action = signals.next() => match action {
                     SignalAction::Stop(signal) => {
                         tracing::info!(signal, "stopped before etcd was started");

@@ -21,6 +21,7 @@ use quorate_pki::{PkiError, token};
 /// it.
 const TOKEN_FILE_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How much longer than the log interval systemd is asked to wait.
 const SYSTEMD_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,6 +95,24 @@ fn warn_about_unusable_file(path: &Path, error: &dyn std::error::Error) {
              this command on another server: quorate token show"),
         "the token file cannot be used; starting with the existing data and token"
     );
+}
+
+/// Returns once the token in `token-file` has been replaced, if the server still has no data by then. A server may wait
+/// for its cluster indefinitely, and must not keep trying a token that the operator has corrected.
+pub(crate) async fn wait_for_change(config: Config) {
+    let mut first = None;
+    while let Some(path) = config.token_file.clone() {
+        // A pipe cannot be read twice.
+        let read = blocking(move || path.is_file().then(|| quorate_config::read_token_file(&path).ok())?).await;
+        if let Ok(Some(token)) = read
+            && *first.get_or_insert_with(|| token.clone()) != token
+            && matches!(has_existing_data(&config).await, Ok(false))
+        {
+            return tracing::info!("the token file has changed; starting again with the new token");
+        }
+        tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+    }
+    std::future::pending().await
 }
 
 /// Returns the configuration with the token from `token-file` filled in, waiting for the file if necessary. If the
