@@ -86,6 +86,32 @@ fn founders_restore_after_losing_their_disks_one_by_one() {
     cluster.stop();
 }
 
+/// Regression test: a founder that had already received the old cluster's CAs never stopped waiting to join it.
+#[test]
+fn founders_restore_if_the_cluster_is_lost_during_a_join() {
+    let _timed = Timed::start();
+    let store = Store::start();
+    let mut cluster =
+        Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store).arg("--restore-if-new=true"));
+    cluster.start_ready();
+    put(&cluster[0], "key", "precious");
+    wait_uploaded(&cluster[0]);
+    lose_disk(&mut cluster[0]);
+    cluster[0].env.push(("FAILPOINTS".into(), "join::record=1*sleep(15000)".into()));
+    cluster[0].start();
+    eventually("the join to begin", || cluster[0].server_dir().join("cluster.json").exists().then_some(()));
+    for index in [1, 2] {
+        cluster[index].kill_launcher();
+    }
+    for index in [1, 2] {
+        delete_dir(&cluster[index].data_dir);
+        cluster[index].start();
+    }
+    cluster.all_mut(Node::wait_ready);
+    assert_eq!(cluster.all(value), ["precious"; 3]);
+    cluster.stop();
+}
+
 /// The founders have already agreed when the restore fails, so the next start must not simply bootstrap the cluster.
 #[test]
 fn failed_restore_never_ends_in_an_empty_cluster() {

@@ -151,7 +151,7 @@ fn report_waiting(waiting: &mut LogThrottle, why: &str, next: Option<&str>) {
 
 impl Joiner<'_> {
     /// Joins the cluster. Retries temporary failures, such as unreachable servers, for as long as it takes. Returns
-    /// `None` to a founder that has not begun to join, once no server has a cluster any more.
+    /// `None` to a founder once no server has a cluster any more.
     pub(crate) async fn join(&mut self) -> Result<Option<JoinedCluster>, AppError> {
         let mut waiting = LogThrottle::default();
         let mut pause = MIN_RETRY_DELAY;
@@ -163,7 +163,10 @@ impl Joiner<'_> {
         loop {
             let why = match self.try_once(&mut waiting, &mut before).await {
                 Ok(joined) => return Ok(Some(joined)),
-                Err(JoinAttemptError::Temporary(why)) if why.has_no_cluster && self.is_founder && before.is_none() => {
+                Err(JoinAttemptError::Temporary(why)) if why.has_no_cluster && self.is_founder => {
+                    if let Some(before) = before {
+                        self.remove_created_files(before);
+                    }
                     tokio::time::sleep(random::with_jitter(pause)).await;
                     return Ok(None);
                 }
