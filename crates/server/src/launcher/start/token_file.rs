@@ -112,7 +112,7 @@ pub(crate) async fn wait_for_change(config: Config) {
         }
         tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// Returns the configuration with the token from `token-file` filled in, waiting for the file if necessary. If the
