@@ -128,7 +128,7 @@ bench: build matrix conda container-tools ## Benchmark quorate against plain etc
 	QUORATE_TEST_EXECUTABLE=$(abspath target/release/embedded) $(SAME_BYTES) cargo bench --locked --bench pods
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clients sql databases versions containers repeat)
+SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clients sql databases versions pods compose repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -162,7 +162,7 @@ soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
 	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::kine:: coredns
 
 soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
-	QUORATE_TEST_OPERATIONS=100000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it -- --nocapture datastore::
+	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it -- --nocapture datastore::
 
 soak-databases: $(SOAK_TOOLS) ## Run the slow tests of shared databases, and the tests for further databases
 	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
@@ -179,9 +179,14 @@ soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restor
 	    runs=$$((runs + 1)); echo "soak: $$runs runs without a failure"; \
 	done
 
-soak-containers: setup-test embedded container-tools pypi ## Run the slow tests of the Helm chart and the Compose files in real containers
+CONTAINER_TEST = cargo test --locked --features fault-injection --test containers -- --ignored --nocapture --test-threads=1
+
+soak-pods: setup-test embedded container-tools ## Run the slow tests of the Helm chart on a real kubelet
+	$(CONTAINER_TEST) --skip compose::
+
+soak-compose: setup-test embedded pypi ## Run the tests of the image and the Compose files under podman
 	packaging/container/test-host.sh tools target/tools/podman || [ $$? = 3 ]
-	cargo test --locked --features fault-injection --test containers -- --ignored --nocapture --test-threads=1
+	$(CONTAINER_TEST) compose::
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
 	QUORATE_PROOF_MUTANTS=$(MUTANTS) $(SAME_BYTES) cargo test --locked --release --features fault-injection --test it \

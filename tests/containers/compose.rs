@@ -318,7 +318,7 @@ fn assert_runs_unprivileged(project: &Project, user: &str) {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn nothing_starts_without_a_token() {
     for file in [THREE, SINGLE] {
         let Some(project) = Project::unconfigured(file) else { return };
@@ -328,7 +328,7 @@ fn nothing_starts_without_a_token() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn three_servers_survive_new_addresses() {
     let Some(project) = Project::new(THREE) else { return };
     project.uncomment("QUORATE_CLIENT_URLS_OPEN");
@@ -339,7 +339,7 @@ fn three_servers_survive_new_addresses() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn one_server_runs_as_any_user_and_survives_new_addresses() {
     let Some(project) = Project::new(SINGLE) else { return };
     project.uncomment("QUORATE_CLIENT_URLS_OPEN");
@@ -356,7 +356,7 @@ fn one_server_runs_as_any_user_and_survives_new_addresses() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn clients_need_a_certificate_by_default() {
     for file in [THREE, SINGLE] {
         let Some(project) = Project::new(file) else { return };
@@ -370,7 +370,7 @@ fn clients_need_a_certificate_by_default() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn clients_log_in_with_the_root_password() {
     for file in [THREE, SINGLE] {
         let Some(project) = Project::new(file) else { return };
@@ -387,7 +387,7 @@ fn clients_log_in_with_the_root_password() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn one_lost_volume_is_replaced_and_two_need_a_restore() {
     let Some(project) = Project::new(THREE) else { return };
     project.uncomment("QUORATE_CLIENT_URLS_OPEN");
@@ -410,7 +410,7 @@ fn one_lost_volume_is_replaced_and_two_need_a_restore() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn all_lost_volumes_are_restored_from_s3_with_the_cas() {
     for file in [THREE, SINGLE] {
         let Some(project) = Project::new(file).and_then(Project::with_s3) else { return };
@@ -440,7 +440,7 @@ fn all_lost_volumes_are_restored_from_s3_with_the_cas() {
 
 /// The Compose file of quorate 0.3.0 ran the servers as root, and its members knew each other by their addresses.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn volumes_of_root_with_members_on_addresses_are_taken_over() {
     let Some(project) = Project::new(THREE) else { return };
     let shipped = fs::read_to_string(project.path(THREE)).unwrap();
@@ -474,7 +474,7 @@ fn start_plain_etcd(project: &mut Project, data_dir: &str, port: u16) -> String 
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn an_etcd_with_a_root_password_is_moved_in_and_back() {
     let Some(mut project) = Project::new(THREE).and_then(Project::with_s3) else { return };
     project.use_passwords();
@@ -527,7 +527,7 @@ with server:
 "#;
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-compose"]
 fn milvus_keeps_its_collections_on_an_open_url() {
     let Some(project) = Project::new(THREE) else { return };
     project.uncomment("QUORATE_CLIENT_URLS_OPEN");

@@ -12,7 +12,7 @@ fn pod_ids(release: &Release) -> BTreeMap<String, Value> {
 
 /// The sequence makes servers that were removed return with their old volumes, and ends with a rollback.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn helm_scales_the_cluster_without_restarting_the_remaining_pods() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "replicas=1");
@@ -40,7 +40,7 @@ fn helm_scales_the_cluster_without_restarting_the_remaining_pods() {
 
 /// A server that is merely allowed to return rejoins within seconds, and its pod would then leave a dead voter behind.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn removed_servers_stay_out_while_their_pods_are_running() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "replicas=5,clients=open");
@@ -62,7 +62,7 @@ fn removed_servers_stay_out_while_their_pods_are_running() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn kubectl_scales_to_zero_and_back() {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     let release = Release::install(&node, "clients=open");
@@ -83,7 +83,7 @@ fn kubectl_scales_to_zero_and_back() {
 
 /// If added pods shared the configuration of a single server, each would create its own cluster.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn pods_that_kubectl_adds_beyond_the_replicas_do_not_start() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "replicas=1,clients=open");
@@ -104,7 +104,7 @@ fn pods_that_kubectl_adds_beyond_the_replicas_do_not_start() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn upgrades_of_the_image_and_the_configuration_replace_every_pod() {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     node.import_image("quorate:next", &executable());
@@ -124,7 +124,7 @@ fn upgrades_of_the_image_and_the_configuration_replace_every_pod() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn data_and_token_survive_uninstalling_and_installing_again() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "");
@@ -144,7 +144,7 @@ fn data_and_token_survive_uninstalling_and_installing_again() {
 
 /// Regression test: a rollback tried to put the token from before the rotation back into the Secret.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn volume_is_replaced_after_rotations_and_a_rollback() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "");
@@ -171,7 +171,7 @@ fn volume_is_replaced_after_rotations_and_a_rollback() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn password_clients_must_log_in() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "clients=password");
@@ -201,7 +201,7 @@ fn password_clients_must_log_in() {
 
 /// Some platforms assign a large user ID that is not in the image, together with group 0.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn servers_run_as_an_arbitrary_user_with_existing_secrets() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let (token, password) = ("9f0c1d7e5b3a48c2a6e1f4d8b7c05a93", "kettle-Orbit-71");
@@ -234,7 +234,7 @@ fn servers_run_as_an_arbitrary_user_with_existing_secrets() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn pod_monitor_ports_serve_metrics() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     // The Prometheus Operator would define these kinds.

@@ -22,6 +22,14 @@ fn revision(client: &Client) -> u64 {
     serde_json::from_str::<Value>(&response).unwrap()["header"]["revision"].as_u64().unwrap()
 }
 
+/// A pod stays ready until its probe has failed three times.
+fn wait_until_no_pod_is_ready(node: &Node) {
+    eventually("every pod to be unready", || {
+        let ready = node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0);
+        require(ready == 0, ready)
+    });
+}
+
 fn member_id(release: &Release, pod: usize) -> String {
     release.status(pod).unwrap()["member"]["id"].as_str().unwrap().to_owned()
 }
@@ -54,7 +62,7 @@ fn cluster_survives_the_replacement_of_all_pods_and_the_loss_of_a_volume() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn cluster_survives_the_replacement_of_one_pod_and_of_two() {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     let release = Release::install(&node, "clients=open");
@@ -72,7 +80,7 @@ fn cluster_survives_the_replacement_of_one_pod_and_of_two() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn restore_in_the_surviving_pod_recovers_from_two_lost_volumes() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "");
@@ -92,7 +100,7 @@ fn restore_in_the_surviving_pod_recovers_from_two_lost_volumes() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn servers_wait_for_a_restore_after_all_volumes_are_lost() {
     let Some(mut node) = Node::start(DnsCache::Short) else { return };
     let Some(bucket) = node.start_bucket() else { return };
@@ -106,7 +114,7 @@ fn servers_wait_for_a_restore_after_all_volumes_are_lost() {
     writer.excuse_from(uploaded);
     release.wait_log(0, "code=snapshots-exist");
     release.wait_status(0, "quorate restore @latest");
-    assert_eq!(node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0), 0);
+    wait_until_no_pod_is_ready(&node);
 
     release.quorate(0, "restore --yes").succeeds();
     release.wait_healthy(3);
@@ -116,7 +124,7 @@ fn servers_wait_for_a_restore_after_all_volumes_are_lost() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn restore_if_new_recovers_from_the_bucket_after_all_volumes_are_lost() {
     let Some(mut node) = Node::start(DnsCache::Usual) else { return };
     let Some(bucket) = node.start_bucket() else { return };
@@ -135,7 +143,7 @@ fn restore_if_new_recovers_from_the_bucket_after_all_volumes_are_lost() {
 
 /// The first two replacements wait to join the survivor, and must reconsider once the survivor has no data either.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn restore_if_new_recovers_after_volumes_are_lost_one_after_another() {
     let Some(mut node) = Node::start(DnsCache::Short) else { return };
     let Some(bucket) = node.start_bucket() else { return };
@@ -155,7 +163,7 @@ fn restore_if_new_recovers_after_volumes_are_lost_one_after_another() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn restore_if_new_recovers_a_single_server_that_can_then_grow() {
     let Some(mut node) = Node::start(DnsCache::Short) else { return };
     let Some(bucket) = node.start_bucket() else { return };
@@ -176,7 +184,7 @@ fn restore_if_new_recovers_a_single_server_that_can_then_grow() {
 
 /// With only the first three URLs in `server`, these three servers would create an empty cluster.
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn three_of_five_servers_without_volumes_do_not_create_an_empty_cluster() {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     let release = Release::install(&node, "replicas=5,clients=open");
@@ -192,7 +200,7 @@ fn three_of_five_servers_without_volumes_do_not_create_an_empty_cluster() {
         // This event shows that the server has found the old cluster.
         release.wait_log(pod, "event=join-waiting");
     }
-    assert_eq!(node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0), 0);
+    wait_until_no_pod_is_ready(&node);
 
     release.quorate(3, "restore --yes --exclude etcd-0 --exclude etcd-1 --exclude etcd-2").succeeds();
     release.wait_healthy(5);
@@ -200,7 +208,7 @@ fn three_of_five_servers_without_volumes_do_not_create_an_empty_cluster() {
 }
 
 #[test]
-#[ignore = "slow: make soak-containers"]
+#[ignore = "slow: make soak-pods"]
 fn restore_in_a_pod_undoes_wrong_data() {
     let Some(node) = Node::start(DnsCache::Short) else { return };
     let release = Release::install(&node, "clients=open");
