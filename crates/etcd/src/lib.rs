@@ -46,6 +46,7 @@ pub mod members;
 pub mod orphan;
 mod payload;
 pub mod peer;
+pub mod peer_status;
 pub mod rehearsal;
 mod root_user;
 pub mod settings;

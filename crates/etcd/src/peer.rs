@@ -67,6 +67,16 @@ diagnostic! { ProbeError {
 
 /// Sends one HTTPS GET request with this server's peer certificate, and returns the body of a successful response.
 async fn get_as_peer(data: &DataDir, url: &str, path: &str) -> Result<String, ProbeError> {
+    get_with_headers(data, url, path, &[]).await
+}
+
+/// Works like [`get_as_peer`], and adds `headers` to the request.
+pub(crate) async fn get_with_headers(
+    data: &DataDir,
+    url: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Result<String, ProbeError> {
     let authority = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
     let split = authority.and_then(|authority| authority.rsplit_once(':'));
     let parsed = split.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse::<u16>().ok()?)));
@@ -106,6 +116,7 @@ async fn get_as_peer(data: &DataDir, url: &str, path: &str) -> Result<String, Pr
         let mut driver = tokio::task::JoinSet::new();
         driver.spawn(async move { drop(connection.await) });
         let request = Request::get(path).header(hyper::header::HOST, format!("{host}:{port}"));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap_or_default()).await?;
         let status = answer.status();
         let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;

@@ -12,6 +12,7 @@ mod events;
 mod faults;
 mod hints;
 mod hostile;
+mod inactive_peers;
 pub mod join;
 mod keep;
 mod leadership;

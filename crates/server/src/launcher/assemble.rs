@@ -39,7 +39,7 @@ use crate::services::cluster::reset_watch::IncarnationState;
 use crate::services::cluster::service::ClusterService;
 use crate::services::cluster::timing::TimingRestart;
 use crate::services::cluster::view::ViewService;
-use crate::services::cluster::{moved, promotion, publish, reset_watch, timing, view};
+use crate::services::cluster::{inactive_peers, moved, promotion, publish, reset_watch, timing, view};
 use crate::services::condition::LoggedProblems;
 use crate::services::context::ServerContext;
 use crate::services::database_lock::DatabaseLock;
@@ -351,6 +351,7 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     tasks.spawn("client-certificates", client_certs::run(state.client_certs.clone(), state.certificates.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
     tasks.spawn("moved", moved::run(state.context.clone()));
+    tasks.spawn("inactive-peers", inactive_peers::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));

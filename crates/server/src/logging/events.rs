@@ -153,6 +153,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("quota-too-large", "The database could fill the data disk before it reaches its quota."),
     ("auth-enabled", "The server has set up the user root from `root-password-file`, and enabled authentication."),
     ("peer-url-changed", "This server's address has changed, so quorate is updating its peer URL."),
+    ("peer-reconnected", "etcd regarded the reachable member `id` as inactive, so quorate made it reconnect."),
     (
         "client-certificate-renewed",
         "The certificate for `program`, an entry in `client-certificates`, was created or renewed in `dir`. `why` is the reason.",

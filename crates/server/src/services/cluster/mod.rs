@@ -8,7 +8,7 @@
 //! | Joins | `join_check` checks in advance, `join` adds a learner, and `promotion` makes it a voter |
 //! | After a join | `timing` restarts the first member with the settings for a multi-server cluster |
 //! | Discovery | `publish` stores addresses in etcd, `directory` caches them, `roster` lists stopped servers too |
-//! | Moves | `moved` registers a new address through the other members |
+//! | Moves | `moved` registers a new address, and `inactive_peers` corrects etcd's view of a restarted peer |
 //! | Monitoring | `poll` queries all servers once, and `view` keeps the latest result |
 //! | Surveys | `survey` tells another server whether its data is still current |
 //! | Divergence | `reset_watch` detects a reset on another server, and `corruption` a member whose data differs |
@@ -17,6 +17,7 @@ pub mod corruption;
 pub mod directory;
 pub mod error;
 pub mod founders;
+pub mod inactive_peers;
 pub mod join;
 pub mod join_check;
 pub mod moved;
