@@ -49,8 +49,6 @@ mod server;
 mod server_table;
 mod space;
 mod status;
-mod status_archive;
-mod status_encryption;
 mod token;
 mod upgrade_check;
 mod version;
