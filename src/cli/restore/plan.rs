@@ -107,8 +107,10 @@ impl RestoreSummary {
             )
         } else {
             // A server that has lost its data responds, but cannot say which writes it had.
-            let mut unknown = found.other_nodes.clone();
-            unknown.retain(|node| !found.responding.contains(node) || excluded.contains(node));
+            let silent = found.other_nodes.iter().filter(|node| !found.responding.contains(node));
+            let mut unknown: Vec<String> = silent.chain(&excluded).cloned().collect();
+            unknown.sort();
+            unknown.dedup();
             let loses = match (unknown.as_slice(), found.situation.database) {
                 (_, Some(_)) => "any writes that only the copies on other servers have".to_owned(),
                 ([], None) if found.uploads && found.backups_failure.is_some() => {
