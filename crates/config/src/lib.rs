@@ -83,5 +83,5 @@ pub use raw_options::RawOptions;
 pub use s3::S3Config;
 pub use secret_warnings::{secrets_in_flags, token_file_warning};
 pub use time_zone::unknown_time_zone;
-pub use token_file::{TokenFileError, from_reader as read_token, read as read_token_file};
+pub use token_file::{TokenFileError, from_reader as read_token, read as read_token_file, reread as reread_token_file};
 pub use value_types::{EtcdArg, parse_switch};

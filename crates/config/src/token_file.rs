@@ -56,6 +56,13 @@ pub fn read(path: &Path) -> Result<Secret, TokenFileError> {
     from_reader(fs::File::open(path).map_err(explained)?)
 }
 
+/// Reads the token file again, because it may have been updated since the server started. Returns `None` if the path is
+/// not a regular file, such as a pipe, which cannot be read twice.
+#[must_use]
+pub fn reread(path: &Path) -> Option<Result<Secret, TokenFileError>> {
+    path.is_file().then(|| read(path))
+}
+
 /// Reads a token from `input`.
 ///
 /// # Errors

@@ -102,9 +102,7 @@ fn warn_about_unusable_file(path: &Path, error: &dyn std::error::Error) {
 pub(crate) async fn wait_for_change(config: Config) {
     let mut first = None;
     while let Some(path) = config.token_file.clone() {
-        // A pipe cannot be read twice.
-        let read = blocking(move || path.is_file().then(|| quorate_config::read_token_file(&path).ok())?).await;
-        if let Ok(Some(token)) = read
+        if let Ok(Some(Ok(token))) = blocking(move || quorate_config::reread_token_file(&path)).await
             && *first.get_or_insert_with(|| token.clone()) != token
             && matches!(has_existing_data(&config).await, Ok(false))
         {

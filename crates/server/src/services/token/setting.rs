@@ -7,9 +7,9 @@ use quorate_plan::etcd_advisories::SecurityWarning;
 
 /// Returns the warning, or `None` if the token is current, not configured or unreadable. This blocks.
 pub(crate) fn check(config: &Config, data: &DataDir) -> Option<SecurityWarning> {
-    // A file may have been updated since the start, but a pipe cannot be read twice.
-    let (token, place, restart) = match config.token_file.as_deref().filter(|path| path.is_file()) {
-        Some(path) => (quorate_config::read_token_file(path).ok()?, format!("the token in {}", path.display()), ""),
+    let in_file = config.token_file.as_deref().and_then(|path| Some((quorate_config::reread_token_file(path)?, path)));
+    let (token, place, restart) = match in_file {
+        Some((read, path)) => (read.ok()?, format!("the token in {}", path.display()), ""),
         None => (config.token.clone()?, "the token that this server was started with".to_owned(), " and restart"),
     };
     quorate_pki::token::current_token_if_former(data, &token).ok()??;
