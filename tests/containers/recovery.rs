@@ -1,5 +1,7 @@
 //! The chart's cluster after it loses pods, volumes or data, while a client keeps writing through the Service.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use crate::kit::{Client, DnsCache, Node, Release, Writer, eventually, require};
@@ -22,12 +24,17 @@ fn revision(client: &Client) -> u64 {
     serde_json::from_str::<Value>(&response).unwrap()["header"]["revision"].as_u64().unwrap()
 }
 
-/// A pod stays ready until its probe has failed three times.
+/// Waits until no pod is ready, which takes three failed probes, and asserts that this lasts for several more probes.
 fn wait_until_no_pod_is_ready(node: &Node) {
+    let ready = || node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0);
     eventually("every pod to be unready", || {
-        let ready = node.get("statefulset etcd")["status"]["readyReplicas"].as_u64().unwrap_or(0);
+        let ready = ready();
         require(ready == 0, ready)
     });
+    for _ in 0..10 {
+        std::thread::sleep(Duration::from_secs(1));
+        assert_eq!(ready(), 0);
+    }
 }
 
 fn member_id(release: &Release, pod: usize) -> String {

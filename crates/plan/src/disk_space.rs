@@ -305,7 +305,7 @@ mod tests {
         let nothing = DiskContents { etcd: GIB, ..DiskContents::default() };
         assert!(next(nothing.clone()).ends_with(search), "a file next to the data");
         let old = DiskContents { old_data: old_data(40 * GIB), ..nothing.clone() };
-        assert!(next(old).contains("--delete-old /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
+        assert!(next(old).ends_with("quorate space --delete-old /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
         let snapshots = vec![group("daily", 9, 50 * GIB), group("before-x", 2, 20 * GIB), group("one", 1, 25 * GIB)];
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");
