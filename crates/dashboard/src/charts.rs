@@ -356,7 +356,7 @@ fn fsync_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
         Scale { top: round_up(largest.max(2.0 * SLOW_FSYNC_MS)), limit: Some(SLOW_FSYNC_MS), label: format_millis };
     html! {
         section id="fsyncs" {
-            div.head { h2 { "fsync latency" } span.note { "99th percentile; should stay below " (format_millis(SLOW_FSYNC_MS)) " (dashed line)" } }
+            div.head { h2 { "fsync latency" } span.note { "p99, should be below " (format_millis(SLOW_FSYNC_MS)) } }
             div.plots {
                 @for server in servers { (render_plot(week, &server.node, &server.samples, &scale, |sample| sample.fsync_ms)) }
                 (week.render_axis())

@@ -346,7 +346,8 @@ fn render_table(rows: &[&CatalogEntry], asked: &RequestParams, now: u64) -> Mark
 }
 
 fn render_row(row: &CatalogEntry, now: u64) -> Markup {
-    let places: Vec<&str> = row.copies.iter().map(|copy| copy.place.as_str()).collect();
+    let mut places: Vec<&str> = row.copies.iter().map(|copy| copy.place.as_str()).collect();
+    places.sort_by_key(|place| (*place == BUCKET_LABEL, *place));
     let is_restorable = severity(&row.status) < DAMAGED_SEVERITY;
     html! {
         tr {
