@@ -115,17 +115,20 @@ lint: setup-test ## Check formatting, clippy, rustdoc and dependencies, with war
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(WITHOUT_FAULTS)
 	packaging/check-dependencies.sh
 
-# Benchmarks use the release executable without its embedded etcd, because each benchmark chooses its own etcd. Only the
-# pods need the complete executable. `cargo bench` overwrites the release executable, so it is put back afterwards.
-bench: build matrix conda container-tools ## Benchmark quorate against plain etcd, etcdctl, kine, zip, age, openssl and rclone
+# Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
+# separate directory keeps that executable from replacing the result of `make build`.
+CARGO_BENCH = cargo bench --locked --no-fail-fast --target-dir target/bench
+BENCHES ?= launch cluster snapshot restore s3 archive dashboard datastore relay shared import pods
+SELECTED_BENCHES = $(addprefix --bench ,$(BENCHES))
+
+# Only the pods need an embedded etcd. Every other benchmark chooses its own etcd.
+bench: setup matrix container-tools ## Run the benchmarks in BENCHES beside plain etcd, etcdctl, kine, zip, age, openssl and rclone
 	packaging/setup.sh bench
 	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
-	objcopy --remove-section .quorate.etcd target/release/quorate target/release/measured
-	cp target/release/quorate target/release/embedded; trap 'mv target/release/embedded target/release/quorate' EXIT; \
-	QUORATE_TEST_EXECUTABLE=$(abspath target/release/measured) $(SAME_BYTES) cargo bench --locked \
-	    --bench launch --bench cluster --bench snapshot --bench restore --bench import --bench s3 --bench datastore --bench shared --bench dashboard \
-	    --bench relay --bench archive; \
-	QUORATE_TEST_EXECUTABLE=$(abspath target/release/embedded) $(SAME_BYTES) cargo bench --locked --bench pods
+	$(CARGO_BENCH) $(SELECTED_BENCHES) --no-run
+	cp target/bench/release/quorate target/bench/embedded
+	$(call EMBED_PINNED,target/bench/embedded,19)
+	QUORATE_TEST_EMBEDDED=$(abspath target/bench/embedded) $(CARGO_BENCH) $(SELECTED_BENCHES)
 
 # The parts of `make soak`, which can also be run one at a time.
 SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clients sql databases versions pods compose repeat)

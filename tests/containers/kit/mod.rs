@@ -25,7 +25,7 @@ pub fn repository(path: &str) -> PathBuf {
 
 /// Returns the executable under test, which must have etcd embedded.
 pub fn executable() -> PathBuf {
-    std::env::var_os("QUORATE_TEST_EXECUTABLE").map_or_else(|| repository("target/embedded/quorate"), PathBuf::from)
+    std::env::var_os("QUORATE_TEST_EMBEDDED").map_or_else(|| repository("target/embedded/quorate"), PathBuf::from)
 }
 
 /// Repeats `attempt` until it succeeds, and panics with its last error if the deadline passes.

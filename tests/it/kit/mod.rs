@@ -261,7 +261,6 @@ impl Ran {
 
 /// Returns the path of the quorate executable under test.
 pub fn executable() -> PathBuf {
-    // `make bench` sets this variable to measure the release build.
     std::env::var_os("QUORATE_TEST_EXECUTABLE")
         .map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")), PathBuf::from)
 }
