@@ -6,7 +6,7 @@ use crate::kit::{Etcd, Node, Timed, etcds_on};
 
 /// Every task that `launcher::assemble` starts, except for the three that most servers do not have: `reaper`,
 /// `copy-progress` and `relay`.
-const TASKS: [&str; 30] = [
+const TASKS: [&str; 31] = [
     "supervisor",
     "control",
     "schedule",
@@ -37,6 +37,7 @@ const TASKS: [&str; 30] = [
     "client-certificates",
     "root-user",
     "moved",
+    "inactive-peers",
 ];
 
 /// A background task that ended was not noticed, and what it had seen last was shown for ever.
