@@ -31,6 +31,7 @@ fn wait_until_no_pod_is_ready(node: &Node) {
         let ready = ready();
         require(ready == 0, ready)
     });
+    // No event shows that a pod will stay unready, so watch for a fixed time.
     for _ in 0..10 {
         std::thread::sleep(Duration::from_secs(1));
         assert_eq!(ready(), 0);
