@@ -39,7 +39,7 @@ help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 24
 
 run: setup ## Build quickly, embed etcd and start a server under ./data
-	packaging/fetch-etcd.sh any $(EMBED) & fetching=$$!; cargo build --profile quick --locked; wait $$fetching
+	scripts/fetch-etcd.sh any $(EMBED) & fetching=$$!; cargo build --profile quick --locked; wait $$fetching
 	packaging/embed.sh target/quick/quorate $(EMBED)
 	exec target/quick/quorate server --data-dir $(DATA)
 
@@ -63,7 +63,7 @@ docs: setup ## Build the manual as a searchable site: target/docs/index.html
 	packaging/docs.sh target/docs
 
 pictures: setup-test embedded pypi ## Retake the dashboard's screenshots in docs/pictures (needs root)
-	packaging/pictures.py target/embedded/quorate
+	scripts/pictures.py target/embedded/quorate
 
 image: build ## Build a container image of the release executable with podman, buildah or docker
 	packaging/container/image.sh target/release/quorate
@@ -86,7 +86,7 @@ QUICK_TESTS = $(shell grep '^[a-z]' tests/quick.txt)
 # Any release of etcd 3.5 will do, and the packaged one takes seconds to fetch. `pinned-etcd` later replaces it.
 test-quick:
 	packaging/setup.sh quick
-	packaging/fetch-etcd.sh 3.5 $(ETCDS)/3.5
+	scripts/fetch-etcd.sh 3.5 $(ETCDS)/3.5
 	$(MAKE) --no-print-directory test-build
 	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
 	$(CARGO_TEST) --lib -- --quiet || status=$$?; \
@@ -97,7 +97,7 @@ test-quick:
 	exit $$status
 
 test-all: setup-test matrix embedded docs dist-test test-root pypi debian-tools conda container-tools checker
-	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/* tests/containers/*.sh
+	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/* scripts/*.sh tests/*/*.sh
 	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
 	$(CARGO_TEST) -- $(addprefix --skip ,$(SOAK_ONLY)) || status=$$?; \
 	$(SUMMARY); \
@@ -113,7 +113,7 @@ lint: setup-test ## Check formatting, clippy, rustdoc and dependencies, with war
 	cargo clippy --locked --all-targets --features fault-injection -- -D warnings
 	cargo clippy --locked --bins $(WITHOUT_FAULTS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(WITHOUT_FAULTS)
-	packaging/check-dependencies.sh
+	scripts/check-dependencies.sh
 
 # Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
 # separate directory keeps that executable from replacing the result of `make build`.
@@ -124,7 +124,7 @@ SELECTED_BENCHES = $(addprefix --bench ,$(BENCHES))
 # Only the pods need an embedded etcd. Every other benchmark chooses its own etcd.
 bench: setup matrix container-tools ## Run the benchmarks in BENCHES beside plain etcd, etcdctl, kine, zip, age, openssl and rclone
 	packaging/setup.sh bench
-	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
+	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	$(CARGO_BENCH) $(SELECTED_BENCHES) --no-run
 	cp target/bench/release/quorate target/bench/embedded
 	$(call EMBED_PINNED,target/bench/embedded,19)
@@ -156,19 +156,19 @@ soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every
 	$(SEEDED_TEST) --test it -- --ignored --nocapture --test-threads=2 robustness::
 
 soak-upgrades: $(SOAK_TOOLS) ## Upgrade from quorate 0.3.0, and between versions of etcd
-	packaging/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
+	scripts/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it -- --ignored --nocapture released::upgrade:: etcd_versions::
 
 soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
-	packaging/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
-	packaging/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
+	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
+	scripts/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::kine:: coredns
 
 soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
 	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it -- --nocapture datastore::
 
 soak-databases: $(SOAK_TOOLS) ## Run the slow tests of shared databases, and the tests for further databases
-	packaging/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
+	scripts/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::soak:: datastore::auth::
 	$(SEEDED_TEST) --test it -- $(SOAK_ONLY)
 
@@ -188,7 +188,7 @@ soak-pods: setup-test embedded container-tools ## Run the slow tests of the Helm
 	$(CONTAINER_TEST) --skip compose::
 
 soak-compose: setup-test embedded pypi ## Run the tests of the image and the Compose files under podman
-	packaging/container/test-host.sh tools target/tools/podman || [ $$? = 3 ]
+	scripts/test-host.sh tools target/tools/podman || [ $$? = 3 ]
 	$(CONTAINER_TEST) compose::
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
@@ -198,7 +198,7 @@ proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and com
 	    copies_are_what_etcd_has -- --ignored --nocapture --test-threads=1
 
 fuzz: ## Fuzz the database, archive, log and segment parsers and the data directory builder for FUZZ seconds each
-	packaging/cargo-tool.sh cargo-fuzz
+	scripts/cargo-tool.sh cargo-fuzz
 	for reader in bolt archive edit log segment; do \
 	    mkdir -p target/fuzz/corpus/$$reader; \
 	    RUSTC_BOOTSTRAP=1 PATH="$(CURDIR)/target/tools/bin:$$PATH" cargo fuzz run --sanitizer none --target-dir target/fuzz $$reader \
@@ -219,7 +219,7 @@ pinned-etcd: setup
 # Sharing the toolchain and settings of the pinned builds saves compiling Go's standard library again.
 matrix: pinned-etcd
 	for minor in $(filter-out $(PINNED),$(MINORS)) any; do \
-	    PATH="$(CURDIR)/target/tools/go/bin:$$PATH" CGO_ENABLED=0 packaging/fetch-etcd.sh $$minor $(ETCDS)/$$minor || [ $$? = 3 ]; \
+	    PATH="$(CURDIR)/target/tools/go/bin:$$PATH" CGO_ENABLED=0 scripts/fetch-etcd.sh $$minor $(ETCDS)/$$minor || [ $$? = 3 ]; \
 	done
 
 # Embeds etcd in a copy of the executable, for the tests of that feature. The other tests need an executable without it.
@@ -240,37 +240,37 @@ dist-test: embedded
 
 # A minimal Debian system for the installation tests to boot. Without it, those tests are reported as skipped.
 test-root:
-	packaging/test-root.sh target/test-root || [ $$? = 3 ]
+	scripts/test-root.sh target/test-root || [ $$? = 3 ]
 
 # Test tools from PyPI, such as moto (a second S3 implementation), Ansible and Patroni. Without them, the tests that
 # need them are reported as skipped.
 pypi:
-	packaging/pypi.sh target/tools/pypi || [ $$? = 3 ]
+	scripts/pypi.sh target/tools/pypi || [ $$? = 3 ]
 
 # Prometheus, which evaluates the alerting rules, and PgBouncer. Without them, their tests are reported as skipped.
 debian-tools:
-	packaging/unpack.sh target/tools/prometheus 'prometheus promtool' prometheus promtool || [ $$? = 3 ]
-	packaging/unpack.sh target/tools/pgbouncer pgbouncer pgbouncer libevent-2.1-7 libevent-2.1-7t64 libc-ares2 libcares2 || [ $$? = 3 ]
+	scripts/unpack.sh target/tools/prometheus 'prometheus promtool' prometheus promtool || [ $$? = 3 ]
+	scripts/unpack.sh target/tools/pgbouncer pgbouncer pgbouncer libevent-2.1-7 libevent-2.1-7t64 libc-ares2 libcares2 || [ $$? = 3 ]
 
 # PostgreSQL 18, MySQL 9, Kubernetes and SeaweedFS from conda-forge. Without micromamba, their tests are skipped.
 conda:
-	packaging/conda.sh target/tools/postgres18 postgresql=18 || [ $$? = 3 ]
-	packaging/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
-	packaging/conda.sh target/tools/kubernetes kubernetes-server=1.34 kubernetes-client=1.34 || [ $$? = 3 ]
-	packaging/conda.sh target/tools/seaweedfs seaweedfs || [ $$? = 3 ]
+	scripts/conda.sh target/tools/postgres18 postgresql=18 || [ $$? = 3 ]
+	scripts/conda.sh target/tools/mysql9 mysql-server=9 mysql-client=9 || [ $$? = 3 ]
+	scripts/conda.sh target/tools/kubernetes kubernetes-server=1.34 kubernetes-client=1.34 || [ $$? = 3 ]
+	scripts/conda.sh target/tools/seaweedfs seaweedfs || [ $$? = 3 ]
 
 # Helm, CoreDNS and a container runtime, which tests/containers/node.sh combines with Kubernetes into a node that runs
 # pods. Without them, their tests are reported as skipped.
 container-tools: conda
-	packaging/conda.sh target/tools/helm kubernetes-helm=4 || [ $$? = 3 ]
-	packaging/conda.sh target/tools/cluster-dns coredns || [ $$? = 3 ]
-	packaging/unpack.sh target/tools/containerd 'containerd containerd-shim-runc-v2 ctr runc busybox nft bridge host-local loopback' \
+	scripts/conda.sh target/tools/helm kubernetes-helm=4 || [ $$? = 3 ]
+	scripts/conda.sh target/tools/cluster-dns coredns || [ $$? = 3 ]
+	scripts/unpack.sh target/tools/containerd 'containerd containerd-shim-runc-v2 ctr runc busybox nft bridge host-local loopback' \
 	    containerd runc libseccomp2 busybox-static containernetworking-plugins \
 	    nftables libnftables1 libnftnl11 libjansson4 libmnl0 libxtables12 libedit2 libbsd0 || [ $$? = 3 ]
 
 # etcd's robustness checker. Without Go, its tests are reported as skipped.
 checker: pinned-etcd
-	packaging/build-checker.sh target/tools/checker || [ $$? = 3 ]
+	scripts/build-checker.sh target/tools/checker || [ $$? = 3 ]
 
 clean: ## Remove all build output, but keep ./data
 	cargo clean

@@ -11,8 +11,8 @@ out=$(realpath -m "${1:?"usage: docs.sh DIR"}")
 cd "$(dirname "$0")/.."
 
 mdbook=target/tools/mdbook/bin/mdbook
-if ! { command -v micromamba >/dev/null && packaging/conda.sh target/tools/mdbook mdbook=0.5; }; then
-    packaging/cargo-tool.sh mdbook --version '^0.5' --no-default-features --features search
+if ! { command -v micromamba >/dev/null && scripts/conda.sh target/tools/mdbook mdbook=0.5; }; then
+    scripts/cargo-tool.sh mdbook --version '^0.5' --no-default-features --features search
     mdbook=target/tools/bin/mdbook
 fi
 

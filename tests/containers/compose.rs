@@ -1,7 +1,7 @@
 //! The image and the Compose files under podman and podman-compose, with the commands of `docs/start/containers.md`.
 //!
 //! Each test builds the image with `image.sh` on an isolated host of its own, and configures the shipped files by
-//! editing a copy of `env.example`, as a user does. The tests need root and `packaging/container/test-host.sh tools`.
+//! editing a copy of `env.example`, as a user does. The tests need root and `scripts/test-host.sh tools`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -49,7 +49,7 @@ impl Project {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let mut host = Command::new(repository("packaging/container/test-host.sh"));
+        let mut host = Command::new(repository("scripts/test-host.sh"));
         host.arg("serve").arg(repository("target/tools/podman")).arg(dir.path());
         let mut host = host.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         if BufReader::new(host.stdout.take().unwrap()).lines().next().is_none() {
@@ -118,7 +118,7 @@ impl Project {
     }
 
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(repository("packaging/container/test-host.sh"));
+        let mut command = Command::new(repository("scripts/test-host.sh"));
         command.arg("run").arg(self.dir.path()).arg(program).current_dir(self.path("")).stdin(Stdio::null());
         command
     }

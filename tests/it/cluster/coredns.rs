@@ -48,7 +48,7 @@ fn it_answers_while_a_server_is_lost_and_after_a_restore() {
     let _timed = Timed::start();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/coredns/coredns");
     if !program.exists() {
-        return skip("there is no CoreDNS (packaging/fetch-coredns.sh target/tools/coredns)");
+        return skip("there is no CoreDNS (scripts/fetch-coredns.sh target/tools/coredns)");
     }
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();

@@ -307,7 +307,7 @@ fn a_released_version_never_serves_data_with_users() {
     let _timed = Timed::start();
     let released = kit::target().join("released/47cd121d/quorate");
     if !released.exists() {
-        return kit::skip("the released executable was not built (packaging/build-released.sh)");
+        return kit::skip("the released executable was not built (scripts/build-released.sh)");
     }
     // Starts the released version, and checks that it gives up without ever becoming ready.
     let assert_never_serves = |node: &mut Node| {

@@ -119,7 +119,7 @@ fn servers_are_upgraded_one_at_a_time(kind: Kind) {
     let _timed = Timed::start();
     let released = kit::target().join("released/47cd121d/quorate");
     if !released.exists() {
-        return kit::skip("the released executable was not built (packaging/build-released.sh)");
+        return kit::skip("the released executable was not built (scripts/build-released.sh)");
     }
     let Some(database) = Database::start(kind) else { return };
     let options = format!("{TOKEN}etcd-arg: snapshot-count=50\n");

@@ -1,4 +1,4 @@
-//! Runs kine, the SQL backend of k3s (`packaging/fetch-kine.sh`), and creates tables in its layout.
+//! Runs kine, the SQL backend of k3s (`scripts/fetch-kine.sh`), and creates tables in its layout.
 
 use std::process::{Child, Command, Stdio};
 
@@ -39,7 +39,7 @@ impl Kine {
     /// Starts kine with the certificates from `of`. Records a skip and returns `None` if kine has not been built.
     pub fn start(endpoint: &str, of: &Access) -> Option<Self> {
         let Ok(program) = target().join("tools/kine/kine").canonicalize() else {
-            skip("kine is not in target/tools (packaging/fetch-kine.sh builds it)");
+            skip("kine is not in target/tools (scripts/fetch-kine.sh builds it)");
             return None;
         };
         let (ports, dir) = (Ports::claim(), tempfile::tempdir().unwrap());

@@ -11,7 +11,7 @@ use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Timed, Writer};
 fn released_executable() -> Option<PathBuf> {
     let path = kit::target().join("released/892be88e/quorate");
     if !path.exists() {
-        kit::skip("the released executable was not built (packaging/build-released.sh)");
+        kit::skip("the released executable was not built (scripts/build-released.sh)");
     }
     Some(path).filter(|path| path.exists())
 }

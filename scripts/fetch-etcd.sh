@@ -11,7 +11,7 @@
 #   3. This machine's packages and, on Debian only, other Debian suites from this machine's mirror.
 #   4. A build from etcd's Go modules, which requires Go.
 #
-# Releases do not use this script, because they embed exactly the versions in etcd.lock. See build-etcd.sh. With `any`,
+# Releases do not use this script, because packaging/build-etcd.sh builds exactly their pinned versions. With `any`,
 # the script warns if the version that it found is older than those.
 #
 # Exit codes: 0 if etcd and etcdctl are in DIR, 3 if the version is not available on this machine.
@@ -51,7 +51,7 @@ take() { # ETCD ETCDCTL SOURCE
 succeed() {
     found=$("$dir/etcd" --version | sed -n 's/^etcd Version: //p')
     # Compare with the pinned release of the same or the next minor version, if there is one.
-    pinned=$(sed -n 's#^go.etcd.io/etcd/server/v3 v\([0-9.]*\) .*#\1#p' "$(dirname "$0")/etcd.lock" | sort -V |
+    pinned=$(sed -n 's#^go.etcd.io/etcd/server/v3 v\([0-9.]*\) .*#\1#p' "$(dirname "$0")/../packaging/etcd.lock" | sort -V |
         awk -F . -v minor="$(echo "$found" | cut -d . -f 2)" '$2 >= minor { print; exit }')
     if [ "$wanted" = any ] && [ -n "$pinned" ] && [ "$(printf '%s\n' "$found" "$pinned" | sort -V | tail -n 1)" != "$found" ]; then
         say "WARNING: etcd $found is older than $pinned and may lack security fixes. For production, use make build."

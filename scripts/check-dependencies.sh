@@ -4,13 +4,13 @@
 # target/tools, which takes several minutes.
 #
 # A published crate never changes, so the rules are checked again only if Cargo.lock or deny.toml has changed.
-# packaging/checked-dependencies records the SHA-256 of both files at the last check.
+# scripts/checked-dependencies records the SHA-256 of both files at the last check.
 set -eu
 
 cd "$(dirname "$0")/.."
 export PATH="$PWD/target/tools/bin:$PATH"
-record=packaging/checked-dependencies
-need_deny() { command -v cargo-deny >/dev/null 2>&1 || packaging/cargo-tool.sh cargo-deny; }
+record=scripts/checked-dependencies
+need_deny() { command -v cargo-deny >/dev/null 2>&1 || scripts/cargo-tool.sh cargo-deny; }
 
 # The digest ignores the workspace's own crates, which have no source in Cargo.lock.
 digest() { awk -v RS= '/\nsource = /' Cargo.lock | cat - deny.toml | sha256sum | cut -d ' ' -f 1; }
