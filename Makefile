@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist docs pictures image test test-quick test-all lint bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist docs pictures image test test-quick test-all lint lint-rust lint-scripts bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -18,17 +18,6 @@ PINNED := $(shell sed -n 's|^go.etcd.io/etcd/server/v3 v\(3\.[0-9]*\)\..*|\1|p' 
 # Embeds the pinned versions in the executable $(1), with the zstd level $(2).
 EMBED_PINNED = packaging/embed.sh $(1) $(ETCDS)/$(firstword $(PINNED)) $(2) $(addprefix $(ETCDS)/,$(wordlist 2,9,$(PINNED)))
 DATA ?= data
-NOTES := $(abspath target/test-notes)
-BUILD_TIME := target/test-build-time
-# Tests spend most of their time waiting for servers, so run many at once. tests/it/kit/weight.rs limits the number of
-# servers that run at the same time.
-export RUST_TEST_THREADS ?= 16
-# Tests fail instead of being skipped if one of these is missing; tests/README.md lists the names. CI requires
-# every etcd version, Debian's databases, PgBouncer, the browser, the robustness checker and containerd, and also the
-# programs from conda-forge if micromamba is installed.
-ifdef CI
-export QUORATE_TEST_REQUIRE ?= etcd,database,pgbouncer,browser,checker,containerd$(shell command -v micromamba >/dev/null && echo ,conda)
-endif
 # SOAK and FUZZ are durations in seconds. SAVES and MUTANTS are the numbers of snapshots that `make proof` tests.
 SOAK ?= 1800
 SAVES ?= 1000
@@ -73,47 +62,38 @@ SOAK_ONLY := a_cluster_is_upgraded_minor_by_minor datastore::shared::mariadb::a_
 
 test: $(if $(ALL),test-all,test-quick) ## Run the quick tests on one etcd, or all tests with ALL=1
 
-CARGO_TEST = QUORATE_TEST_NOTES=$(NOTES) cargo test --locked --no-fail-fast --features fault-injection
-# Prints the times, and what the tests have written to NOTES. The shell variable `begun` is the time they started.
-SUMMARY = echo; echo "built in $$(cat $(BUILD_TIME)) s, tested in $$(( $$(date +%s) - begun )) s"; \
-	echo 'slowest tests (ms):'; \
-	{ grep -s '^time' $(NOTES) || true; } | cut -f 2,3 | sort -rn | sed -n 1,10p; \
-	{ grep -s '^skipped' $(NOTES) || true; } | cut -f 2 | sort | uniq -c | sed 's/^/SKIPPED:/'; \
-	{ grep -s '^failed' $(NOTES) || true; } | cut -f 2 | sed 's/^/FAILED: /'; \
-	{ grep -s '^left' $(NOTES) || true; } | cut -f 2 | sort | uniq -c | sed 's/^/LEFT OUT:/'
-QUICK_TESTS = $(shell grep '^[a-z]' tests/quick.txt)
+# In CI, a test fails instead of being skipped if a program or a permission is missing.
+RUN_TESTS = scripts/run_tests.py $(if $(CI),--forbid-skips)
 
 # Any release of etcd 3.5 will do, and the packaged one takes seconds to fetch. `pinned-etcd` later replaces it.
 test-quick:
 	packaging/setup.sh quick
 	scripts/fetch-etcd.sh 3.5 $(ETCDS)/3.5
-	$(MAKE) --no-print-directory test-build
-	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
-	$(CARGO_TEST) --lib -- --quiet || status=$$?; \
-	QUORATE_TEST_REQUIRE= QUORATE_TEST_ALL_MINORS=1 $(CARGO_TEST) --test it -- $(QUICK_TESTS) || status=$$?; \
-	$(SUMMARY); \
-	echo 'LEFT OUT: the integration tests that are not in tests/quick.txt, including those for other etcd versions,'; \
-	echo 'PostgreSQL, MySQL, Kubernetes, the browser and the packages. To run them, which takes an hour: make test ALL=1'; \
-	exit $$status
+	scripts/run_tests.py --unit --filters-from tests/quick.txt
+	@echo 'To also test other etcd versions, databases, Kubernetes, the browser and the packages: make test ALL=1'
 
 test-all: setup-test matrix embedded docs dist-test test-root pypi debian-tools conda container-tools checker
-	shellcheck packaging/*.sh packaging/*/*.sh packaging/debian/* scripts/*.sh tests/*/*.sh
-	@rm -f $(NOTES); begun=$$(date +%s); status=0; \
-	$(CARGO_TEST) -- $(addprefix --skip ,$(SOAK_ONLY)) || status=$$?; \
-	$(SUMMARY); \
-	echo 'LEFT OUT: tests that match $(SOAK_ONLY): make soak'; \
-	exit $$status
+	python3 -B -m unittest discover --quiet -s scripts
+	$(RUN_TESTS) $(addprefix --skip ,$(SOAK_ONLY))
 
 # Selects the program without the fault-injection feature, but keeps the features of its dependencies the same.
 # Otherwise, cargo would check the dependencies again, which takes minutes.
 WITHOUT_FAULTS = --lib --examples --features fail/failpoints
 
-lint: setup-test ## Check formatting, clippy, rustdoc and dependencies, with warnings as errors
+lint: lint-rust lint-scripts ## Check formatting, clippy, rustdoc, dependencies and scripts, with warnings as errors
+
+lint-rust: setup
 	cargo fmt --check
 	cargo clippy --locked --all-targets --features fault-injection -- -D warnings
 	cargo clippy --locked --bins $(WITHOUT_FAULTS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(WITHOUT_FAULTS)
 	scripts/check-dependencies.sh
+
+lint-scripts: setup-test pypi
+	shellcheck .ci/run packaging/*.sh packaging/*/*.sh packaging/debian/* scripts/*.sh tests/*/*.sh
+	target/tools/pypi/bin/ruff check --no-cache --line-length 120 --select E,F,W,I,B scripts
+	target/tools/pypi/bin/ruff format --no-cache --line-length 120 --check scripts
+	target/tools/pypi/bin/mypy --cache-dir target/mypy --strict scripts/*run_tests.py
 
 # Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
 # separate directory keeps that executable from replacing the result of `make build`.
@@ -136,53 +116,53 @@ SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clien
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
 SEED := $(shell date +%s)
-SEEDED_TEST = QUORATE_TEST_SEED=$(SEED) cargo test --locked --features fault-injection
+SEEDED_TEST = QUORATE_TEST_SEED=$(SEED) $(RUN_TESTS) --time-limit 7200
 
 soak: ## Run all of the soak-* targets, which takes hours
 	$(MAKE) --no-print-directory --keep-going -j1 $(SOAK_PARTS)
 
 soak-models: setup-test ## Run the property tests and the simulation of a shared database with new seeds
-	PROPTEST_RNG_SEED=$(SEED) cargo test --locked --features fault-injection --lib
-	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib -- --nocapture simulation::
+	PROPTEST_RNG_SEED=$(SEED) $(RUN_TESTS) --lib
+	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib --show-output simulation::
 
 soak-faults: $(SOAK_TOOLS) ## Inject random faults into a cluster, and lose a server at every step of a restore
-	QUORATE_TEST_FAULT_SECONDS=180 $(SEEDED_TEST) --test it -- --nocapture nothing_acknowledged
-	$(SEEDED_TEST) --test it -- --ignored --nocapture absent_at_any_step
+	QUORATE_TEST_FAULT_SECONDS=180 $(SEEDED_TEST) --test it --show-output nothing_acknowledged
+	$(SEEDED_TEST) --test it --ignored --show-output absent_at_any_step
 
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of diverged databases and of Kubernetes restores
-	$(SEEDED_TEST) --test it -- --ignored archive:: kit::database:: datastore::branches:: restore::kubernetes::
+	$(SEEDED_TEST) --test it --ignored --skip ::v3_ archive:: kit::database:: datastore::branches:: restore::kubernetes::
 
 soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
-	$(SEEDED_TEST) --test it -- --ignored --nocapture --test-threads=2 robustness::
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 2 robustness::
 
 soak-upgrades: $(SOAK_TOOLS) ## Upgrade from quorate 0.3.0, and between versions of etcd
 	scripts/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
-	$(SEEDED_TEST) --test it -- --ignored --nocapture released::upgrade:: etcd_versions::
+	$(SEEDED_TEST) --test it --ignored --show-output released::upgrade:: etcd_versions::
 
 soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
 	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	scripts/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
-	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::kine:: coredns
+	$(SEEDED_TEST) --test it --ignored --show-output datastore::kine:: coredns
 
 soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
-	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it -- --nocapture datastore::
+	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it --show-output datastore::
 
 soak-databases: $(SOAK_TOOLS) ## Run the slow tests of shared databases, and the tests for further databases
 	scripts/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
-	$(SEEDED_TEST) --test it -- --ignored --nocapture datastore::soak:: datastore::auth::
-	$(SEEDED_TEST) --test it -- $(SOAK_ONLY)
+	$(SEEDED_TEST) --test it --ignored --show-output datastore::soak:: datastore::auth::
+	$(SEEDED_TEST) --test it $(SOAK_ONLY)
 
 soak-versions: $(SOAK_TOOLS) ## Run the tests that depend on etcd's version on every supported version
-	QUORATE_TEST_ALL_MINORS=1 $(SEEDED_TEST) --test it -- ::v3_
+	$(SEEDED_TEST) --test it --include-ignored ::v3_
 
 soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restores for SOAK seconds
 	end=$$(( $$(date +%s) + $(SOAK) )); runs=0; \
 	while [ $$(date +%s) -lt $$end ]; do \
-	    cargo test --locked --features fault-injection --test it -q -- launch:: snapshot:: restore::; \
+	    $(RUN_TESTS) --test it launch:: snapshot:: restore::; \
 	    runs=$$((runs + 1)); echo "soak: $$runs runs without a failure"; \
 	done
 
-CONTAINER_TEST = cargo test --locked --features fault-injection --test containers -- --ignored --nocapture --test-threads=1
+CONTAINER_TEST = $(SEEDED_TEST) --test containers --ignored --show-output
 
 soak-pods: setup-test embedded container-tools ## Run the slow tests of the Helm chart on a real kubelet
 	$(CONTAINER_TEST) --skip compose::
@@ -192,10 +172,10 @@ soak-compose: setup-test embedded pypi ## Run the tests of the image and the Com
 	$(CONTAINER_TEST) compose::
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
-	QUORATE_PROOF_MUTANTS=$(MUTANTS) $(SAME_BYTES) cargo test --locked --release --features fault-injection --test it \
-	    mutants_that_no_etcd_runs_on -- --ignored --nocapture
-	QUORATE_SOAK_SAVES=$(SAVES) $(SAME_BYTES) cargo test --locked --release --features fault-injection --test it \
-	    copies_are_what_etcd_has -- --ignored --nocapture --test-threads=1
+	QUORATE_PROOF_MUTANTS=$(MUTANTS) $(SAME_BYTES) $(RUN_TESTS) --time-limit 86400 --release --test it \
+	    mutants_that_no_etcd_runs_on --ignored --show-output
+	QUORATE_SOAK_SAVES=$(SAVES) $(SAME_BYTES) $(RUN_TESTS) --time-limit 86400 --release --test it \
+	    copies_are_what_etcd_has --ignored --show-output --jobs 1
 
 fuzz: ## Fuzz the database, archive, log and segment parsers and the data directory builder for FUZZ seconds each
 	scripts/cargo-tool.sh cargo-fuzz
@@ -230,8 +210,7 @@ embedded: pinned-etcd test-build
 
 # Builds everything that the tests need, with the same settings as `make test`, so that nothing is compiled twice.
 test-build: setup
-	begun=$$(date +%s); cargo test --locked --no-run --features fault-injection; \
-	mkdir -p target; echo $$(( $$(date +%s) - begun )) >$(BUILD_TIME)
+	cargo test --locked --no-run --features fault-injection
 
 # Builds the archive and the package for the installation tests, as `make dist` does, but from the test executable.
 dist-test: embedded

@@ -38,10 +38,14 @@ need protoc protobuf-compiler
 need /usr/include/google/protobuf/descriptor.proto libprotobuf-dev
 if [ "$what" = quick ]; then
     need age age
+    need python3 python3
 fi
 
 if [ "$what" = test ]; then
     need age age
+    need aws awscli
+    need jq jq
+    need mkfs.ext4 e2fsprogs
     need strace strace
     need shellcheck shellcheck
     need debootstrap debootstrap

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs test tools from PyPI into a directory: moto (a second S3 implementation), Ansible, Patroni, a client for
-# etcd's JSON gateway, and axe-core (an accessibility checker).
+# etcd's JSON gateway, axe-core (an accessibility checker), and the linters ruff and mypy.
 #
 #   pypi.sh DIR
 #
@@ -13,7 +13,9 @@ ansible-core>=2.15,<3
 etcd3gw>=2,<3
 patroni[etcd3]>=4,<5
 psycopg[binary]>=3,<4
-axe-core-python>=0.1,<1'
+axe-core-python>=0.1,<1
+ruff>=0.14,<0.15
+mypy>=1.18,<1.19'
 
 say() { printf 'pypi: %s\n' "$*" >&2; }
 

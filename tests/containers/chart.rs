@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::kit::{Ran, executable, has, repository};
+use crate::kit::{Ran, executable, has, repository, skip, skip_without_conda};
 
 const HELM: &str = "target/tools/helm/bin/helm";
 const EVERY_FEATURE: &str = "clients=password,s3.bucket=backups,s3.endpoint=s3.example.com,s3.region=eu-west-1,\
@@ -12,7 +12,7 @@ const EVERY_FEATURE: &str = "clients=password,s3.bucket=backups,s3.endpoint=s3.e
      storageClass=fast,nodeSelector.disk=ssd,tolerations[0].operator=Exists,imagePullSecrets[0].name=registry";
 
 fn has_helm() -> bool {
-    has("conda", &repository(HELM))
+    has(&repository(HELM), skip_without_conda)
 }
 
 fn helm(arguments: &[&str], chart: &Path) -> Ran {
@@ -50,7 +50,7 @@ fn chart_has_the_version_of_quorate() {
 
 #[test]
 fn chart_passes_lint_and_quorate_accepts_its_configuration() {
-    if !(has_helm() && has("embedded", &executable())) {
+    if !(has_helm() && has(&executable(), skip)) {
         return;
     }
     for values in ["", "replicas=1,clients=open,size=1Gi", "replicas=5,config.restore-if-new=true", EVERY_FEATURE] {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::kit::{self, Ran, Timed, eventually, executable, has, require, skip};
+use crate::kit::{self, Ran, eventually, executable, has, require, skip};
 
 const THREE: &str = "compose.yaml";
 const SINGLE: &str = "compose.single.yaml";
@@ -39,13 +39,12 @@ struct Project {
     daemons: Vec<Child>,
     dir: TempDir,
     file: &'static str,
-    _timed: Timed,
 }
 
 impl Project {
     /// Builds the image and copies the files, but starts nothing. Returns `None` if this machine cannot run the host.
     fn unconfigured(file: &'static str) -> Option<Self> {
-        if !has("embedded", &executable()) || !has("podman", &kit::repository("target/tools/podman/.complete")) {
+        if !has(&executable(), skip) || !has(&kit::repository("target/tools/podman/.complete"), skip) {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -58,7 +57,7 @@ impl Project {
             return None;
         }
         fs::create_dir(dir.path().join("test")).unwrap();
-        let project = Self { host, daemons: Vec::new(), dir, file, _timed: Timed::start() };
+        let project = Self { host, daemons: Vec::new(), dir, file };
         fs::copy(repository(&format!("packaging/container/{file}")), project.path(file)).unwrap();
         fs::copy(repository("packaging/container/env.example"), project.path(".env")).unwrap();
         Ran::of(project.command(&repository("packaging/container/image.sh")).arg(executable())).succeeds();
@@ -104,7 +103,7 @@ impl Project {
     /// Starts an S3 server on the host, and configures the servers to use it.
     fn with_s3(mut self) -> Option<Self> {
         let moto = "target/tools/pypi/bin/moto_server";
-        if !has("pypi", &kit::repository(moto)) {
+        if !has(&kit::repository(moto), skip) {
             return None;
         }
         self.spawn(&repository(moto), &format!("-H {HOST_ADDRESS} -p 9000"));

@@ -268,8 +268,8 @@ END
     (configure_kubernetes)
     exec_in_cgroup setsid unshare --net --mount --pid --uts --ipc --cgroup --fork --kill-child --mount-proc \
         --propagation private bash "$self" init </dev/null >"$STATE/log/init.log" 2>&1 &
-    within 60 'the first process' record_pid $! || unsupported 'cannot set up the namespaces'
-    within 60 'the mounts' test -e "$STATE/isolated" || unsupported 'cannot set up the namespaces'
+    within 60 'the first process' record_pid $!
+    within 60 'the mounts' test -e "$STATE/isolated"
     wait_for_kubernetes
 }
 

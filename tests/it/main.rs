@@ -15,7 +15,6 @@ mod fault_points;
 mod install;
 mod launch;
 mod pages;
-mod quick;
 mod recovery;
 mod released;
 mod released_paths;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_config::options::{OPTIONS, OptionScope, OptionSpec};
 
-use crate::kit::{Timed, skip};
+use crate::kit::skip;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -66,7 +66,6 @@ fn lost_commands(text: &str) -> Vec<&str> {
 
 #[test]
 fn each_command_is_shown_as_one() {
-    let _timed = Timed::start();
     assert_eq!(lost_commands("Type:\n    ls\n\n    ls -l\n"), ["ls"]);
     for page in pages(root()) {
         assert_eq!(lost_commands(&fs::read_to_string(&page).unwrap()), Vec::<&str>::new(), "{}", page.display());
@@ -149,14 +148,12 @@ pub fn broken_links(dir: &Path) -> Vec<String> {
 
 #[test]
 fn each_link_leads_somewhere() {
-    let _timed = Timed::start();
     assert_eq!(broken_links(root()), Vec::<String>::new());
 }
 
 /// Messages, alert rules, comments and sample files name pages by their path in the repository.
 #[test]
 fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
-    let _timed = Timed::start();
     let (mut broken, mut count) = (Vec::new(), 0);
     let all = files(root(), &["rs", "yaml", "json", "example", "sh", "txt", "service"]);
     for file in all.iter().filter(|file| !file.ends_with(file!())) {
@@ -179,7 +176,6 @@ fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
 /// Operators keep running the alert rules of earlier releases.
 #[test]
 fn links_in_released_alert_rules_still_work() {
-    let _timed = Timed::start();
     for (page, headings) in [
         ("clients.md", "on-another-machine"),
         ("datastore-recovery.md", "copies-differ"),
@@ -203,7 +199,6 @@ fn links_in_released_alert_rules_still_work() {
 /// The site only contains the pages that the index lists, and the internals.
 #[test]
 fn index_lists_every_page() {
-    let _timed = Timed::start();
     let docs = root().join("docs");
     let index = fs::read_to_string(docs.join("README.md")).unwrap();
     for page in pages(&docs).iter().filter(|page| page.parent() != Some(&docs)) {
@@ -219,7 +214,6 @@ fn index_lists_every_page() {
 /// The site has another layout than the repository, and mdBook derives its own anchors from the headings.
 #[test]
 fn each_link_in_the_site_leads_somewhere() {
-    let _timed = Timed::start();
     let site = root().join("target/docs");
     if !site.join("index.html").exists() {
         return skip("the manual's site has not been built (make docs)");
@@ -268,7 +262,6 @@ fn is_current(page: &str, begin: &str, made: &str) {
 
 #[test]
 fn the_table_of_options_is_that_of_the_source() {
-    let _timed = Timed::start();
     let mut table = String::new();
     let groups = [
         ("quorate server", OptionScope::Server),

@@ -14,7 +14,7 @@ use crate::datastore::shared::TOKEN;
 use crate::kit::checker::{Checker, Traffic};
 use crate::kit::client_urls::ClientUrl;
 use crate::kit::database::{CLIENT, Database, Kind, Setup};
-use crate::kit::{Cluster, Etcd, Node, Ports, Timed, delete_dir, eventually, number};
+use crate::kit::{Cluster, Etcd, Node, Ports, delete_dir, eventually, number};
 
 /// The number of revisions that the clients must create after each fault.
 const REVISIONS_PER_STEP: i64 = 40;
@@ -235,7 +235,6 @@ fn seed() -> u64 {
 
 /// Runs `scenario` once with each kind of traffic.
 fn check_both(scenario: impl Fn(u64) -> Option<Scenario>, faults: &[Fault]) {
-    let _timed = Timed::start();
     for (traffic, seed) in [Traffic::Etcd, Traffic::Kubernetes].into_iter().zip(seed()..) {
         let Some(checker) = Checker::new(traffic) else { return };
         let Some(scenario) = scenario(seed) else { return };
@@ -245,7 +244,6 @@ fn check_both(scenario: impl Fn(u64) -> Option<Scenario>, faults: &[Fault]) {
 
 #[test]
 fn sqlite_passes_and_a_falsified_record_does_not() {
-    let _timed = Timed::start();
     let Some(checker) = Checker::new(Traffic::Etcd) else { return };
     let checker = Scenario::on_sqlite(1, seed()).check(checker, &[KillEngine, Defragment, KillServer]);
     for (response, reason) in [
@@ -261,7 +259,6 @@ fn sqlite_passes_and_a_falsified_record_does_not() {
 
 #[test]
 fn two_unrelated_servers_do_not_pass() {
-    let _timed = Timed::start();
     let Some(mut checker) = Checker::new(Traffic::Etcd) else { return };
     let mut scenario = Scenario::on_sqlite(2, seed());
     // The server with the lower revision never reaches the last write.
@@ -275,7 +272,6 @@ fn two_unrelated_servers_do_not_pass() {
 
 #[test]
 fn three_servers_on_postgres_pass() {
-    let _timed = Timed::start();
     let Some(checker) = Checker::new(Traffic::Kubernetes) else { return };
     let Some(databases) = Databases::start(Kind::Postgres, true) else { return };
     Scenario::on_database(databases, seed()).check(checker, &[Stutter, KillServer, KillConnections, Failover]);

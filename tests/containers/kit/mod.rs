@@ -3,9 +3,9 @@
 mod ledger;
 mod node;
 mod release;
+#[path = "../../it/kit/skip.rs"]
+mod skip;
 
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 pub use ledger::{Client, Writer};
 pub use node::{DnsCache, Node};
 pub use release::Release;
+pub use skip::{skip, skip_optional, skip_without_conda};
 
 /// Long enough that only a hang reaches it, even on a busy machine and with several rounds of DNS caching.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(300);
@@ -84,49 +85,10 @@ impl Ran {
     }
 }
 
-/// Records that a test was skipped, for the summary of `make test`.
-pub fn skip(why: &str) {
-    println!("SKIPPED: {why}");
-    note("skipped", why);
-}
-
-/// Returns whether `path` exists. If it does not, the test is reported as skipped.
-///
-/// # Panics
-/// Panics if the path is missing and `QUORATE_TEST_REQUIRE` lists `piece` or is `all`.
-pub fn has(piece: &str, path: &Path) -> bool {
-    if path.exists() {
-        return true;
+/// Returns whether `path` exists. If it does not, this calls `skip` with the reason.
+pub fn has(path: &Path, skip: fn(&str)) -> bool {
+    if !path.exists() {
+        skip(&format!("{} is missing (make embedded container-tools provides it)", path.display()));
     }
-    let why = format!("{} is missing (make embedded container-tools provides it)", path.display());
-    let required = std::env::var("QUORATE_TEST_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|one| one == piece || one == "all"), "QUORATE_TEST_REQUIRE={required}, and {why}");
-    skip(&why);
-    false
-}
-
-fn note(kind: &str, text: &str) {
-    let Some(path) = std::env::var_os("QUORATE_TEST_NOTES") else { return };
-    if let Ok(mut notes) = File::options().append(true).create(true).open(path) {
-        let _ = notes.write_all(format!("{kind}\t{text}\n").as_bytes());
-    }
-}
-
-/// A guard that records a test's duration and whether it failed, for the summary of `make test`.
-pub struct Timed(Instant);
-
-impl Timed {
-    pub fn start() -> Self {
-        Self(Instant::now())
-    }
-}
-
-impl Drop for Timed {
-    fn drop(&mut self) {
-        let name = std::thread::current().name().unwrap_or("?").to_owned();
-        note("time", &format!("{}\t{name}", self.0.elapsed().as_millis()));
-        if std::thread::panicking() {
-            note("failed", &format!("{name}: see the output of tests/containers above"));
-        }
-    }
+    path.exists()
 }

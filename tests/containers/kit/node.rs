@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{Ran, Timed, eventually, executable, has, repository, require, skip};
+use super::{Ran, eventually, executable, has, repository, require, skip, skip_optional, skip_without_conda};
 
 /// The address at which pods reach the node.
 const ADDRESS: &str = "10.244.0.1";
@@ -36,34 +36,31 @@ pub struct Node {
     holder: Child,
     daemons: Vec<Child>,
     dir: TempDir,
-    _timed: Timed,
     _turn: MutexGuard<'static, ()>,
 }
 
 impl Node {
     /// Starts the node. If this machine cannot run it, this reports the test as skipped and returns `None`.
     pub fn start(cache: DnsCache) -> Option<Self> {
-        let tools = [
-            ("conda", "target/tools/kubernetes/bin/kubelet"),
-            ("conda", "target/tools/helm/bin/helm"),
-            ("conda", "target/tools/cluster-dns/bin/coredns"),
-            ("containerd", "target/tools/containerd/containerd"),
-            ("etcd", "target/etcd/3.6/etcd"),
-        ];
-        if !(tools.iter().all(|(piece, path)| has(piece, &repository(path))) && has("embedded", &executable())) {
+        let from_conda = ["kubernetes/bin/kubelet", "helm/bin/helm", "cluster-dns/bin/coredns"];
+        let others =
+            [repository("target/tools/containerd/containerd"), repository("target/etcd/3.6/etcd"), executable()];
+        if !from_conda.iter().all(|path| has(&repository("target/tools").join(path), skip_without_conda))
+            || !others.iter().all(|path| has(path, skip))
+        {
             return None;
         }
         let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        let (timed, dir) = (Timed::start(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("node.log");
         let mut holder = script(dir.path());
         holder.arg("hold").env("DNS_TTL", (cache as u32).to_string());
         let holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut node = Self { holder: holder.spawn().unwrap(), daemons: Vec::new(), dir, _timed: timed, _turn: turn };
+        let mut node = Self { holder: holder.spawn().unwrap(), daemons: Vec::new(), dir, _turn: turn };
         if BufReader::new(node.holder.stdout.take().unwrap()).lines().next().is_none() {
             let (code, log) = (node.holder.wait().unwrap().code(), fs::read_to_string(log).unwrap());
             assert_eq!(code, Some(UNSUPPORTED), "the node did not start: {log}");
-            skip(log.lines().last().unwrap());
+            skip_optional(log.lines().last().unwrap());
             return None;
         }
         node.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted").succeeds();
@@ -132,7 +129,7 @@ impl Node {
     /// Starts an S3 server with an empty bucket, and returns the chart's values for using that bucket.
     pub fn start_bucket(&mut self) -> Option<String> {
         let weed = repository("target/tools/seaweedfs/bin/weed");
-        if !has("conda", &weed) {
+        if !has(&weed, skip_without_conda) {
             return None;
         }
         let credentials = json!([{ "accessKey": "test-key", "secretKey": "test-secret" }]);

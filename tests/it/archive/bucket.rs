@@ -6,7 +6,7 @@ use quorate_base::error::ErrorCode;
 
 use super::{archiving, flush, get, json, put, revision, segments, start_archiving, time_of, value_at};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, TOKEN, Timed, Writer, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually};
 
 pub fn uploading_config(store: &Store) -> String {
     format!("{}etcd-s3-archive: true\netcd-archive-interval: 1s\n", store.config())
@@ -24,7 +24,6 @@ pub fn wait_uploaded(node: &Node) {
 
 #[test]
 fn the_bucket_and_the_token_restore_every_write_after_a_total_loss() {
-    let _timed = Timed::start();
     let store = Store::start();
     // Another cluster writes to the same folder, and has the newest changes.
     let mut stranger = uploading(Node::new(&Etcd::usual()), &store);
@@ -62,7 +61,6 @@ fn the_bucket_and_the_token_restore_every_write_after_a_total_loss() {
 
 #[test]
 fn uploads_continue_after_an_outage_and_old_changes_are_pruned() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = uploading(Node::new(&Etcd::usual()), &store).with_clock(-9 * 86_400).arg("--etcd-disable-snapshots");
     let mut node = node.env("QUORATE_TEST_ARCHIVE_DELAY_MS", "0").env("QUORATE_TEST_ARCHIVE_PRUNE_MS", "0");
@@ -106,7 +104,6 @@ pub(super) fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 /// The local archive goes back together with etcd's data, so only the bucket shows that the history has changed.
 #[test]
 fn a_rolled_back_disk_image_starts_a_new_timeline() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store);
     start_archiving(&mut node);
@@ -148,7 +145,6 @@ fn a_rolled_back_disk_image_starts_a_new_timeline() {
 
 #[test]
 fn a_stop_uploads_the_last_changes_and_deleted_objects_are_replaced() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store).arg("--etcd-archive-interval=1h");
     start_archiving(&mut node);

@@ -9,11 +9,10 @@ use super::{
     archive_dir, archiving, flush, get, json, put, segments, start_archiving, time_of, value_at, wait_restorable,
 };
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 #[test]
 fn each_segment_in_turn_is_missing_truncated_altered_or_foreign() {
-    let _timed = Timed::start();
     let [mut node, mut other] = [(); 2].map(|()| archiving(Node::new(&Etcd::usual())));
     let [revisions, _] = [(&mut node, "v"), (&mut other, "other")].map(|(node, value)| {
         start_archiving(node);
@@ -64,7 +63,6 @@ fn each_segment_in_turn_is_missing_truncated_altered_or_foreign() {
 
 #[test]
 fn a_crash_is_caught_up_on_and_a_compaction_leaves_a_gap() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let mut node = archiving(Node::with_binary(None)).config(&cluster.config());
     cluster.start();
@@ -121,7 +119,6 @@ fn a_crash_is_caught_up_on_and_a_compaction_leaves_a_gap() {
 
 #[test]
 fn a_failed_write_is_reported_and_loses_nothing() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).config("etcd-archive-interval: 1s\n");
     start_archiving(&mut node);
     node.stop();
@@ -143,7 +140,6 @@ fn a_failed_write_is_reported_and_loses_nothing() {
 
 #[test]
 fn a_running_server_notices_a_deleted_segment_and_takes_a_new_base() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).env("QUORATE_TEST_ARCHIVE_LIST_MS", "0");
     start_archiving(&mut node);
     for value in ["kept", "lost"] {

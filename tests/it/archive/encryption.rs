@@ -21,7 +21,7 @@ use crate::encryption::{
 };
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Timed, eventually, files_under};
+use crate::kit::{Etcd, Node, eventually, files_under};
 
 fn node_with(store: &Store, config: &str) -> Node {
     uploading(Node::new(&Etcd::usual()), store).config(&(uploading_config(store) + config))
@@ -71,7 +71,6 @@ fn plant_segment(archive: &Path, previous: &SegmentName, ms: u64) -> PathBuf {
 
 #[test]
 fn the_newest_token_and_the_bucket_restore_a_moment_across_a_rotation() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = node_with(&store, TOKEN_MODE);
     start_archiving(&mut node);
@@ -104,7 +103,6 @@ fn the_newest_token_and_the_bucket_restore_a_moment_across_a_rotation() {
 
 #[test]
 fn changing_the_encryption_keeps_the_timeline_and_encrypts_the_backlog() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), AgeKey::generate());
     let (mut node, plain, bucket) = (node_with(&store, ""), uploading_config(&store), store.path("prod/.changes"));
     start_archiving(&mut node);
@@ -140,7 +138,6 @@ fn changing_the_encryption_keeps_the_timeline_and_encrypts_the_backlog() {
 
 #[test]
 fn a_plain_base_is_never_uploaded_once_encryption_is_on() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = archiving(Node::new(&Etcd::usual())).env("QUORATE_TEST_ARCHIVE_LIST_MS", "3000");
     start_archiving(&mut node);
@@ -155,7 +152,6 @@ fn a_plain_base_is_never_uploaded_once_encryption_is_on() {
 
 #[test]
 fn a_failed_or_interrupted_write_leaves_nothing_plain() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).config(TOKEN_MODE).env("QUORATE_TEST_ARCHIVE_DELAY_MS", "0");
     start_archiving(&mut node);
     node.stop();
@@ -183,7 +179,6 @@ fn a_failed_or_interrupted_write_leaves_nothing_plain() {
 
 #[test]
 fn a_server_keeps_an_archive_that_only_the_recipients_can_read() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), AgeKey::generate());
     let (mut node, identity) = (node_with(&store, &key.config("recipients")), format!("--identity={}", key.identity()));
     start_archiving(&mut node);
@@ -230,7 +225,6 @@ fn a_server_keeps_an_archive_that_only_the_recipients_can_read() {
 /// Each new history is as long as the history that it replaces, so only the fingerprints reveal the rollback.
 #[test]
 fn a_rollback_is_detected_without_decrypting_a_segment() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), AgeKey::generate());
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let config = [cluster.config(), uploading_config(&store), key.config("recipients")].concat();
@@ -262,7 +256,6 @@ fn a_rollback_is_detected_without_decrypting_a_segment() {
 
 #[test]
 fn planted_files_change_nothing_and_age_out() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = node_with(&store, TOKEN_MODE).env("QUORATE_TEST_ARCHIVE_PRUNE_MS", "0");
     start_archiving(&mut node);
@@ -315,7 +308,6 @@ fn planted_files_change_nothing_and_age_out() {
 
 #[test]
 fn without_encryption_a_replay_warns_unless_signatures_are_required() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     put(&node, "key", "real");

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use super::{archiving, flush, get, json, put, revision, start_archiving, value_at, wait_restorable};
 use crate::datastore::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Etcd, Node, Timed, number};
+use crate::kit::{Etcd, Node, number};
 
-crate::matrix!(random_revisions_match_etcd);
+crate::matrix!(random_revisions_match_etcd: v3_6);
 
 /// A seeded generator of the numbers below a limit.
 struct Random(u64);
@@ -141,7 +141,6 @@ mod cases {
 
 #[test]
 fn random_revisions_match_sqlite() {
-    let _timed = Timed::start();
     check_random_revisions(Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://"));
 }
 
@@ -156,7 +155,6 @@ fn random_revisions_match_shared_databases() {
 
 #[test]
 fn a_deletion_is_found_and_undone() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     node.quorate(&["etcd-snapshot", "get", "latest", "a"]).fails(ErrorCode::SnapshotNotFound, &[]);

@@ -13,7 +13,7 @@ use super::bucket::{uploading, uploading_config, wait_uploaded};
 use super::{archiving, flush, get, json, put, start_archiving, time_of, value_at, wait_restorable};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, delete_dir, eventually};
 
 /// Returns a machine without data that has the cluster's configuration and token.
 fn machine(store: &Store, name: &str) -> Node {
@@ -58,7 +58,6 @@ fn now_plus(seconds: i64) -> String {
 /// Regression test: three founders without their disks formed an empty cluster, which then took over `@latest`.
 #[test]
 fn founders_that_lost_their_disks_refuse_to_start_empty() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
     cluster.start_ready();
@@ -103,7 +102,6 @@ fn founders_that_lost_their_disks_refuse_to_start_empty() {
 /// that the bucket lacked the changes before that snapshot.
 #[test]
 fn local_snapshot_does_not_hide_the_changes_in_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = machine(&store, "n1");
     start_archiving(&mut node);
@@ -120,7 +118,6 @@ fn local_snapshot_does_not_hide_the_changes_in_the_bucket() {
 /// Regression test: members that had all lost their data were only advised to reset the cluster, which needs data.
 #[test]
 fn members_that_all_lost_their_data_are_told_how_to_restore() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
     cluster.start_ready();
@@ -159,7 +156,6 @@ fn members_that_all_lost_their_data_are_told_how_to_restore() {
 /// then allowed their backups to be pruned.
 #[test]
 fn a_reset_of_a_stale_server_reports_the_newer_backups() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
     cluster.start_ready();
@@ -190,7 +186,6 @@ fn a_reset_of_a_stale_server_reports_the_newer_backups() {
 
 #[test]
 fn a_new_server_waits_until_it_can_check_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |_| true);
     let mut node = machine(&store, "n1");
@@ -205,7 +200,6 @@ fn a_new_server_waits_until_it_can_check_the_bucket() {
 /// Regression test: the errors advised the newest snapshot, or none, although the archive had later writes.
 #[test]
 fn the_advice_after_data_loss_names_the_newest_data() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     start_archiving(&mut node);
     put(&node, "key", "only archived");
@@ -234,7 +228,6 @@ fn the_advice_after_data_loss_names_the_newest_data() {
 /// original's data.
 #[test]
 fn a_rehearsal_never_replaces_its_original() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut production = machine(&store, "n1");
     start_archiving(&mut production);
@@ -281,7 +274,6 @@ fn a_rehearsal_never_replaces_its_original() {
 /// Production is lost before it can void the rehearsal's claim, so only the operator can tell them apart.
 #[test]
 fn a_rehearsal_that_has_replaced_its_original_can_be_abandoned() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut production = machine(&store, "n1");
     start_archiving(&mut production);
@@ -330,7 +322,6 @@ fn a_rehearsal_that_has_replaced_its_original_can_be_abandoned() {
 /// the earlier timeline was never pruned.
 #[test]
 fn a_new_machine_reads_and_later_prunes_the_earlier_timeline() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut old = machine(&store, "old").arg("--etcd-disable-snapshots");
     start_archiving(&mut old);
@@ -369,7 +360,6 @@ fn a_new_machine_reads_and_later_prunes_the_earlier_timeline() {
 /// Regression test: `@latest` needed the revoked token, and then brought back the revoked CAs.
 #[test]
 fn a_restore_never_brings_back_revoked_cas_or_a_revoked_token() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store);
     start_archiving(&mut node);
@@ -418,7 +408,6 @@ fn a_restore_never_brings_back_revoked_cas_or_a_revoked_token() {
 /// Regression test: after the clock was set back, a time selected a later write without any warning.
 #[test]
 fn a_time_that_occurs_twice_is_refused() {
-    let _timed = Timed::start();
     let mut node =
         archiving(Node::new(&Etcd::usual())).with_clock(-3600).arg("--etcd-disable-snapshots").arg("--etcd-archive");
     start_archiving(&mut node);
@@ -451,7 +440,6 @@ fn a_time_that_occurs_twice_is_refused() {
 /// Regression test: on a follower that had been frozen, a time selected much older data without a note.
 #[test]
 fn a_time_during_a_freeze_has_a_note() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(archiving);
     cluster.start_ready();
     let leader = eventually("a leader", || cluster.leader().map(|node| node.name.clone()));
@@ -477,7 +465,6 @@ fn a_time_during_a_freeze_has_a_note() {
 /// Regression test: an external etcd lost all earlier times at every restore, because its cluster ID changed.
 #[test]
 fn an_external_etcd_keeps_its_history_across_a_restore() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     cluster.start();
     let mut node = archiving(Node::new(&Etcd::usual())).config(&format!("{}etcd-archive: true\n", cluster.config()));

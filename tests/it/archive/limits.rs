@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use quorate_base::error::ErrorCode;
 
 use super::{archive_dir, archiving, flush, get, json, put, segments, start_archiving, value_at, wait_restorable};
-use crate::kit::{Etcd, FaultHold, Mount, Node, Timed, eventually};
+use crate::kit::{Etcd, FaultHold, Mount, Node, eventually};
 
 /// Returns about 100 KB of text that compresses to no less than half.
 fn noise(seed: u64) -> String {
@@ -20,7 +20,6 @@ fn noise(seed: u64) -> String {
 
 #[test]
 fn the_size_limit_shortens_the_window() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).config("etcd-archive-max-size: 1MiB\n");
     start_archiving(&mut node);
     let first = put(&node, "key", "first");
@@ -43,7 +42,6 @@ fn the_size_limit_shortens_the_window() {
 
 #[test]
 fn the_archive_leaves_room_on_a_small_disk() {
-    let _timed = Timed::start();
     let node = archiving(Node::new(&Etcd::usual())).env("QUORATE_TEST_ARCHIVE_DELAY_MS", "0");
     let dir = node.dir.path().join("small");
     let Some(disk) = Mount::tmpfs(&dir, "size=200m,mode=700") else { return };
@@ -61,7 +59,6 @@ fn the_archive_leaves_room_on_a_small_disk() {
 
 #[test]
 fn a_base_gives_way_to_a_snapshot_and_an_idle_archive_writes_nothing() {
-    let _timed = Timed::start();
     // The base stays held unless the save cancels it.
     let hold = FaultHold::new();
     let fault = format!("snapshot::received=1*{}", hold.action());
@@ -80,7 +77,6 @@ fn a_base_gives_way_to_a_snapshot_and_an_idle_archive_writes_nothing() {
 
 #[test]
 fn an_archive_that_is_turned_off_expires() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).with_clock(-8 * 86_400);
     start_archiving(&mut node);
     put(&node, "secret", "value");

@@ -9,12 +9,11 @@ use super::bucket::{uploading, wait_uploaded};
 use super::{archiving, flush, get, put, segments, start_archiving, value_at};
 use crate::kit::past::{GeneratedPast, record_present};
 use crate::kit::s3::{ACCESS_KEY, Fault, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// Regression test: a listing ended at about a month of segments, after which nothing could be restored or uploaded.
 #[test]
 fn a_year_of_segments_needs_no_more_requests_than_a_week() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store).arg("--etcd-archive-retention=400d");
     let present = record_present(&mut node);
@@ -41,7 +40,6 @@ fn a_year_of_segments_needs_no_more_requests_than_a_week() {
 /// Regression test: new credentials restarted the wait for the next pruning, so the archive was never pruned.
 #[test]
 fn pruning_survives_rotating_credentials_and_reports_a_failure() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = archiving(Node::new(&Etcd::usual())).with_clock(-9 * 86_400).arg("--etcd-disable-snapshots");
     let (path, draft) = (node.dir.path().join("s3.yaml"), node.dir.path().join("s3.new"));
@@ -87,7 +85,6 @@ fn pruning_survives_rotating_credentials_and_reports_a_failure() {
 /// Regression test: a revision that only the bucket had was "before the start of the archive" during an outage.
 #[test]
 fn an_unreachable_bucket_is_not_called_a_gap() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store);
     start_archiving(&mut node);
@@ -110,7 +107,6 @@ fn an_unreachable_bucket_is_not_called_a_gap() {
 /// Regression test: the parts of an interrupted upload of a base were billed forever.
 #[test]
 fn an_interrupted_upload_of_a_base_is_aborted() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = archiving(Node::new(&Etcd::usual())).arg("--etcd-disable-snapshots").config("etcd-archive: false\n");
     node.start_ready();

@@ -8,7 +8,7 @@ use quorate_plan::archive::name::SegmentName;
 use serde_json::Value;
 
 use super::{archive_dir, archiving, flush, json, put, segments, start_archiving, value_at, wait_restorable};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// Returns the changes to the keys under `prefix`, oldest first.
 fn changes(node: &Node, prefix: &str) -> Vec<Value> {
@@ -37,7 +37,6 @@ fn exceed_the_receive_delay() {
 /// Regression test: a frozen server gave the changes that it had missed the time at which it woke up, without a mark.
 #[test]
 fn changes_are_only_late_if_the_server_was_frozen() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     exceed_the_receive_delay();
@@ -67,7 +66,6 @@ fn changes_are_only_late_if_the_server_was_frozen() {
 /// Regression test: once the clock had been ahead, every later change got that future time.
 #[test]
 fn a_clock_step_ends_the_segment_and_does_not_misdate_later_changes() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()))
         .with_clock(0)
         .arg("--etcd-disable-snapshots")
@@ -112,7 +110,6 @@ fn peak_memory_mib(node: &Node) -> u64 {
 #[test]
 fn a_backlog_of_large_values_is_split_into_segments() {
     const HALF_BYTES: usize = 700_000;
-    let _timed = Timed::start();
     let writes = crate::kit::number("QUORATE_TEST_BACKLOG_WRITES", 100);
     let mut node = archiving(Node::new(&Etcd::usual())).arg("--etcd-disable-snapshots").config("etcd-archive: true\n");
     start_archiving(&mut node);

@@ -4,7 +4,7 @@ use quorate_base::error::ErrorCode;
 
 use super::{archiving, get, json, put, start_archiving, time_of, value_at, wait_restorable};
 use crate::kit::kubernetes::ControlPlane;
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn live(node: &Node, key: &str) -> String {
     node.etcdctl(&["get", key, "--print-value-only"]).trim_end().to_owned()
@@ -12,7 +12,6 @@ fn live(node: &Node, key: &str) -> String {
 
 #[test]
 fn a_mistaken_restore_can_be_left_again() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let lease = node.access().ask(async |client| client.lease_grant(600, None).await.ok()).unwrap().id();
@@ -59,7 +58,6 @@ fn a_mistaken_restore_can_be_left_again() {
 
 #[test]
 fn all_servers_are_restored_to_a_revision() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(archiving);
     cluster.start_ready();
     wait_restorable(&cluster[1]);
@@ -74,7 +72,6 @@ fn all_servers_are_restored_to_a_revision() {
 
 #[test]
 fn a_drill_replays_the_archive() {
-    let _timed = Timed::start();
     let node = archiving(Node::new(&Etcd::usual())).env("QUORATE_TEST_LOOK_MS", "100");
     let mut node =
         node.config("etcd-snapshot-drill-cron: '@yearly'\netcd-disable-snapshots: true\netcd-archive: true\n");
@@ -93,7 +90,6 @@ fn a_drill_replays_the_archive() {
 #[test]
 fn kubernetes_gets_back_a_namespace_that_no_snapshot_has() {
     const OBJECTS: &str = "-n shop get configmaps,serviceaccounts -o custom-columns=:metadata.name,:metadata.uid";
-    let _timed = Timed::start();
     let Some(plane) = ControlPlane::prepare() else { return };
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);

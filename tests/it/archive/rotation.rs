@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::bucket::uploading;
 use super::json;
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Timed, copy_dir, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, copy_dir, delete_dir, eventually};
 
 fn rotation_snapshots(node: &Node) -> Vec<String> {
     let listed = json(node, &["ls", "--local"]);
@@ -30,7 +30,6 @@ fn sealed_cas_in_bucket(node: &Node, store: &Store) -> Vec<String> {
 
 #[test]
 fn one_server_uploads_a_snapshot_after_each_rotation() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
     cluster.start_ready();
@@ -54,7 +53,6 @@ fn one_server_uploads_a_snapshot_after_each_rotation() {
 
 #[test]
 fn a_failed_snapshot_is_reported_and_retried_after_a_restart() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\netcd-old-retention: 1\n");
     node = node.env("FAILPOINTS", "snapshot::received=return(eio)");
     node.start_settled();
@@ -74,7 +72,6 @@ fn a_failed_snapshot_is_reported_and_retried_after_a_restart() {
 
 #[test]
 fn no_snapshot_follows_a_rotation_if_automatic_backups_are_off() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\n").arg("--etcd-disable-snapshots");
     node.start_settled();
     node.quorate(&["token", "rotate"]).succeeds();
@@ -86,7 +83,6 @@ fn no_snapshot_follows_a_rotation_if_automatic_backups_are_off() {
 /// Regression test: the snapshot after a rotation displaced that of another head, which had that head's newest CAs.
 #[test]
 fn a_rotation_never_prunes_the_snapshots_of_another_head() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-old-retention=1");
     let rotate = |node: &Node| {
         let before = rotation_snapshots(node);

@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 use super::bucket::{uploading, wait_uploaded};
 use super::{archive_dir, archiving, flush, put, segments, start_archiving};
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 fn status_line(node: &Node, start: &str) -> String {
     let table = node.quorate(&["status"]).out;
@@ -22,7 +22,6 @@ fn status_line(node: &Node, start: &str) -> String {
 /// Regression test: the status said "to the last gap; no gaps", and said the same of a bucket that had every change.
 #[test]
 fn a_gap_on_disk_is_counted_and_does_not_affect_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store).env("QUORATE_TEST_ARCHIVE_BASE_MS", "600000");
     start_archiving(&mut node);
@@ -49,7 +48,6 @@ fn a_gap_on_disk_is_counted_and_does_not_affect_the_bucket() {
 /// Regression test: after a restart, the archive's age was counted from the restart.
 #[test]
 fn a_backlog_is_as_old_as_the_last_archived_change() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()))
         .with_clock(-3600)
         .arg("--etcd-disable-snapshots")
@@ -74,7 +72,6 @@ fn a_backlog_is_as_old_as_the_last_archived_change() {
 
 #[test]
 fn a_failure_to_prune_is_a_problem_until_pruning_succeeds() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()))
         .with_clock(-9 * 86_400)
         .arg("--etcd-disable-snapshots")

@@ -9,7 +9,7 @@ use super::archive_dir;
 use super::bucket::{uploading, uploading_config};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// Returns the auth revision and the switch of the base in `archive` that has the newest users.
 fn newest_users(archive: &Path) -> Option<(u64, bool)> {
@@ -41,7 +41,7 @@ fn check_changes(node: &Node, store: &Store, etcdctl: impl Fn(&[&str])) {
     );
 }
 
-crate::matrix!(changed_users_get_a_base);
+crate::matrix!(changed_users_get_a_base: v3_4);
 
 mod cases {
     use super::*;
@@ -59,7 +59,6 @@ mod cases {
 
 #[test]
 fn changed_users_of_a_sql_datastore_get_a_base_even_across_a_restart() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = uploading(Node::new(&Etcd::usual()), &store).arg("--datastore-endpoint=sqlite://");
     let mut node = node.arg("--etcd-disable-snapshots");
@@ -79,7 +78,6 @@ fn changed_users_of_a_sql_datastore_get_a_base_even_across_a_restart() {
 
 #[test]
 fn changed_users_of_an_external_etcd_get_a_base_without_a_raft_entry() {
-    let _timed = Timed::start();
     let (store, mut cluster) = (Store::start(), ExternalCluster::with_tls(&Etcd::usual(), 1));
     let config = format!("{}{}etcd-archive: true\n", cluster.config(), uploading_config(&store));
     let mut node = uploading(Node::new(&Etcd::usual()), &store).config(&config).arg("--etcd-disable-snapshots");

@@ -8,12 +8,12 @@ use std::process::Command;
 
 use crate::kit::prometheus::{Prometheus, program};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Mount, Node, Timed, eventually, http_get};
+use crate::kit::{Cluster, Etcd, Mount, Node, eventually, http_get};
 use crate::matrix;
 
 const DAY: i64 = 86_400;
 
-matrix!(each_metric_of_the_rules_and_the_dashboard_exists);
+matrix!(each_metric_of_the_rules_and_the_dashboard_exists: v3_4);
 
 mod cases {
     use super::*;
@@ -56,7 +56,6 @@ fn etcd_metrics(node: &Node) -> String {
 
 #[test]
 fn the_rules_pass_their_tests() {
-    let _timed = Timed::start();
     let Some(promtool) = program("promtool") else { return };
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/monitoring");
     for args in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
@@ -72,7 +71,6 @@ fn the_rules_pass_their_tests() {
 
 #[test]
 fn a_cluster_that_loses_one_server_after_the_other() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 5).with(|node| node.with_clock(0));
     cluster.start_ready();
     let nodes: Vec<&Node> = cluster.nodes().iter().collect();
@@ -104,7 +102,6 @@ fn a_cluster_that_loses_one_server_after_the_other() {
 
 #[test]
 fn a_database_that_fills_up() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 8MiB\netcd-auto-defrag: false\n");
     node.start_ready();
     let Some(prometheus) = Prometheus::start(&[&node], true) else { return node.stop() };
@@ -135,7 +132,6 @@ fn a_database_that_fills_up() {
 
 #[test]
 fn certificates_that_expire() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).with_clock(0);
     node.start_ready();
     node.stop();
@@ -151,7 +147,6 @@ fn certificates_that_expire() {
 
 #[test]
 fn snapshots_that_are_old_fail_or_stay_here() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node =
         Node::new(&Etcd::usual()).config(&store.config()).with_clock(-2 * DAY).env("QUORATE_TEST_UPLOAD_MS", "20");
@@ -174,7 +169,6 @@ fn snapshots_that_are_old_fail_or_stay_here() {
 
 #[test]
 fn a_disk_that_is_almost_full() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     fs::create_dir_all(&node.data_dir).unwrap();
     let Some(_mount) = Mount::tmpfs(&node.data_dir, "size=200m") else { return };
@@ -186,7 +180,6 @@ fn a_disk_that_is_almost_full() {
 
 #[test]
 fn a_disk_that_is_slow() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let Some(traced) = node.start_traced("fdatasync", "delay_enter=200000") else { return };
     let Some(prometheus) = Prometheus::start(&[&node], true) else { return traced.stop(&node) };

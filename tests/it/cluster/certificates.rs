@@ -9,7 +9,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, Node, Timed, Writer, delete_dir, eventually};
+use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
 
 const YEAR: i64 = 365 * 86_400;
 
@@ -49,7 +49,6 @@ fn check(node: &Node) -> Vec<(String, String, String)> {
 /// acknowledged.
 #[test]
 fn cas_that_are_gone_come_back() {
-    let _timed = Timed::start();
     let mut cluster = started(3);
     let tls = cluster[2].server_dir().join("tls");
     let authority = tls.join("etcd/server-ca.crt");
@@ -83,7 +82,6 @@ fn cas_that_are_gone_come_back() {
 
 #[test]
 fn the_cas_are_replaced_while_old_and_new_clients_write() {
-    let _timed = Timed::start();
     let mut cluster = started(3);
     let dir = tempfile::tempdir().unwrap();
     let token = cluster[0].quorate(&["token", "show"]).out;
@@ -121,7 +119,6 @@ fn the_cas_are_replaced_while_old_and_new_clients_write() {
 
 #[test]
 fn a_rotation_of_the_cas_that_was_interrupted_goes_on() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[1].env.push((
         "FAILPOINTS".into(),
@@ -146,7 +143,6 @@ fn a_rotation_of_the_cas_that_was_interrupted_goes_on() {
 
 #[test]
 fn all_servers_get_new_keys_while_clients_write() {
-    let _timed = Timed::start();
     let mut cluster = started(3);
     let keys = |node: &Node| {
         ["server-client", "peer-server-client", "launcher", "client"]
@@ -170,7 +166,6 @@ fn all_servers_get_new_keys_while_clients_write() {
 /// The times of the two servers are moved on by their clock alone: etcd has the real one.
 #[test]
 fn certificates_that_expire_soon_are_named() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).with_clock(0);
     node.start_ready();
     node.stop();
@@ -187,7 +182,6 @@ fn clock_file(node: &Node) -> String {
 /// It has the old CAs, a token that names them, and old data.
 #[test]
 fn a_server_that_was_away_while_the_cas_were_replaced_comes_back_with_the_new_token() {
-    let _timed = Timed::start();
     let mut cluster = started(3);
     cluster[2].stop();
     cluster[0].quorate(&["member", "remove", "node3", "--yes", "--may-return"]).succeeds();
@@ -206,7 +200,6 @@ fn a_server_that_was_away_while_the_cas_were_replaced_comes_back_with_the_new_to
 
 #[test]
 fn failed_renewal_is_reported_even_if_etcd_does_not_come_back() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", "rotation::renew=1*return(eio)->off");
     // This wrapper keeps etcd from starting for as long as the file `blocked` exists.
     let (blocked, wrapper) = (node.dir.path().join("blocked"), node.dir.path().join("etcd"));

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, copy_dir, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, copy_dir, delete_dir, eventually};
 
 pub(super) fn copy(from: &Node, to: &Node) {
     copy_dir(&from.data_dir, &to.data_dir);
@@ -17,7 +17,6 @@ pub(super) fn without_server(node: &mut Node) {
 /// ended the etcd that its copied `child.json` names.
 #[test]
 fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[0].start_ready();
     cluster[0].etcdctl(&["put", "a", "1"]);
@@ -61,7 +60,6 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
 /// Neither knew of the other one, and both served as healthy.
 #[test]
 fn clone_stops_when_its_original_returns() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     cluster[0].start_ready();
     let url = format!("https://{}:{}", cluster[0].host.address, cluster[0].ports.client());
@@ -99,7 +97,6 @@ pub fn assert_one_stops(nodes: &mut [Node]) {
 /// Neither finds the other at its start, so both used to go on accepting writes.
 #[test]
 fn one_of_two_clones_that_start_together_stops() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
     cluster[0].start_settled();
     cluster[0].stop();
@@ -121,7 +118,6 @@ fn one_of_two_clones_that_start_together_stops() {
 /// know.
 #[test]
 fn an_original_that_starts_after_its_clone_stays_out() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 4);
     for number in 0..3 {
         cluster[number].start_ready();
@@ -145,7 +141,6 @@ fn an_original_that_starts_after_its_clone_stays_out() {
 /// A host that boots both had two etcds with one ID for some seconds, and the slower server stayed out.
 #[test]
 fn an_original_that_starts_together_with_its_clone_goes_on() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 4);
     for number in 0..3 {
         cluster[number].start_ready();
@@ -168,7 +163,6 @@ fn an_original_that_starts_together_with_its_clone_goes_on() {
 /// name and client URL of the copy.
 #[test]
 fn the_files_of_another_member_are_refused_before_an_etcd_starts() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Ports, Timed, eventually, skip};
+use crate::kit::{Cluster, Etcd, Ports, eventually, skip};
 use crate::pages::blocks_of_section;
 
 struct CoreDns {
@@ -45,7 +45,6 @@ impl CoreDns {
 #[test]
 #[ignore = "CoreDNS is built first: make soak"]
 fn it_answers_while_a_server_is_lost_and_after_a_restore() {
-    let _timed = Timed::start();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/coredns/coredns");
     if !program.exists() {
         return skip("there is no CoreDNS (scripts/fetch-coredns.sh target/tools/coredns)");

@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use super::disasters::{commands, run};
 use super::join::wait_for_voters;
 use super::partitions::voters;
-use crate::kit::{Node, Ran, Timed, eventually, is_running};
+use crate::kit::{Node, Ran, eventually, is_running};
 
 /// Seconds. Certificates that are made by a clock which is further ahead are not valid yet.
 const AHEAD: i64 = 200;
@@ -30,7 +30,6 @@ fn said(ran: &Ran) -> String {
 /// The service was ended, which only systemd corrects.
 #[test]
 fn a_server_with_data_waits_for_its_address() {
-    let _timed = Timed::start();
     let Some(mut cluster) = voters(1) else { return };
     cluster[0].stop();
     cluster.network().set_address(0, false);
@@ -45,7 +44,6 @@ fn a_server_with_data_waits_for_its_address() {
 /// acknowledged since.
 #[test]
 fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
-    let _timed = Timed::start();
     let Some(mut cluster) = voters(3) else { return };
     // Under a name that etcd does not know, it was given to the clients of the others.
     cluster[0].stop();

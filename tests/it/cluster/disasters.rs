@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, delete_dir, eventually};
 
 const PAGE: &str = concat!(
     include_str!("../../../docs/recover/lost-servers.md"),
@@ -103,7 +103,6 @@ fn has_the_data(cluster: &mut Cluster) {
 
 #[test]
 fn one_server_is_lost() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     cluster[2].stop();
     delete_dir(&cluster[2].data_dir);
@@ -113,7 +112,6 @@ fn one_server_is_lost() {
 
 #[test]
 fn the_quorum_is_lost() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     // One with nothing, and one with old data.
     cluster[1].kill_launcher();
@@ -125,7 +123,6 @@ fn the_quorum_is_lost() {
 
 #[test]
 fn wrong_data_was_written() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     cluster[0].quorate(&["etcd-snapshot", "save", "--name", "before-upgrade"]).succeeds();
     cluster[1].etcdctl(&["put", "a", "wrong"]);
@@ -135,7 +132,6 @@ fn wrong_data_was_written() {
 
 #[test]
 fn a_restore_of_all_servers_was_a_mistake() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "too-old"]).succeeds();
     cluster[0].etcdctl(&["put", "b", "2"]);
@@ -148,7 +144,6 @@ fn a_restore_of_all_servers_was_a_mistake() {
 
 #[test]
 fn a_reset_was_a_mistake() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     cluster[0].quorate(&["etcd-snapshot", "save", "--name", "too-old"]).succeeds();
     cluster[0].etcdctl(&["put", "b", "2"]);
@@ -165,7 +160,6 @@ fn a_reset_was_a_mistake() {
 
 #[test]
 fn all_servers_are_lost_and_there_are_snapshots_in_s3() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = started(&store.config());
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
@@ -182,7 +176,6 @@ fn all_servers_are_lost_and_there_are_snapshots_in_s3() {
 
 #[test]
 fn certificates_have_expired() {
-    let _timed = Timed::start();
     let mut cluster = started_with(|node| node.with_clock(0));
     cluster.stop();
     let two_years = 2 * 366 * 24 * 3600;
@@ -201,7 +194,6 @@ fn certificates_have_expired() {
 
 #[test]
 fn the_cas_have_expired() {
-    let _timed = Timed::start();
     let mut cluster = started_with(|node| node.with_clock(0));
     cluster.stop();
     let ca = |node: &Node| fs::read(node.server_dir().join("tls/etcd/server-ca.crt")).unwrap();
@@ -219,7 +211,6 @@ fn the_cas_have_expired() {
 
 #[test]
 fn the_token_is_lost() {
-    let _timed = Timed::start();
     let mut cluster = started("");
     follow(&mut cluster, "The token is lost");
     has_the_data(&mut cluster);

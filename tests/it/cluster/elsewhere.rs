@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, Timed, executable};
+use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, executable};
 
 /// A machine with nothing of quorate on it.
 struct Elsewhere {
@@ -43,7 +43,6 @@ impl Elsewhere {
 
 #[test]
 fn a_machine_without_data_operates_a_cluster_with_its_token() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[0].start_ready();
     cluster[1].start_ready();
@@ -99,7 +98,6 @@ fn a_machine_without_data_operates_a_cluster_with_its_token() {
 
 #[test]
 fn what_cannot_be_done_elsewhere_is_refused_with_one_error() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 1);
     cluster[0].start_ready();
     let there = Elsewhere::new(&cluster[0]);
@@ -148,7 +146,6 @@ fn what_cannot_be_done_elsewhere_is_refused_with_one_error() {
 
 #[test]
 fn a_check_before_a_join_says_what_every_server_finds() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[0].start_ready();
     cluster[1].start_ready();

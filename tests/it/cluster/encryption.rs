@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::join::wait_for_voters;
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, Ran, eventually};
 use crate::snapshot::encryption_status::{OperatorKey, TOKEN_MODE, has_problem, remove_signature};
 use crate::snapshot::save::{list, path_of, save};
 
@@ -49,7 +49,6 @@ fn in_token_mode(config: &str) -> Cluster {
 
 #[test]
 fn a_snapshot_under_a_former_token_is_restored_by_servers_that_never_had_it() {
-    let _timed = Timed::start();
     let mut cluster = in_token_mode("");
     cluster[0].start_ready();
     cluster[0].etcdctl(&["put", "a", "old"]);
@@ -78,7 +77,6 @@ fn a_snapshot_under_a_former_token_is_restored_by_servers_that_never_had_it() {
 
 #[test]
 fn the_former_key_comes_from_the_bucket_and_an_unsigned_snapshot_never_wins() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = in_token_mode(&store.config());
     cluster[0].start_ready();
@@ -111,7 +109,6 @@ fn the_former_key_comes_from_the_bucket_and_an_unsigned_snapshot_never_wins() {
 
 #[test]
 fn a_private_key_restores_all_servers_without_reaching_them() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), OperatorKey::generate());
     let config = store.config() + &key.config() + "debug: true\n";
     let mut cluster =
@@ -177,7 +174,6 @@ fn a_private_key_restores_all_servers_without_reaching_them() {
 
 #[test]
 fn a_moment_that_the_server_cannot_open_is_exported_first() {
-    let _timed = Timed::start();
     let key = OperatorKey::generate();
     let mut node = Node::new(&Etcd::usual()).config(&(key.config() + "etcd-archive: true\n"));
     node.start_ready();

@@ -6,11 +6,10 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Timed, eventually};
+use crate::kit::{Cluster, Etcd, eventually};
 
 #[test]
 fn the_command_of_the_operator_learns_of_a_lost_member_and_a_lost_quorum() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_EVENT_MS", "4000"));
     let events_file = cluster[0].dir.path().join("events");
     fs::write(cluster[0].config_path(), format!("on-event: cat >>{}\n", events_file.display())).unwrap();
@@ -36,7 +35,6 @@ fn the_command_of_the_operator_learns_of_a_lost_member_and_a_lost_quorum() {
 
 #[test]
 fn maintenance_mode_is_seen_by_all_servers_and_ends_in_time() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.with_clock(0));
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));

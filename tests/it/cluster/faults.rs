@@ -13,7 +13,7 @@ use quorate_base::error::ErrorCode;
 use super::clones::{copy, without_server};
 use super::join::wait_for_voters;
 use super::partitions::{clients, voters, wait_for_agreement};
-use crate::kit::{Cluster, Etcd, Node, Timed, Writer, delete_dir, eventually, number};
+use crate::kit::{Cluster, Etcd, Node, Writer, delete_dir, eventually, number};
 
 /// What happens to a server, by its number, and after a random time.
 type Fault = fn(&mut Cluster, usize, &Writer, u64);
@@ -176,7 +176,6 @@ fn next(state: &mut u64) -> u64 {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens() {
-    let _timed = Timed::start();
     let seed = number("QUORATE_TEST_SEED", 17);
     println!("QUORATE_TEST_SEED={seed}");
     let Some(mut cluster) = voters(3) else { return };

@@ -9,7 +9,7 @@ use quorate_plan::command::CliInvocation;
 use serde_json::Value;
 
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, delete_dir, eventually};
 
 fn first_problem(status: &Value) -> Option<(&str, &str)> {
     let first = status["problems"].as_array()?.first()?;
@@ -21,7 +21,6 @@ fn first_problem(status: &Value) -> Option<(&str, &str)> {
 /// serves never calls itself lost.
 #[test]
 fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
-    let _timed = Timed::start();
     // The others are asked only on request.
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_VIEW_MS", "60000"));
     cluster.start_in_order();
@@ -63,7 +62,6 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
 /// others.
 #[test]
 fn each_way_out_of_a_conflict_keeps_the_data_that_it_names() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "300"));
     cluster.start_in_order();
     let (reset, majority) = (&[0][..], &[1, 2][..]);
@@ -96,7 +94,6 @@ fn each_way_out_of_a_conflict_keeps_the_data_that_it_names() {
 /// It has lost its disk, and still has `cluster-init`.
 #[test]
 fn a_first_server_that_has_begun_another_cluster_returns() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -117,7 +114,6 @@ fn a_first_server_that_has_begun_another_cluster_returns() {
 
 #[test]
 fn a_learner_that_does_not_proceed_is_removed() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2)
         .with(|node| node.env("FAILPOINTS", "join::promote=return(eio)").env("QUORATE_TEST_LEARNER_AGE_MS", "600000"));
     cluster[0].start_ready();
@@ -136,7 +132,6 @@ fn a_learner_that_does_not_proceed_is_removed() {
 /// command that is printed for a server that gives no next step of its own.
 #[test]
 fn a_server_whose_etcd_is_not_reached_is_asked_through_its_launcher() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 2) else { return };
     let mut cluster = cluster.with_joiners();
     cluster.start_in_order();

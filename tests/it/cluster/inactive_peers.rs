@@ -14,7 +14,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use super::join::wait_for_voters;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
-crate::matrix!(late_failure_of_a_raft_message_does_not_block_joins);
+crate::matrix!(late_failure_of_a_raft_message_does_not_block_joins: v3_5);
 
 /// Listens on the peer port of a stopped server until a Raft message arrives, and returns that connection without
 /// responding. The sender's request fails when the connection is dropped.

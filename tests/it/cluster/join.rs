@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::kit::{Access, Cluster, Etcd, Node, Timed, Writer, delete_dir, eventually};
+use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
 
-crate::matrix!(founders_begin_one_cluster_at_once);
-crate::matrix!(a_second_server_joins_with_the_token_and_both_vote);
+crate::matrix!(founders_begin_one_cluster_at_once: v3_4);
+crate::matrix!(a_second_server_joins_with_the_token_and_both_vote: v3_5);
 
 /// Waits until a server knows `count` members, and gives their number of voters from its own etcd.
 #[track_caller]
@@ -17,7 +17,6 @@ mod cases {
     use super::*;
 
     pub fn founders_begin_one_cluster_at_once(etcd: &Etcd) {
-        let _timed = Timed::start();
         let mut cluster = Cluster::founding(etcd, 3);
         cluster.start_ready();
         for node in cluster.nodes() {
@@ -35,7 +34,6 @@ mod cases {
     }
 
     pub fn a_second_server_joins_with_the_token_and_both_vote(etcd: &Etcd) {
-        let _timed = Timed::start();
         let mut cluster = Cluster::joining(etcd, 2);
         cluster[0].start_ready();
         cluster[0].etcdctl(&["put", "before", "1"]);
@@ -55,7 +53,6 @@ mod cases {
 /// works under the same name.
 #[test]
 fn a_join_that_is_interrupted_at_any_step_of_the_joiner_works_the_second_time() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[0].start_ready();
     for step in ["join::prove", "join::trust", "join::record", "join::start"] {
@@ -76,7 +73,6 @@ fn a_join_that_is_interrupted_at_any_step_of_the_joiner_works_the_second_time() 
 /// The same on the server that was asked. It is started again after a kill, and the joiner waits for it.
 #[test]
 fn a_join_that_is_interrupted_at_any_step_of_the_other_server_goes_on_automatically() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     for step in ["join::add", "join::added", "join::promote"] {
         for fault in ["1*return(eio)", "1*return(kill)"] {
@@ -111,7 +107,6 @@ fn join_and_wipe(cluster: &mut Cluster) {
 /// A server whose whole data directory is gone joins again, as a new member in place of the old one.
 #[test]
 fn a_wiped_server_replaces_its_earlier_member() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);
@@ -134,7 +129,6 @@ fn a_wiped_server_replaces_its_earlier_member() {
 /// Two at once wait for each other, and both vote in the end.
 #[test]
 fn two_servers_that_join_at_once_are_queued() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[0].start_ready();
     cluster[1].start();
@@ -147,7 +141,6 @@ fn two_servers_that_join_at_once_are_queued() {
 /// After a full stop the servers come back in any order, and none waits for "the first one".
 #[test]
 fn a_cluster_that_was_stopped_starts_in_any_order() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -172,7 +165,6 @@ fn a_cluster_that_was_stopped_starts_in_any_order() {
 /// The status said "no good snapshot known; no schedule", just when an operator thinks of a restore.
 #[test]
 fn a_server_that_starts_without_a_quorum_knows_its_snapshots_and_their_schedule() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -188,7 +180,6 @@ fn a_server_that_starts_without_a_quorum_knows_its_snapshots_and_their_schedule(
 /// cluster begins.
 #[test]
 fn founders_that_are_interrupted_begin_one_cluster() {
-    let _timed = Timed::start();
     for (number, step) in [(0, "founding::grant"), (1, "founding::grant"), (0, "founding::begin")] {
         for fault in ["1*return(eio)", "1*return(kill)"] {
             let mut cluster = Cluster::founding(&Etcd::usual(), 3);
@@ -209,7 +200,6 @@ fn founders_that_are_interrupted_begin_one_cluster() {
 /// Founders never begin without all of them, and one that was wiped finds the cluster again.
 #[test]
 fn founders_wait_for_all_and_a_wiped_one_joins_its_cluster_again() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let silent = cluster[0].control_url();
     cluster[1].start();
@@ -250,7 +240,6 @@ fn founders_wait_for_all_and_a_wiped_one_joins_its_cluster_again() {
 /// majority. A member that has not started yet, as one of two that join at once may be, ends no join.
 #[test]
 fn founders_with_other_lists_are_refused_and_a_majority_begins_on_request() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let urls: Vec<String> = cluster.nodes().iter().map(Node::control_url).collect();
     let server = |node: &mut Node, list: &[&String]| {
@@ -294,7 +283,6 @@ fn founders_with_other_lists_are_refused_and_a_majority_begins_on_request() {
 /// restarted and leave one by one.
 #[test]
 fn a_writer_goes_on_while_the_cluster_grows_and_shrinks() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 5);
     cluster[0].start_ready();
     // All certificates of clients are of the same CA.
@@ -333,7 +321,6 @@ fn a_writer_goes_on_while_the_cluster_grows_and_shrinks() {
 /// Two minors of etcd in one cluster: a joiner may be one minor newer.
 #[test]
 fn a_joiner_may_be_one_minor_newer() {
-    let _timed = Timed::start();
     let (Some(older), Some(newer)) = (Etcd::find("3.5"), Etcd::find("3.6")) else { return };
     let mut cluster = Cluster::joining(&older, 2);
     cluster[0].start_ready();
@@ -347,7 +334,6 @@ fn a_joiner_may_be_one_minor_newer() {
 /// away.
 #[test]
 fn after_a_reset_of_one_the_others_join_it() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[0].start_ready();
     cluster[1].start_ready();

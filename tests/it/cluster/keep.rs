@@ -4,7 +4,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::{Value, json};
 
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Node, Timed, Writer};
+use crate::kit::{Cluster, Etcd, Node, Writer};
 
 fn keep(node: &Node, args: &[&str]) -> Value {
     serde_json::from_str(node.quorate(&[&["member", "keep", "--yes", "-o", "json"], args].concat()).succeeds()).unwrap()
@@ -16,7 +16,6 @@ fn removed(response: &Value) -> Vec<&str> {
 
 #[test]
 fn removed_servers_stay_out_until_they_are_named_again() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3)
         .with(|node| node.arg("--wait-on-refusal").env("QUORATE_TEST_REFUSAL_MS", "300"));
     cluster.start_ready();
@@ -58,7 +57,6 @@ fn removed_servers_stay_out_until_they_are_named_again() {
 
 #[test]
 fn nothing_is_removed_if_the_named_servers_have_no_quorum() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     cluster.start_ready();
     wait_for_voters(&cluster[0], 3);

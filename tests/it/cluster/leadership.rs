@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_base::error::ErrorCode;
 
 use super::members::{cluster, lead, leader, wait_for_voters};
-use crate::kit::{BareEtcd, Etcd, Timed};
+use crate::kit::{BareEtcd, Etcd};
 
 /// How clients of the other members see a stop of the leader.
 #[derive(Debug)]
@@ -60,7 +60,6 @@ fn watch_clients(others: &[BareEtcd], act: impl FnOnce() + Send) -> Seen {
 /// New requests are served while the leader stops; etcd alone would drop those in flight, too.
 #[test]
 fn leadership_is_moved_before_a_stop() {
-    let _timed = Timed::start();
     let (mut node, others) = cluster(&Etcd::usual(), &["second", "third"]);
     lead(&node);
     let end = node.log_end();

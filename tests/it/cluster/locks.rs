@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Compare, CompareOp, PutOptions, Txn, TxnOp};
 
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Access, Cluster, Etcd, Node, eventually};
 
 /// The time to live of a lease, in seconds. etcd grants at least one and a half election timeouts.
 const TTL: i64 = 6;
@@ -105,7 +105,6 @@ const REGISTERED: &str = "registered";
 /// Until the present holder learns that, at its next renewal, it believes that it leads. A reset keeps the lock.
 #[test]
 fn a_lock_has_one_holder_through_a_restore_and_a_reset() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));

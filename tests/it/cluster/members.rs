@@ -9,13 +9,13 @@ use quorate_base::error::ErrorCode;
 use quorate_etcd::client::EtcdClient;
 use quorate_etcd::members::{MembershipRefusal, move_leader, report_of};
 
-use crate::kit::{BareEtcd, Cluster, Etcd, Node, Ports, Ran, Timed, eventually};
+use crate::kit::{BareEtcd, Cluster, Etcd, Node, Ports, Ran, eventually};
 use crate::matrix;
 
 matrix!(
-    changes_of_members_and_their_refusals,
-    a_member_is_removed_leaves_and_stays_out,
-    a_member_that_others_remove_learns_why_from_them,
+    changes_of_members_and_their_refusals: v3_5,
+    a_member_is_removed_leaves_and_stays_out: v3_6,
+    a_member_that_others_remove_learns_why_from_them: v3_5,
 );
 
 /// The removal that the server has recorded.
@@ -220,7 +220,6 @@ mod cases {
 
 #[test]
 fn members_are_listed_with_their_roles_and_what_may_fail() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let (mut node, others) = cluster(&etcd, &["second", "third"]);
     let all = list(&node);
@@ -276,7 +275,6 @@ fn members_are_listed_with_their_roles_and_what_may_fail() {
 
 #[test]
 fn a_learner_is_listed_as_one_and_promoted() {
-    let _timed = Timed::start();
     // The servers do not promote it themselves.
     let faults = "join::promote=return(eio);member::before_promote=1*return(eio)";
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.env("FAILPOINTS", faults));
@@ -299,7 +297,6 @@ fn a_learner_is_listed_as_one_and_promoted() {
 /// also if that is interrupted between its steps.
 #[test]
 fn a_removed_server_returns_only_if_it_may() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.arg("--log-format=json"));
     for number in 0..3 {
         cluster[number].start_ready();
@@ -350,7 +347,6 @@ fn a_removed_server_returns_only_if_it_may() {
 
 #[test]
 fn the_last_member_cannot_be_removed() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.quorate(&["member", "leave", "--yes"]).fails(ErrorCode::LastVoter, &["node"]);
@@ -363,7 +359,6 @@ fn the_last_member_cannot_be_removed() {
 /// Each step of a removal that fails or is interrupted leaves the membership as before, and a second try works.
 #[test]
 fn a_removal_that_fails_or_is_killed_at_any_step_can_be_repeated() {
-    let _timed = Timed::start();
     const STEPS: [&str; 4] =
         ["member::before_snapshot", "member::before_record", "member::before_move", "member::before_remove"];
     let etcd = Etcd::usual();

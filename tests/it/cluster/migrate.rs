@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, MemberProcess, Ran, Timed, Writer, eventually, member_command};
+use crate::kit::{Access, Cluster, Etcd, MemberProcess, Ran, Writer, eventually, member_command};
 
 const PAGE: &str = include_str!("../../../docs/migrate/etcd.md");
 
@@ -169,12 +169,10 @@ fn moves(ca: &str) {
 
 #[test]
 fn a_cluster_with_the_ca_of_kubeadm_becomes_one_of_quorate() {
-    let _timed = Timed::start();
     moves(KUBEADM);
 }
 
 #[test]
 fn the_ca_of_k3s_can_be_brought_along() {
-    let _timed = Timed::start();
     moves(K3S);
 }

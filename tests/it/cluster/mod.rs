@@ -38,11 +38,10 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, Writer, eventually};
+use crate::kit::{Cluster, Etcd, Node, Writer, eventually};
 
 #[test]
 fn servers_with_the_same_ports_run_concurrently() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::independent(&Etcd::usual(), 3).with(|node| node.arg("--log-format=json"));
     cluster.start_ready();
     let urls = cluster.all(|node| node.status_json()["client_url"].as_str().unwrap().to_owned());
@@ -65,7 +64,6 @@ fn servers_with_the_same_ports_run_concurrently() {
 
 #[test]
 fn a_writer_knows_what_was_acknowledged_and_how_long_it_was_without_service() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::independent(&Etcd::usual(), 1);
     cluster.start_ready();
     let writer = Writer::start(vec![cluster[0].access()], 7);
@@ -93,7 +91,6 @@ fn a_writer_knows_what_was_acknowledged_and_how_long_it_was_without_service() {
 
 #[test]
 fn a_network_is_cut_healed_and_slowed() {
-    let _timed = Timed::start();
     let Some(mut cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     cluster.start_ready();
     let network = cluster.network();

@@ -4,7 +4,7 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use crate::kit::dns::Dns;
-use crate::kit::{Cluster, Etcd, Node, TOKEN, Timed, Writer, copy_dir, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, copy_dir, delete_dir, eventually};
 
 fn advertise(node: &mut Node, name: Option<&str>) {
     node.args.retain(|arg| !arg.starts_with("--advertise-host"));
@@ -38,7 +38,6 @@ fn wait_until_healthy(cluster: &Cluster) {
 
 #[test]
 fn cluster_survives_new_addresses_and_a_lost_disk() {
-    let _timed = Timed::start();
     let Some((mut cluster, dns)) = named_founders(3) else { return };
     cluster.start_ready();
     wait_for_voters(&cluster[0], 3);
@@ -80,7 +79,6 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
 /// A server issues itself new certificates when it moves, so they depend on its current CAs and on its clock.
 #[test]
 fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
-    let _timed = Timed::start();
     let Some((mut cluster, dns)) = named_founders(3) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| node.take_clock(0));
     cluster.start_ready();
@@ -112,7 +110,6 @@ fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
 
 #[test]
 fn servers_switch_to_names_and_back_under_load() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
@@ -156,7 +153,6 @@ fn servers_switch_to_names_and_back_under_load() {
 
 #[test]
 fn clone_with_the_name_of_the_original_stops() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::independent(&Etcd::usual(), 2).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| advertise(node, Some("node1.test")));
@@ -176,7 +172,6 @@ fn clone_with_the_name_of_the_original_stops() {
 /// waited twice for a server at its old address.
 #[test]
 fn moved_servers_without_names_trust_each_other() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "500"));
     cluster.start_in_order();
     wait_until_healthy(&cluster);
@@ -205,7 +200,6 @@ fn moved_servers_without_names_trust_each_other() {
 /// server never served again.
 #[test]
 fn server_moves_while_the_leader_has_an_address_that_it_does_not_know() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
     cluster.start_ready();
     wait_until_healthy(&cluster);
@@ -223,7 +217,6 @@ fn server_moves_while_the_leader_has_an_address_that_it_does_not_know() {
 /// Regression test: the server asked for confirmation at the other server's old address, and so kept its own address.
 #[test]
 fn server_switches_to_its_name_after_another_server_has_moved() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
@@ -255,7 +248,6 @@ fn server_switches_to_its_name_after_another_server_has_moved() {
 
 #[test]
 fn rolling_restart_fails_if_a_server_cannot_switch() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
@@ -268,7 +260,6 @@ fn rolling_restart_fails_if_a_server_cannot_switch() {
 
 #[test]
 fn status_reports_that_the_address_is_gone() {
-    let _timed = Timed::start();
     let Some(mut cluster) = Cluster::independent_in_network(&Etcd::usual(), 1) else { return };
     advertise(&mut cluster[0], Some("node1.test"));
     cluster.start_ready();

@@ -2,7 +2,7 @@
 
 use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Timed, eventually};
+use crate::kit::{Cluster, Etcd, eventually};
 
 pub const PAGE: &str = concat!(
     include_str!("../../../docs/operate/maintenance.md"),
@@ -25,7 +25,6 @@ const HEADINGS: [&str; 8] = [
 
 #[test]
 fn each_operation_does_what_its_page_says() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut cluster = Cluster::joining(&etcd, 3).with(|mut node| {
         // In the file, where all commands find it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, Node, Timed, Writer, eventually};
+use crate::kit::{Access, Cluster, Etcd, Node, Writer, eventually};
 
 /// Servers of one cluster, all started; the first began it.
 pub(super) fn voters(count: usize) -> Option<Cluster> {
@@ -88,13 +88,11 @@ fn one_against_two(is_leader: bool) {
 
 #[test]
 fn a_majority_serves_without_a_follower_that_is_cut_off() {
-    let _timed = Timed::start();
     one_against_two(false);
 }
 
 #[test]
 fn a_majority_serves_without_a_leader_that_is_cut_off() {
-    let _timed = Timed::start();
     one_against_two(true);
 }
 
@@ -102,7 +100,6 @@ fn a_majority_serves_without_a_leader_that_is_cut_off() {
 /// and nothing is lost.
 #[test]
 fn nothing_is_lost_when_one_direction_is_cut() {
-    let _timed = Timed::start();
     let Some(mut cluster) = voters(3) else { return };
     let leader = leader_of(&cluster);
     let writer = Writer::with_timeout(clients(&cluster), 48, Duration::from_millis(500));
@@ -126,7 +123,6 @@ fn nothing_is_lost_when_one_direction_is_cut() {
 /// No cluster begins without all founders. After healing exactly one does, without an operator.
 #[test]
 fn founders_of_which_one_is_cut_off_begin_one_cluster_after_healing() {
-    let _timed = Timed::start();
     for alone in [0, 2] {
         let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
         let mut cluster = cluster.with_founders();
@@ -151,7 +147,6 @@ fn founders_of_which_one_is_cut_off_begin_one_cluster_after_healing() {
 /// Every voter must reach a joiner, and the joiner every voter: otherwise it is refused, and nothing has changed.
 #[test]
 fn a_joiner_that_one_voter_does_not_reach_is_refused() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     let mut cluster = cluster.with_joiners();
     cluster[0].start_ready();
@@ -182,7 +177,6 @@ fn a_joiner_that_one_voter_does_not_reach_is_refused() {
 /// The join was accepted, and the new etcd then refused that voter.
 #[test]
 fn a_voter_whose_source_address_is_not_in_its_certificate_is_named() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 2) else { return };
     let mut cluster = cluster.with_joiners();
     let source = cluster.network().send_from_other_address(0, 1);
@@ -202,7 +196,6 @@ const STALLED_MS: &str = "1500";
 /// that from the others, and joins again.
 #[test]
 fn a_learner_that_is_cut_off_is_removed_and_returns() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     let mut cluster = cluster.with_joiners();
     cluster[0].env = vec![
@@ -237,7 +230,6 @@ fn a_learner_that_is_cut_off_is_removed_and_returns() {
 /// The same before its etcd has begun to copy.
 #[test]
 fn a_joiner_that_is_cut_off_before_its_etcd_runs_joins_later() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     let mut cluster = cluster.with_joiners();
     cluster[0].env = vec![("QUORATE_TEST_STALLED_MS".into(), STALLED_MS.into())];

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::join::wait_for_voters;
 use crate::kit::client_urls::{APP_USER, AS_ROOT, ClientUrl, enable_auth};
-use crate::kit::{Cluster, Etcd, Node, Ports, Ran, Timed, eventually, eventually_or, skip, skip_without, try_http_get};
+use crate::kit::{Cluster, Etcd, Node, Ports, Ran, eventually, eventually_or, skip, try_http_get};
 use crate::pages::blocks_of_section;
 
 /// A member of the PostgreSQL cluster.
@@ -139,7 +139,7 @@ struct Installation {
 fn find_installation() -> Option<Installation> {
     let patroni = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/pypi/bin/patroni");
     let (Some(bin), true, true) = (binaries(), patroni.exists(), nix::unistd::geteuid().is_root()) else {
-        skip_without("pypi", "there is no Patroni, PostgreSQL or root (make pypi; apt-get install postgresql)");
+        skip("there is no Patroni, PostgreSQL or root (make pypi; apt-get install postgresql)");
         return None;
     };
     let user = nix::unistd::User::from_name("postgres").unwrap().unwrap();
@@ -186,19 +186,16 @@ fn becomes_primary_with_a_password(mut node: Node) {
 
 #[test]
 fn password_login_on_etcd() {
-    let _timed = Timed::start();
     becomes_primary_with_a_password(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn password_login_on_sqlite() {
-    let _timed = Timed::start();
     becomes_primary_with_a_password(Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://"));
 }
 
 #[test]
 fn the_primary_stays_through_a_rolling_restart_and_a_restore_from_before_it_was_one() {
-    let _timed = Timed::start();
     let Some(Installation { patroni, bin, dir }) = find_installation() else { return };
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();

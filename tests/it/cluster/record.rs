@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, delete_dir, etcds_on, eventually};
+use crate::kit::{Etcd, Node, delete_dir, etcds_on, eventually};
 
 fn record(node: &Node) -> serde_json::Value {
     serde_json::from_slice(&fs::read(node.server_dir().join("cluster.json")).unwrap()).unwrap()
@@ -13,7 +13,6 @@ fn record(node: &Node) -> serde_json::Value {
 /// Another server's data under this server's member name.
 #[test]
 fn the_data_of_another_cluster_is_refused_and_the_record_stays() {
-    let _timed = Timed::start();
     let (mut node, mut other) = (Node::new(&Etcd::usual()), Node::new(&Etcd::usual()));
     for node in [&mut node, &mut other] {
         node.start_ready();
@@ -46,7 +45,6 @@ fn the_data_of_another_cluster_is_refused_and_the_record_stays() {
 /// Neither at a start nor while the server runs.
 #[test]
 fn a_record_that_cannot_be_read_is_not_overwritten() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let path = node.server_dir().join("cluster.json");

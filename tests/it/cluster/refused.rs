@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Cluster, Etcd, Node, TOKEN, Timed};
+use crate::kit::{Cluster, Etcd, Node, TOKEN};
 
 pub fn replace(node: &mut Node, option: &str, value: &str) {
     let prefix = format!("--{option}=");
@@ -19,7 +19,6 @@ pub fn replace(node: &mut Node, option: &str, value: &str) {
 /// Regression test: a joiner kept trying its first token for as long as any listed server was unreachable.
 #[test]
 fn waiting_joiner_uses_a_corrected_token_file() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let file = cluster[1].dir.path().join("configured-token");
     std::fs::write(&file, format!("K10{}::server:{TOKEN}", "0".repeat(64))).unwrap();
@@ -38,7 +37,6 @@ fn waiting_joiner_uses_a_corrected_token_file() {
 /// Nothing is written on the joiner, and the membership is as before.
 #[test]
 fn a_wrong_token_name_setting_or_etcd_is_one_clear_refusal() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut cluster = Cluster::joining(&etcd, 2);
     cluster[0].start_ready();
@@ -96,7 +94,6 @@ fn impostor(cluster: &Cluster, answer: &'static str) -> (String, std::sync::Arc<
 
 #[test]
 fn a_url_that_leads_elsewhere_is_named() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     let (http, _) = impostor(&cluster, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
     replace(&mut cluster[1], "server", &http);
@@ -137,7 +134,6 @@ fn a_url_that_leads_elsewhere_is_named() {
 /// An address that the others do not reach. A single server is never at risk.
 #[test]
 fn a_joiner_whose_peer_url_is_not_reached_changes_nothing() {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 2) else { return };
     let mut cluster = cluster.with_joiners();
     cluster[0].start_ready();
@@ -164,7 +160,6 @@ fn a_joiner_whose_peer_url_is_not_reached_changes_nothing() {
 /// An address that tries wrong tokens has to wait, and the right token works from elsewhere.
 #[test]
 fn wrong_tokens_are_limited_for_each_address() {
-    let _timed = Timed::start();
     // On loopback all clients have the same address.
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     let mut cluster = cluster.with_joiners();
@@ -186,7 +181,6 @@ fn wrong_tokens_are_limited_for_each_address() {
 /// A clock that makes the certificates of the cluster invalid: both times are named.
 #[test]
 fn a_clock_that_is_behind_is_named_with_both_times() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[0].start_ready();
     let full = cluster[0].quorate(&["token", "show"]).succeeds().trim().to_owned();

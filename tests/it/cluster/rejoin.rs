@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 
 use super::disasters::{commands, run};
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, Timed, copy_dir, delete_dir, eventually, is_running};
+use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, copy_dir, delete_dir, eventually, is_running};
 
 /// The value of a key, as the etcd of this server has it.
 fn get(node: &Node, key: &str) -> String {
@@ -18,7 +18,6 @@ fn get(node: &Node, key: &str) -> String {
 /// Step 4 of RKE2's page: also the server that began the cluster, which has no `server` in its configuration.
 #[test]
 fn a_server_without_its_database_is_a_voter_again_when_it_is_started() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     for number in [2, 0] {
@@ -48,7 +47,6 @@ fn one_cluster(cluster: &Cluster) -> String {
 /// before, on the old data.
 #[test]
 fn after_a_reset_of_one_the_others_are_only_started() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -80,7 +78,6 @@ fn after_a_reset_of_one_the_others_are_only_started() {
 /// RKE2's procedure to restore: one server from a snapshot, then `systemctl start` on the others.
 #[test]
 fn after_a_restore_of_one_the_others_join_it_with_its_data() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);
@@ -101,7 +98,6 @@ fn after_a_restore_of_one_the_others_join_it_with_its_data() {
 /// Two servers are reset, each for itself: neither may replace the data of the other, and an operator chooses.
 #[test]
 fn servers_that_were_reset_separately_are_a_conflict() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -123,7 +119,6 @@ fn servers_that_were_reset_separately_are_a_conflict() {
 /// The others took the restored cluster for a strange one, and stayed down.
 #[test]
 fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -153,14 +148,12 @@ fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
 /// how far it was.
 #[test]
 fn an_old_copy_of_the_data_is_replaced_by_that_of_the_others() {
-    let _timed = Timed::start();
     old_copy_is_replaced("200");
 }
 
 /// They have not, after a few writes: etcd itself ended at each start, and the advice was to start it again.
 #[test]
 fn an_old_copy_that_no_server_knows_of_is_replaced_when_etcd_ends_on_it() {
-    let _timed = Timed::start();
     old_copy_is_replaced("600000");
 }
 
@@ -202,7 +195,6 @@ fn old_copy_is_replaced(view_ms: &str) {
 /// data, and no status would show it.
 #[test]
 fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[2].etcdctl(&["put", "early", "1"]);
@@ -249,7 +241,6 @@ fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
 /// Writes that only other servers have are named and kept for ever, when the cluster was reset without them.
 #[test]
 fn writes_that_a_reset_left_behind_are_kept_and_named() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].stop();
@@ -278,7 +269,6 @@ fn writes_that_a_reset_left_behind_are_kept_and_named() {
 /// the other one.
 #[test]
 fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -298,7 +288,6 @@ fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
 /// While the others have a quorum a reset would make a second cluster.
 #[test]
 fn a_server_is_not_reset_while_the_others_have_a_quorum() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "300"));
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
@@ -350,7 +339,6 @@ fn a_server_is_not_reset_while_the_others_have_a_quorum() {
 /// The survivor with the most data is reset, and while that happens no other one is.
 #[test]
 fn the_survivor_with_the_newest_data_is_reset_once() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].stop();
@@ -379,7 +367,6 @@ fn the_survivor_with_the_newest_data_is_reset_once() {
 /// without a log.
 #[test]
 fn damaged_data_is_replaced_by_that_of_the_others() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_BACKOFF_MS", "50"));
     cluster.start_in_order();
     let newest_log = |node: &Node| {
@@ -440,7 +427,6 @@ pub fn change_on_disk(node: &Node, value: &str) {
 /// etcd compares the data of members at a start only with those that serve.
 #[test]
 fn servers_that_start_together_do_not_wait_and_compare_their_data_afterwards() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     cluster.start_in_order();
     let value = "a value that is changed on the disk of one member";
@@ -460,7 +446,6 @@ fn servers_that_start_together_do_not_wait_and_compare_their_data_afterwards() {
 /// A member whose data differs from that of all others: etcd refuses every write in the cluster until it is gone.
 #[test]
 fn a_member_with_other_data_is_replaced_and_writes_go_on() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3)
         .with(|node| node.arg("--etcd-arg=experimental-corrupt-check-time=1s").env("QUORATE_TEST_LIVES_MS", "500"));
     cluster.start_in_order();
@@ -485,7 +470,6 @@ fn a_member_with_other_data_is_replaced_and_writes_go_on() {
 /// of the cluster.
 #[test]
 fn a_lost_record_of_the_cluster_does_not_let_old_data_in() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_PUBLISH_MS", "300"));
     cluster.start_in_order();
     cluster.stop();
@@ -520,7 +504,6 @@ fn a_lost_record_of_the_cluster_does_not_let_old_data_in() {
 /// Each step of coming back fails, and its process is killed. The next start continues, and the old data is kept once.
 #[test]
 fn a_return_that_is_interrupted_at_any_step_goes_on_at_the_next_start() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
     for (round, step) in
@@ -550,7 +533,6 @@ fn a_return_that_is_interrupted_at_any_step_goes_on_at_the_next_start() {
 /// then left two clusters that took writes.
 #[test]
 fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
@@ -591,7 +573,6 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
 /// snapshot.
 #[test]
 fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let Some(disk) = Mount::tmpfs(&cluster[1].dir.path().join("disk"), "size=300m") else { return };
     cluster[1].data_dir = disk.path.join("data");
@@ -612,7 +593,6 @@ fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
 /// It promised that the others join, and did not listen for them.
 #[test]
 fn a_server_without_configuration_that_gets_the_snapshot_of_a_cluster_listens_for_others() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
     cluster[0].etcdctl(&["put", "a", "1"]);
@@ -636,7 +616,6 @@ fn a_server_without_configuration_that_gets_the_snapshot_of_a_cluster_listens_fo
 /// A hint that left out the snapshot would run a plain reset instead of the restore.
 #[test]
 fn hint_repeats_the_restore_if_another_server_cannot_record_it() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[1].env.push(("FAILPOINTS".into(), "survey::announce=return(enospc)".into()));
     cluster.start_in_order();

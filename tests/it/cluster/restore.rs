@@ -9,11 +9,11 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use crate::kit::s3::Store;
-use crate::kit::{Access, Cluster, Etcd, FaultHold, Mount, Node, Timed, Writer, delete_dir, eventually, is_stopped};
+use crate::kit::{Access, Cluster, Etcd, FaultHold, Mount, Node, Writer, delete_dir, eventually, is_stopped};
 use crate::snapshot::corrupt::{damage, status_of};
 use crate::snapshot::save::{path_of, save};
 
-crate::matrix!(one_command_saves_on_every_server_and_one_restores_them_all);
+crate::matrix!(one_command_saves_on_every_server_and_one_restores_them_all: v3_6);
 
 fn get(node: &Node, key: &str) -> String {
     node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
@@ -24,7 +24,6 @@ mod cases {
 
     /// The example of RKE1's page, without its names of hosts.
     pub fn one_command_saves_on_every_server_and_one_restores_them_all(etcd: &Etcd) {
-        let _timed = Timed::start();
         let mut cluster = Cluster::joining(etcd, 3);
         cluster.start_in_order();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
@@ -71,7 +70,6 @@ mod cases {
 /// as before.
 #[test]
 fn a_restore_of_all_servers_is_refused_or_undone_as_a_whole() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_TAKEOVER_MS", "3000"));
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
@@ -146,7 +144,6 @@ fn has_everywhere(cluster: &Cluster, value: &str) {
 /// Each time from another server, and the newest data is that of any of them.
 #[test]
 fn a_restore_of_all_servers_is_undone_and_done_again() {
-    let _timed = Timed::start();
     let mut cluster = with_a_snapshot("20000");
     let revision = Node::status_revision;
     let undo = ["etcd", "snapshot-restore", "--undo"];
@@ -184,7 +181,6 @@ fn a_restore_of_all_servers_is_undone_and_done_again() {
 /// completed; and of several snapshots with a name, the newest counts, whichever server has it.
 #[test]
 fn a_restore_of_all_servers_is_cancelled_in_time_and_finds_the_newest_snapshot() {
-    let _timed = Timed::start();
     let mut cluster = with_a_snapshot("60000");
     let restore = ["etcd", "snapshot-restore", "--name", "before", "--yes"];
     cluster[1].quorate(&restore).succeeds();
@@ -240,7 +236,6 @@ fn a_restore_of_all_servers_is_cancelled_in_time_and_finds_the_newest_snapshot()
 /// A server is frozen in the middle; another one takes over, and the frozen one follows when it goes on.
 #[test]
 fn another_server_ends_a_restore_while_one_is_frozen() {
-    let _timed = Timed::start();
     let mut cluster = with_a_snapshot("120000");
     for (frozen, step, how, value) in [
         (2, "restore::old_aside", &["--undo", "--yes"][..], "2"),
@@ -268,7 +263,6 @@ fn another_server_ends_a_restore_while_one_is_frozen() {
 /// What cannot be done is refused before anything is stopped, and names the server.
 #[test]
 fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
-    let _timed = Timed::start();
     let mut cluster = with_a_snapshot("20000");
     let id = cluster[0].status_json()["member"]["cluster_id"].clone();
     let restore = ["etcd", "snapshot-restore", "--name", "before", "--yes"];
@@ -315,7 +309,6 @@ fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
 /// Refused before anything is copied, and `--dry-run` shows how much each server has free.
 #[test]
 fn a_server_without_room_keeps_a_restore_from_beginning() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let place = cluster[1].dir.path().join("disk");
     let Some(disk) = Mount::tmpfs(&place, "size=600m") else { return };
@@ -341,7 +334,6 @@ fn a_server_without_room_keeps_a_restore_from_beginning() {
 /// The launchers are enough: no etcd answers, or none can have a quorum.
 #[test]
 fn servers_without_a_quorum_are_restored_together() {
-    let _timed = Timed::start();
     let mut cluster = with_a_snapshot("20000");
     cluster.all(|node| node.signal_child(Signal::SIGSTOP));
     eventually("no leader", || (!cluster[1].is_serving()).then_some(()));
@@ -354,7 +346,6 @@ fn servers_without_a_quorum_are_restored_together() {
 /// from object storage.
 #[test]
 fn new_servers_get_the_data_of_those_that_are_gone() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut old = Cluster::founding(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
     old.start_ready();
@@ -392,7 +383,6 @@ fn ended_alike(cluster: &Cluster, status: ExitStatus, context: &str) {
 /// Whatever fails on one server, and wherever it is killed: all end with the same data, and the command says with
 /// which. `faulty` gives the servers by the number of the step.
 fn all_or_none<'a>(faulty: impl Fn(usize) -> &'a [usize], how: &str) {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3)
         .with(|node| node.env("QUORATE_TEST_TAKEOVER_MS", "3000").config("etcd-old-retention: 1\n"));
     start_with_a_snapshot(&mut cluster, "restored");
@@ -456,7 +446,6 @@ enum Absence {
 /// At each step one server is absent for longer than the others wait for it: `absent` gives which and how, by the
 /// number of the step. All end with the same data, and the command says with which.
 fn absent_at_each_step(absent: impl Fn(usize) -> (usize, Absence)) {
-    let _timed = Timed::start();
     let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
     let mut cluster = cluster
         .with_joiners()
@@ -516,7 +505,6 @@ fn a_restore_during_which_a_server_is_absent_at_any_step_ends_alike_on_all() {
 /// The dry run passed, and the restore then failed without mentioning `--keep-leases`.
 #[test]
 fn half_upgraded_cluster_is_told_to_keep_leases() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[1].env.push(("FAILPOINTS".into(), "survey::clock=return(eio)".into()));
     cluster.start_in_order();
@@ -538,7 +526,6 @@ fn half_upgraded_cluster_is_told_to_keep_leases() {
 
 #[test]
 fn corrupt_snapshot_is_recorded_on_the_server_that_it_was_copied_from() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::datastore::shared::server;
 use crate::kit::database::{Database, Kind};
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually, http_get_over};
+use crate::kit::{Cluster, Etcd, Node, eventually, http_get_over};
 
 const HOUR: i64 = 3600;
 /// Seconds from one turn to the next, and how long each server waits for the upload of those before it.
@@ -57,7 +57,6 @@ fn first_of(voters: &[VoterRanking], slot: i64) -> usize {
 
 #[test]
 fn each_server_has_its_turn_one_uploads_and_the_bucket_keeps_points_in_time() {
-    let _timed = Timed::start();
     let store = Store::start();
     let first_slot = (now() / 60 + 30) * 60;
     let cron = format!("etcd-snapshot-schedule-cron: '{} * * * *'\n", first_slot / 60 % 60);
@@ -148,7 +147,6 @@ fn each_server_has_its_turn_one_uploads_and_the_bucket_keeps_points_in_time() {
 /// Servers that share a database are found in its table.
 #[test]
 fn servers_on_one_database_have_their_turns_too() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let store = Store::start();
     let slot = (now() / 60 + 30) * 60;

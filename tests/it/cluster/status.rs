@@ -8,10 +8,10 @@ use nix::unistd::Pid;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 use crate::matrix;
 
-matrix!(a_cluster_is_shown_as_one_by_each_server);
+matrix!(a_cluster_is_shown_as_one_by_each_server: v3_6);
 
 /// Servers that look at each other often.
 fn cluster(etcd: &Etcd, count: usize) -> Cluster {
@@ -68,7 +68,6 @@ mod cases {
     use super::*;
 
     pub fn a_cluster_is_shown_as_one_by_each_server(etcd: &Etcd) {
-        let _timed = Timed::start();
         let mut cluster = cluster(etcd, 3);
         cluster[0].start_ready();
         // Nothing else than before for a single server.
@@ -123,7 +122,6 @@ mod cases {
 
 #[test]
 fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
-    let _timed = Timed::start();
     let mut cluster = cluster(&Etcd::usual(), 3);
     start(&mut cluster);
     cluster.all(|node| wait_for(node, &[]));
@@ -191,7 +189,6 @@ fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
 /// joined with.
 #[test]
 fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_problem() {
-    let _timed = Timed::start();
     let mut cluster = cluster(&Etcd::usual(), 3);
     start(&mut cluster);
     let rename = |node: &mut Node, name: &str| {
@@ -235,7 +232,6 @@ fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_proble
 /// For half a minute it was looked for at its old port, and a save on all servers failed.
 #[test]
 fn a_launcher_with_another_port_is_found_when_it_is_needed() {
-    let _timed = Timed::start();
     let never = "3600000";
     let mut cluster = Cluster::joining(&Etcd::usual(), 3)
         .with(|node| node.env("QUORATE_TEST_PUBLISH_MS", never).env("QUORATE_TEST_VIEW_MS", never));
@@ -254,7 +250,6 @@ fn a_launcher_with_another_port_is_found_when_it_is_needed() {
 
 #[test]
 fn a_launcher_that_hangs_is_distinguished_from_an_etcd_that_does() {
-    let _timed = Timed::start();
     let mut cluster = cluster(&Etcd::usual(), 3);
     start(&mut cluster);
     wait_for(&cluster[0], &[]);
@@ -287,7 +282,6 @@ fn a_launcher_that_hangs_is_distinguished_from_an_etcd_that_does() {
 
 #[test]
 fn a_clock_that_is_ahead_is_noticed() {
-    let _timed = Timed::start();
     let mut cluster = cluster(&Etcd::usual(), 3).with(|node| node.with_clock(0));
     start(&mut cluster);
     wait_for(&cluster[0], &[]);

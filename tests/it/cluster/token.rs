@@ -5,7 +5,7 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 use crate::launch::bootstrap::{one_record, records};
 
 fn shown(node: &Node) -> String {
@@ -30,7 +30,6 @@ fn forget_configured(node: &mut Node) {
 
 #[test]
 fn a_rotation_reaches_every_server_and_the_old_token_admits_none() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_BOOTSTRAP_MS", "200"));
     cluster[0].start_ready();
     cluster[1].start_ready();
@@ -72,7 +71,6 @@ fn a_rotation_reaches_every_server_and_the_old_token_admits_none() {
 
 #[test]
 fn a_server_that_was_away_learns_the_new_token() {
-    let _timed = Timed::start();
     let mut cluster = three(&Etcd::usual());
     one_record(&cluster[0], &[]);
     cluster[2].stop();
@@ -111,7 +109,6 @@ fn a_server_that_was_away_learns_the_new_token() {
 /// Rotations on several servers at once: whichever wins, all have its token in the end, and one record.
 #[test]
 fn rotations_at_the_same_time_end_with_one_token() {
-    let _timed = Timed::start();
     let mut cluster = three(&Etcd::usual());
     one_record(&cluster[0], &[]);
     for _ in 0..3 {
@@ -130,7 +127,6 @@ fn rotations_at_the_same_time_end_with_one_token() {
 /// Several servers find the record missing at the same moment, again and again: there is never more than one.
 #[test]
 fn several_servers_put_one_record_back() {
-    let _timed = Timed::start();
     let mut cluster = three(&Etcd::usual());
     let (mut key, _) = one_record(&cluster[0], &[]);
     for _ in 0..10 {
@@ -149,7 +145,6 @@ fn several_servers_put_one_record_back() {
 
 #[test]
 fn a_server_that_has_just_left_is_not_promised_the_new_token() {
-    let _timed = Timed::start();
     let mut cluster = three(&Etcd::usual());
     cluster[2].quorate(&["member", "leave", "--yes"]).succeeds();
     cluster[2].wait_end();

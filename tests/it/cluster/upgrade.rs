@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Node, Timed, Writer, eventually};
+use crate::kit::{Cluster, Etcd, Node, Writer, eventually};
 
 /// What the servers run: a directory with programs that a package manager would replace.
 fn install(link: &Path, etcd: &Etcd) {
@@ -25,7 +25,6 @@ fn writer(cluster: &Cluster, seed: u64) -> Writer {
 
 #[test]
 fn a_cluster_is_upgraded_minor_by_minor_while_clients_write() {
-    let _timed = Timed::start();
     let all: Vec<Etcd> = ["3.4", "3.5", "3.6", "3.7"].into_iter().filter_map(Etcd::find).collect();
     let dir = tempfile::tempdir().unwrap();
     let link = dir.path().join("bin");
@@ -76,7 +75,6 @@ fn a_cluster_is_upgraded_minor_by_minor_while_clients_write() {
 
 #[test]
 fn a_server_that_would_not_start_again_is_not_stopped_by_a_rolling_restart() {
-    let _timed = Timed::start();
     // A file that a package would replace.
     let dir = tempfile::tempdir().unwrap();
     let installed = dir.path().join("quorate");
@@ -134,27 +132,24 @@ fn a_server_that_would_not_start_again_is_not_stopped_by_a_rolling_restart() {
     cluster.stop();
 }
 
+crate::on_every_etcd!(values_that_etcd_refuses_at_a_start_are_found_before_it);
+
 /// `etcd --version` accepts all of these, and etcd exits with each of them. Without data, and without a server that
 /// runs.
-#[test]
-fn values_that_etcd_refuses_at_a_start_are_found_before_it() {
-    let _timed = Timed::start();
-    for etcd in ["3.4", "3.5", "3.6", "3.7"].into_iter().filter_map(Etcd::find) {
-        let good = "experimental-initial-corrupt-check=true, experimental-corrupt-check-time=1m]";
-        let node = Node::new(&etcd).config(&format!("etcd-arg: [{good}\n"));
-        let printed = node.run_server_with(&["--print-config"]);
-        assert!(printed.succeeds().contains("check-time=1m") && !printed.err.contains("etcd-arg"), "{printed:?}");
-        let node = node.config(&format!("etcd-arg: [cipher-suites=FOO, auto-compaction-retention=x, {good}\n"));
-        let failed = node.run_server_with(&["--print-config"]);
-        failed.fails(ErrorCode::EtcdArgument, &["cipher-suites=FOO: ", "auto-compaction-retention=x: "]);
-        assert!(!failed.err.contains("corrupt-check"), "{failed:?}");
-    }
+fn values_that_etcd_refuses_at_a_start_are_found_before_it(etcd: &Etcd) {
+    let good = "experimental-initial-corrupt-check=true, experimental-corrupt-check-time=1m]";
+    let node = Node::new(etcd).config(&format!("etcd-arg: [{good}\n"));
+    let printed = node.run_server_with(&["--print-config"]);
+    assert!(printed.succeeds().contains("check-time=1m") && !printed.err.contains("etcd-arg"), "{printed:?}");
+    let node = node.config(&format!("etcd-arg: [cipher-suites=FOO, auto-compaction-retention=x, {good}\n"));
+    let failed = node.run_server_with(&["--print-config"]);
+    failed.fails(ErrorCode::EtcdArgument, &["cipher-suites=FOO: ", "auto-compaction-retention=x: "]);
+    assert!(!failed.err.contains("corrupt-check"), "{failed:?}");
 }
 
 /// The address of a server has changed while it was off.
 #[test]
 fn a_server_with_another_address_is_found_by_the_others() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
@@ -184,7 +179,6 @@ fn a_server_with_another_address_is_found_by_the_others() {
 /// for ever.
 #[test]
 fn servers_that_have_exchanged_their_addresses_go_on() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::join::wait_for_voters;
 use super::rejoin::change_on_disk;
-use crate::kit::{Cluster, Etcd, FaultHold, Node, Timed, Writer, eventually};
+use crate::kit::{Cluster, Etcd, FaultHold, Node, Writer, eventually};
 use crate::matrix;
 
-matrix!(all_servers_are_defragmented_while_clients_write);
+matrix!(all_servers_are_defragmented_while_clients_write: v3_7);
 
 fn started(etcd: &Etcd) -> Cluster {
     let mut cluster = Cluster::joining(etcd, 3);
@@ -82,7 +82,6 @@ mod cases {
 /// server that is gone.
 #[test]
 fn a_full_database_on_all_servers_is_freed_by_one_command() {
-    let _timed = Timed::start();
     let config = "etcd-quota-backend-bytes: 8MiB\netcd-auto-defrag: false\n";
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.config(config));
     cluster.start_in_order();
@@ -109,7 +108,6 @@ fn a_full_database_on_all_servers_is_freed_by_one_command() {
 
 #[test]
 fn the_first_failure_stops_the_rest_and_the_command_can_be_repeated() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[1].env.push(("FAILPOINTS".into(), "rolling::begun=1*return(eio)->off".into()));
     cluster.start_in_order();
@@ -131,7 +129,6 @@ fn the_first_failure_stops_the_rest_and_the_command_can_be_repeated() {
 /// on afterwards.
 #[test]
 fn a_part_that_is_interrupted_at_any_step_is_done_in_the_end() {
-    let _timed = Timed::start();
     let mut cluster = started(&Etcd::usual());
     let accesses = cluster.nodes().iter().map(Node::access).collect();
     let writer = Writer::with_timeout(accesses, 3, Duration::from_millis(500));
@@ -169,7 +166,6 @@ fn a_part_that_is_interrupted_at_any_step_is_done_in_the_end() {
 /// end all are done.
 #[test]
 fn an_operation_goes_on_without_the_server_that_ordered_it() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     let hold = FaultHold::new();
     for node in &mut cluster.nodes_mut()[1..] {
@@ -203,7 +199,6 @@ fn an_operation_goes_on_without_the_server_that_ordered_it() {
 /// ID 0. That was taken for the ID of a member that is gone, and the cluster was opened for writes.
 #[test]
 fn two_voters_with_different_data_accept_no_writes_until_one_is_removed() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| {
         let node = node.arg("--etcd-arg=experimental-corrupt-check-time=1s").arg("--debug");
         node.env("QUORATE_TEST_LIVES_MS", "500")

@@ -12,7 +12,7 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use super::refused::replace;
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn control(node: &Node) -> SocketAddr {
     SocketAddr::new(node.host.address, node.ports.supervisor())
@@ -57,7 +57,6 @@ impl Impostor {
 /// first entry of `server` on whose host something else listens now.
 #[test]
 fn a_joiner_waits_for_a_server_that_hangs_up_and_passes_over_one_that_is_none() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let first = cluster[0].control_url();
     let elsewhere = SocketAddr::from((Ipv4Addr::new(127, 0, 0, 9), cluster[0].ports.supervisor()));
@@ -101,7 +100,6 @@ fn balancer(address: SocketAddr, servers: Vec<SocketAddr>) {
 /// taken for a name of the server itself: the join was refused, and so was the start of a member.
 #[test]
 fn a_load_balancer_in_front_of_all_servers_is_a_cluster_to_join() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let address = Ipv4Addr::new(127, 0, 0, 9);
     let port = cluster[0].ports.supervisor();
@@ -129,7 +127,6 @@ fn a_load_balancer_in_front_of_all_servers_is_a_cluster_to_join() {
 /// A list of full names on hosts with short names: each waited for the others to begin, for ever.
 #[test]
 fn founders_find_themselves_in_a_list_of_other_names() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2);
     let port = cluster[0].ports.supervisor();
     let list = [2, 3].map(|last| format!("https://{}:{port}", name_of(Ipv4Addr::new(127, 0, 0, last)))).join(",");
@@ -146,7 +143,6 @@ fn founders_find_themselves_in_a_list_of_other_names() {
 /// answer meanwhile.
 #[test]
 fn founders_with_the_token_of_another_cluster_say_so() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2);
     for node in cluster.nodes_mut() {
         replace(node, "token", &format!("K10{}::server:a-password", "0".repeat(64)));

@@ -9,7 +9,7 @@ use crate::datastore::shared;
 use crate::kit::browser::Browser;
 use crate::kit::database::{Database, Kind};
 use crate::kit::s3::{ACCESS_KEY, BUCKET, Fault, SECRET_KEY, Store};
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn value(node: &Node) -> String {
     node.etcdctl(&["get", "a", "--print-value-only"]).trim().to_owned()
@@ -39,7 +39,6 @@ fn assert_no_page_is_green(browser: &Browser, pages: &Pages, state: &str) {
 
 #[test]
 fn restore_works_with_a_server_down_and_without_quorum() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     cluster.start_ready();
@@ -119,7 +118,6 @@ fn restore_works_with_a_server_down_and_without_quorum() {
 #[test]
 fn failing_bucket_is_never_green_and_keys_are_never_sent_back() {
     const WRONG_SECRET: &str = "a-wrong-secret";
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config("datastore-endpoint: \"sqlite://\"\netcd-s3-timeout: 2s\n");
@@ -209,7 +207,6 @@ fn failing_bucket_is_never_green_and_keys_are_never_sent_back() {
 
 #[test]
 fn shared_database_is_undone_from_any_server_and_its_outage_is_readable() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let Some(mut database) = Database::start(Kind::Postgres) else { return };
     let [mut node, mut other] = shared::start_two(&database);

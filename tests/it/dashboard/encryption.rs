@@ -5,13 +5,12 @@ use std::fs;
 use super::{Pages, downloaded, has_no_barrier};
 use crate::kit::browser::Browser;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 use crate::snapshot::encryption_status::OperatorKey;
 use crate::snapshot::save::{list, path_of, save};
 
 #[test]
 fn snapshots_without_a_key_are_listed_verified_and_downloaded_but_not_opened() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let (store, key) = (Store::start(), OperatorKey::generate());
     let mut node = Node::new(&Etcd::usual()).config(&(store.config() + &key.config()));

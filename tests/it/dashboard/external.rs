@@ -3,11 +3,10 @@
 use super::{Pages, has_no_barrier};
 use crate::kit::browser::Browser;
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 #[test]
 fn pages_show_the_members_and_commands_instead_of_buttons() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let mut node = Node::new(&Etcd::usual()).config(&cluster.config());

@@ -7,7 +7,7 @@ use std::path::Path;
 use quorate_base::error::ErrorCode;
 
 use super::curl;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 const PASSWORD: &str = "correct horse battery";
 
@@ -82,7 +82,6 @@ fn every_action_is_in_the_table() {
 
 #[test]
 fn password_only_reads_and_token_names_no_files() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).listening();
     let file = node.dir.path().join("password");
     node = node.config(&format!("dashboard: true\ndashboard-password-file: {}\n", file.display()));

@@ -8,7 +8,7 @@ use quorate_base::text::is_control;
 use super::{Pages, has_no_barrier};
 use crate::kit::browser::Browser;
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Cluster, Etcd, Node, Timed};
+use crate::kit::{Cluster, Etcd, Node};
 use crate::snapshot::binary_values::config_map;
 
 fn put(node: &Node, key: &[u8], value: &[u8]) {
@@ -62,7 +62,6 @@ fn assert_page_is_safe(browser: &Browser, name: &str) {
 
 #[test]
 fn deleted_keys_are_found_previewed_and_copied_back() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).config("etcd-snapshot-compress: true\n");
     node.start_ready();
@@ -139,7 +138,6 @@ fn deleted_keys_are_found_previewed_and_copied_back() {
 
 #[test]
 fn times_are_in_utc_and_links_keep_the_data_that_the_page_showed() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).env("TZ", "JST-9");
     node.start_ready();
@@ -171,7 +169,6 @@ fn times_are_in_utc_and_links_keep_the_data_that_the_page_showed() {
 #[test]
 fn history_shows_old_and_new_values_and_binary_keys_are_copied_exactly() {
     const KEY: &[u8] = b"/odd/<img src=x>\x1b\xff ";
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).config("datastore-endpoint: \"sqlite://\"\n");
     node.start_ready();
@@ -232,7 +229,6 @@ fn history_shows_old_and_new_values_and_binary_keys_are_copied_exactly() {
 
 #[test]
 fn snapshot_of_another_server_is_browsed_and_stays_readable_without_quorum() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
@@ -256,7 +252,6 @@ fn snapshot_of_another_server_is_browsed_and_stays_readable_without_quorum() {
 
 #[test]
 fn external_etcd_is_browsed_but_never_written() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let mut node = Node::new(&Etcd::usual()).config(&cluster.config());

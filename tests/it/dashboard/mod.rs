@@ -19,7 +19,7 @@ use quorate_base::error::ErrorCode;
 
 use crate::kit::browser::{Browser, ENTER};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, FaultHold, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, FaultHold, Node, eventually};
 
 /// `quorate dashboard`, until the end of the test.
 struct Pages {
@@ -88,7 +88,6 @@ fn confirm_restore(browser: &Browser) {
 
 #[test]
 fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", "restore::gate=1*return(eio)->off");
     node.start_ready();
@@ -178,7 +177,6 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
 /// From the overview to a restore.
 #[test]
 fn the_keyboard_is_enough() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
@@ -214,7 +212,6 @@ fn the_keyboard_is_enough() {
 /// What is in a snapshot, how another one differs, and the file itself.
 #[test]
 fn a_snapshot_is_looked_into_compared_and_downloaded() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
@@ -262,7 +259,6 @@ fn downloaded(browser: &Browser, snapshot: &str) -> u64 {
 
 #[test]
 fn space_is_measured_and_freed() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
@@ -290,7 +286,6 @@ fn space_is_measured_and_freed() {
 #[test]
 fn ten_thousand_snapshots_are_listed() {
     const COPIES: usize = 10_000;
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.quorate(&["etcd-snapshot", "save", "--wait"]).succeeds();
@@ -316,7 +311,6 @@ fn ten_thousand_snapshots_are_listed() {
 /// One page shows all servers and the snapshots of each.
 #[test]
 fn three_servers_are_seen_from_one() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_SAMPLE_MS", "1000"));
     cluster.start_ready();
@@ -358,7 +352,6 @@ fn three_servers_are_seen_from_one() {
 
 #[test]
 fn a_browser_without_the_key_sees_and_changes_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let pages = Pages::of(&node);
@@ -408,7 +401,6 @@ fn a_browser_without_the_key_sees_and_changes_nothing() {
 /// `dashboard: true`, without a command.
 #[test]
 fn a_browser_signs_in_to_a_server_with_the_token_or_a_password_that_only_reads() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).listening();
     let password = node.dir.path().join("password");
@@ -489,7 +481,6 @@ fn curl(args: &[&str]) -> String {
 
 #[test]
 fn wrong_passwords_are_limited_and_a_cookie_opens_the_pages_alone() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).listening().config("dashboard: true\n");
     node.start_ready();
     let (ca, url) = (node.server_dir().join("tls/etcd/server-ca.crt"), node.control_url());
@@ -524,7 +515,6 @@ fn wrong_passwords_are_limited_and_a_cookie_opens_the_pages_alone() {
 /// Other servers accept only the certificate of the cluster, so another one has a port of its own.
 #[test]
 fn a_certificate_of_its_own_is_read_again_when_it_is_renewed() {
-    let _timed = Timed::start();
     let (mut node, mut other) = (Node::new(&Etcd::usual()), Node::new(&Etcd::usual()));
     other.start_ready();
     other.stop();
@@ -559,7 +549,6 @@ fn a_certificate_of_its_own_is_read_again_when_it_is_renewed() {
 /// A page could save it, and nothing would change.
 #[test]
 fn what_the_command_line_sets_cannot_be_changed_in_a_page() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-snapshot-retention=9");
     node.start_ready();
@@ -577,7 +566,6 @@ fn what_the_command_line_sets_cannot_be_changed_in_a_page() {
 /// From the schedule to the bucket, on all servers or on none.
 #[test]
 fn recurring_snapshots_are_set_on_all_servers_or_on_none() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2).with(|node| node.config("etcd-snapshot-retention: 7\n"));

@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use super::{Pages, confirm_restore, has_no_barrier};
 use crate::kit::browser::Browser;
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 fn search(browser: &Browser, moment: &str) {
     browser.fill("[name=at]", moment);
@@ -22,7 +22,6 @@ fn link_of(browser: &Browser, css: &str) -> String {
 
 #[test]
 fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     // The page uses UTC, whatever the server's time zone is.
     let node = Node::new(&Etcd::usual()).env("TZ", "JST-9");
@@ -111,7 +110,6 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
 
 #[test]
 fn a_gap_is_drawn_and_a_revision_in_it_is_refused_with_the_nearest_moments() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
@@ -150,7 +148,6 @@ fn a_gap_is_drawn_and_a_revision_in_it_is_refused_with_the_nearest_moments() {
 
 #[test]
 fn a_read_only_session_sees_the_timeline_without_key_names() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).listening();
     let password = node.dir.path().join("password");
@@ -173,7 +170,6 @@ fn a_read_only_session_sees_the_timeline_without_key_names() {
 
 #[test]
 fn an_external_etcd_needs_the_archive_turned_on_and_shows_commands() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let mut node = Node::new(&Etcd::usual()).config(&cluster.config());
@@ -202,7 +198,6 @@ fn an_external_etcd_needs_the_archive_turned_on_and_shows_commands() {
 
 #[test]
 fn a_deletion_leads_to_exactly_its_keys() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();

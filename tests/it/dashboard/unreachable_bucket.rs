@@ -4,12 +4,11 @@ use super::Pages;
 use crate::archive::{archiving, flush, put, start_archiving};
 use crate::kit::browser::Browser;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// Regression test: the overview said "no uploads waiting", and the Keys page rejected a moment without its `@`.
 #[test]
 fn changes_are_shown_as_waiting_and_the_local_archive_can_be_browsed() {
-    let _timed = Timed::start();
     let Some(browser) = Browser::start() else { return };
     let store = Store::start();
     let mut node = archiving(Node::new(&Etcd::usual())).config(&format!("{}etcd-s3-archive: true\n", store.config()));

@@ -13,7 +13,7 @@ use super::soak::start_released;
 use super::{SQLITE, member, migrate, node, restore, save};
 use crate::kit::client_urls::{AS_ROOT, enable_auth};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{self, Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{self, Etcd, Node, Ran, eventually};
 
 const APP: &str = "--user=app:app-secret";
 /// The sources of all services that the server implements.
@@ -81,7 +81,6 @@ fn schema_version(node: &Node) -> u8 {
 
 #[test]
 fn users_survive_restores_and_migrations_in_both_directions() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg(SQLITE);
     node.start_ready();
     // A client with a user name can connect before authentication is enabled.
@@ -119,7 +118,6 @@ fn users_survive_restores_and_migrations_in_both_directions() {
 
 #[test]
 fn certificates_identify_users_but_do_not_open_the_routes_between_servers() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let nameless = issue_certificate(&node, "nameless", &[]);
@@ -164,7 +162,6 @@ fn certificates_identify_users_but_do_not_open_the_routes_between_servers() {
 
 #[test]
 fn a_login_and_a_revocation_apply_to_every_server() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
     let [mut one, mut two] = start_two(&database);
     enable_auth(&one, "/app/");
@@ -232,7 +229,6 @@ fn call_anonymously(server: &Peer, method: &str) -> String {
 #[test]
 fn every_method_refuses_an_anonymous_caller() {
     const ANONYMOUS: &str = "etcdserver: user name is empty";
-    let _timed = Timed::start();
     let mut server = Peer::sqlite();
     server.call("auth/user/add", &json!({ "name": "root", "password": "secret" }));
     server.call("auth/user/grant", &json!({ "user": "root", "role": "root" }));
@@ -261,7 +257,6 @@ fn every_method_refuses_an_anonymous_caller() {
 /// Watches and keep-alives are streams, which the differential test does not cover.
 #[test]
 fn streams_need_the_same_permissions_as_in_etcd() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
     let outcomes = [Peer::etcd(&etcd), Peer::sqlite()].map(|mut server| {
         for (path, request) in [
@@ -304,7 +299,6 @@ fn streams_need_the_same_permissions_as_in_etcd() {
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn a_released_version_never_serves_data_with_users() {
-    let _timed = Timed::start();
     let released = kit::target().join("released/47cd121d/quorate");
     if !released.exists() {
         return kit::skip("the released executable was not built (scripts/build-released.sh)");

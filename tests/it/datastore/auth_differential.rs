@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::differential::{Generator, KEYS, encoded, plain, settings, without_serializable};
 use super::peers::Peer;
+use crate::kit::Etcd;
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Etcd, Timed};
 
 const USERS: [&str; 4] = ["app", "app", "root", "other"];
 const ROLES: [&str; 6] = ["one", "one", "two", "two", "root", "missing"];
@@ -131,7 +131,6 @@ fn without_empty_ranges(request: &mut Value) {
 }
 
 fn compare(operations: u64, start: impl FnOnce() -> Vec<Peer>) {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
     let (seed, operations) = settings(operations);
     let (etcd, sql) = (Side::new(vec![Peer::etcd(&etcd)]), Side::new(start()));

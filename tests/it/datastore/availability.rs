@@ -12,7 +12,7 @@ use quorate_base::error::ErrorCode;
 use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all};
 use crate::kit::database::{Database, Kind};
 use crate::kit::relay::Relay;
-use crate::kit::{Node, Timed, Writer, eventually};
+use crate::kit::{Node, Writer, eventually};
 
 on_newest! {
     locked_journal_is_reported_and_does_not_end_leases
@@ -59,7 +59,6 @@ impl Drop for Sleeper<'_> {
 /// Reads still work under this lock, and no client writes, so only the server's own probe can notice it.
 fn locked_journal_is_reported_and_does_not_end_leases(kind: Kind) {
     const TTL: u64 = 12;
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();
@@ -97,7 +96,6 @@ fn locked_journal_is_reported_and_does_not_end_leases(kind: Kind) {
 /// Such a commit cannot be cancelled safely, so the server must not start more and more of them.
 #[test]
 fn missing_synchronous_standby_is_named_and_connections_do_not_pile_up() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres18) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();
@@ -120,7 +118,6 @@ fn missing_synchronous_standby_is_named_and_connections_do_not_pile_up() {
 
 /// An entry of several parts needs a transaction. The machine loses power just before the `COMMIT`.
 fn server_that_dies_in_a_transaction_does_not_block_the_others(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let relay = Relay::start(&database, Duration::ZERO);
     let mut dying = server_at(&relay.endpoint("cluster"), "n1", TOKEN);
@@ -145,7 +142,6 @@ fn server_that_dies_in_a_transaction_does_not_block_the_others(kind: Kind) {
 }
 
 fn distant_server_is_not_starved_by_a_busy_one(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let relay = Relay::start(&database, Duration::from_millis(20));
     let mut near = server(&database, "n1", TOKEN);
@@ -186,7 +182,6 @@ fn distant_server_is_not_starved_by_a_busy_one(kind: Kind) {
 /// The leader has the forwarded write in its socket when it wakes up.
 #[test]
 fn write_forwarded_to_a_frozen_leader_is_applied_once() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start_ready);
@@ -214,7 +209,6 @@ fn write_forwarded_to_a_frozen_leader_is_applied_once() {
 }
 
 fn reads_survive_connections_that_were_cut_while_idle(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     database.execute(kind.system(), "CREATE DATABASE cluster");
     database.execute("cluster", kind.user_with_few_rights());
@@ -231,7 +225,6 @@ fn reads_survive_connections_that_were_cut_while_idle(kind: Kind) {
 
 #[test]
 fn server_starts_while_the_first_host_is_silent() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let relay = Relay::start(&database, Duration::ZERO);
     // The kernel accepts its connections, and nothing ever answers.
@@ -246,7 +239,6 @@ fn server_starts_while_the_first_host_is_silent() {
 /// A stop used to cut the connections, so clients got errors for writes that were committed.
 #[test]
 fn stopping_server_answers_every_write_that_it_applies() {
-    let _timed = Timed::start();
     let mut node = super::node();
     node.start_ready();
     let (access, acknowledged) = (node.access(), AtomicI64::new(0));
@@ -274,7 +266,6 @@ fn stopping_server_answers_every_write_that_it_applies() {
 fn server_starts_after_losing_the_race_to_create_each_table() {
     const UNTIL_BLOCKING: &str = "DO $$ BEGIN FOR i IN 1..1200 LOOP EXIT WHEN EXISTS (SELECT FROM pg_locks \
         WHERE NOT granted AND transactionid = pg_current_xact_id()::xid); PERFORM pg_sleep(0.05); END LOOP; END $$";
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     database.execute("postgres", "CREATE DATABASE cluster");
     let mut node = server(&database, "n1", TOKEN);

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use quorate_boltdb::database::BoltDatabase;
 
 use super::{node, restore};
-use crate::kit::{Etcd, MemberProcess, Node, Ports, Timed, eventually};
+use crate::kit::{Etcd, MemberProcess, Node, Ports, eventually};
 
 /// Written by the released version, after one key was put repeatedly with a value that fills a page.
 fn released_snapshot() -> String {
@@ -51,7 +51,6 @@ fn verified(node: &Node, snapshot: &str) -> serde_json::Value {
 /// The critical size is the first one at which the leaves do not fit under one branch.
 #[test]
 fn etcd_compacts_a_snapshot_that_has_just_outgrown_one_branch() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.5") else { return };
     let mut node = node();
     node.start_ready();
@@ -81,7 +80,6 @@ fn etcd_compacts_a_snapshot_that_has_just_outgrown_one_branch() {
 
 #[test]
 fn a_released_snapshot_with_a_single_child_branch_is_good_and_every_restore_repairs_it() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.5") else { return };
     let (node, snapshot) = (Node::new(&etcd), released_snapshot());
     let item = verified(&node, &snapshot);

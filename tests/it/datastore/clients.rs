@@ -7,11 +7,10 @@ use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 use super::shared::{TOKEN, server};
 use crate::kit::client_urls::{AS_ROOT, ClientUrl, enable_auth};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{DEADLINE, Etcd, FaultHold, Node, Timed, Writer, eventually};
+use crate::kit::{DEADLINE, Etcd, FaultHold, Node, Writer, eventually};
 
 #[test]
 fn range_stream_returns_what_range_returns() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.7") else { return };
     let mut node = super::node();
     let url = ClientUrl::add(&mut node, "client-urls-open", "http");
@@ -57,7 +56,6 @@ fn range_stream_returns_what_range_returns() {
 /// The Go client 3.5.0, which kube-apiserver 1.22 and 1.23 use, sends this in place of a host name.
 #[test]
 fn request_with_the_authority_of_go_client_3_5_0_is_served() {
-    let _timed = Timed::start();
     let mut node = super::node();
     let url = ClientUrl::add(&mut node, "client-urls-open", "http");
     node.start_ready();
@@ -74,7 +72,6 @@ fn request_with_the_authority_of_go_client_3_5_0_is_served() {
 /// time that it evaluates the write.
 #[test]
 fn password_url_of_a_lagging_server_refuses_anonymous_writes_after_auth_is_disabled() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let hold = FaultHold::new();
     let mut leader = server(&database, "n1", TOKEN);
@@ -112,7 +109,6 @@ fn password_url_of_a_lagging_server_refuses_anonymous_writes_after_auth_is_disab
 #[test]
 fn forwarded_writes_with_large_responses_need_little_memory() {
     const CLIENTS: usize = 400;
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start_ready);

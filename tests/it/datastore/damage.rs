@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use super::history::value;
 use super::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Node, Timed, eventually};
+use crate::kit::{Node, eventually};
 
 /// Starts a server and writes a key.
 fn start_and_write(node: &mut Node) {
@@ -31,7 +31,6 @@ fn write_and_damage(node: &mut Node) {
 /// A damaged value that is served spreads through the archive, forwarded transactions and `--ignore-value`.
 #[test]
 fn damaged_value_is_never_served() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = server(&database, "n1", TOKEN).without_archive("it would read the value before the clients do");
     write_and_damage(&mut node);
@@ -63,7 +62,6 @@ fn damaged_value_is_never_served() {
 /// There is no other server to compare the copy with, so only its checksum can show the damage.
 #[test]
 fn damaged_leader_fetches_a_new_copy_instead_of_storing_an_image() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut leader = server(&database, "n1", &format!("{TOKEN}etcd-arg: snapshot-count=200\n"));
     start_and_write(&mut leader);
@@ -82,7 +80,6 @@ fn damaged_leader_fetches_a_new_copy_instead_of_storing_an_image() {
 
 #[test]
 fn damaged_copy_is_not_saved_as_a_snapshot() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = server(&database, "n1", TOKEN);
     start_and_write(&mut node);
@@ -94,7 +91,6 @@ fn damaged_copy_is_not_saved_as_a_snapshot() {
 
 #[test]
 fn reset_does_not_publish_a_damaged_copy_without_force() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = server(&database, "n1", TOKEN);
     write_and_damage(&mut node);
@@ -110,7 +106,6 @@ fn reset_does_not_publish_a_damaged_copy_without_force() {
 /// image, so the advice to rejoin spread the damage.
 #[test]
 fn copies_that_differ_are_reported_and_replaced() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, &format!("{TOKEN}etcd-arg: snapshot-count=200\n")));
     write_and_damage(&mut nodes[0]);

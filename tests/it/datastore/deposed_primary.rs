@@ -6,7 +6,7 @@ use quorate_base::error::ErrorCode;
 use super::history::value;
 use super::shared::{TOKEN, on_newest, server};
 use crate::kit::database::{Database, Kind, Setup};
-use crate::kit::{Etcd, Node, Ports, Timed, eventually};
+use crate::kit::{Etcd, Node, Ports, eventually};
 
 on_newest! {
     reads_need_a_commit_while_replication_is_synchronous
@@ -31,7 +31,6 @@ fn assert_serves_serializable_reads(node: &Node) {
 /// The server used to serve the old value, and its launcher restarted it every five seconds without saying why.
 #[test]
 fn server_on_a_deposed_primary_waits_and_serves_nothing_stale() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let setup = Setup { port: Some(ports.base), ..Setup::default() };
     let Some(primary) = Database::start_with(Kind::Postgres, setup) else { return };
@@ -73,7 +72,6 @@ fn server_on_a_deposed_primary_waits_and_serves_nothing_stale() {
 
 /// A primary whose standby has disappeared cannot know whether that standby was promoted.
 fn reads_need_a_commit_while_replication_is_synchronous(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();
@@ -88,7 +86,6 @@ fn reads_need_a_commit_while_replication_is_synchronous(kind: Kind) {
 
 /// A planned switchover makes the primary read-only, which does not close its connections.
 fn reads_stop_as_soon_as_the_database_is_read_only(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();

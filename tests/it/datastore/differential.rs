@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::peers::{Peer, chunk};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Etcd, Timed, eventually, http_get, number};
+use crate::kit::{Etcd, eventually, http_get, number};
 
 pub const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "aa", "ab", "b/1", "b/2", "\0", "z", "\u{ff}"];
 
@@ -282,7 +282,6 @@ pub fn without_serializable(request: &mut Value) {
 }
 
 fn compare(minor: &'static str, operations: u64, start: impl FnOnce() -> Vec<Peer>) {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find(minor) else { return };
     // The message of a refusal, once more; and a field that is new.
     let only_in_one: &[&str] = if minor == "3.5" { &["error", "hash_revision"] } else { &[] };
@@ -404,7 +403,6 @@ impl Seen {
 
 #[test]
 fn random_watches_see_what_they_see_of_etcd() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
     let (seed, operations) = settings(600);
     let (mut real, mut sqlite) = (Peer::etcd(&etcd), Peer::sqlite());

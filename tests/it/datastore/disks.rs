@@ -8,13 +8,12 @@ use quorate_base::error::ErrorCode;
 
 use super::wal::crash;
 use super::{SQLITE, member, migrate, node, restore, save};
-use crate::kit::{self, Etcd, Mount, Node, Timed, Writer, eventually};
+use crate::kit::{self, Etcd, Mount, Node, Writer, eventually};
 
 /// What was not synced is gone after a power loss, and nothing of it was acknowledged. `QUORATE_TEST_POWER_LOSSES` for
 /// more.
 #[test]
 fn nothing_acknowledged_is_lost_with_the_power() {
-    let _timed = Timed::start();
     let losses = kit::number("QUORATE_TEST_POWER_LOSSES", 3);
     let mut node = Node::new(&Etcd::usual()).arg(SQLITE);
     node.data_dir = node.dir.path().join("disk");
@@ -38,7 +37,6 @@ fn nothing_acknowledged_is_lost_with_the_power() {
 /// Writes are refused, reads are answered, and all is well again once there is room.
 #[test]
 fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_STORAGE_MS", "200");
     node.data_dir = node.dir.path().join("small");
     let Some(mount) = Mount::tmpfs(&node.data_dir, "size=400m") else { return };
@@ -64,7 +62,6 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
 /// the space.
 #[test]
 fn space_is_freed_at_the_first_try() {
-    let _timed = Timed::start();
     let node = node().arg("--etcd-quota-backend-bytes=4MiB").arg("--etcd-auto-defrag=false");
     // The delay imitates a busy machine, on which the reported size lags behind the commit.
     let mut node = node.env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
@@ -82,7 +79,6 @@ fn space_is_freed_at_the_first_try() {
 /// On a shared database, every server but the first defragments after a compaction that it has not waited for.
 #[test]
 fn a_defragmentation_finishes_the_compaction_before_it() {
-    let _timed = Timed::start();
     // The delay imitates a busy machine, on which the reported size lags behind the commit.
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::measure=sleep(100)");
     node.start_ready();
@@ -106,7 +102,6 @@ fn a_defragmentation_finishes_the_compaction_before_it() {
 /// more.
 #[test]
 fn a_disk_that_became_read_only_is_said_and_loses_nothing() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_STORAGE_MS", "200");
     node.data_dir = node.dir.path().join("disk");
     let Some(disk) = Mount::ext4(&node.data_dir, &node.dir.path().join("image"), 512) else { return };
@@ -134,7 +129,6 @@ fn a_disk_that_became_read_only_is_said_and_loses_nothing() {
 fn a_network_file_system_is_refused() {
     const SHIM: &str = "int statfs(const char *path, long *found) { for (int i = 0; i < 15; i++) found[i] = 0; found[0] = 0x6969; return 0; }
         int statfs64(const char *path, long *found) { return statfs(path, found); }";
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -154,7 +148,6 @@ fn a_network_file_system_is_refused() {
 /// The server ends with the reason and the way back, instead of trying again and again or serving what is left.
 #[test]
 fn a_damaged_database_is_said_and_a_snapshot_brings_it_back() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     for number in 0..300 {

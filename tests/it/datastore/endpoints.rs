@@ -9,7 +9,7 @@ use std::process::Command;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::database::{CLIENT, Database, Kind, Setup, USER};
-use crate::kit::{Etcd, Node, Ports, Ran, Timed, new_authority, skip};
+use crate::kit::{Etcd, Node, Ports, Ran, new_authority, skip};
 
 /// One server that is started again and again with different endpoints.
 struct Server(Node);
@@ -91,7 +91,6 @@ fn databases(database: &Database) -> String {
 
 #[test]
 fn print_config_hides_only_the_password_and_names_mistakes() {
-    let _timed = Timed::start();
     let mut server = Server::new();
     let printed = server.at("postgres://User:hunter2@127.0.0.1:1/K3S_Prod?SSLMode=Disable").print_config();
     assert!(printed.succeeds().contains("'postgres://User:***@127.0.0.1:1/K3S_Prod?SSLMode=Disable'"), "{printed:?}");
@@ -119,7 +118,6 @@ fn print_config_hides_only_the_password_and_names_mistakes() {
 /// A named CA used to be ignored with `sslmode=require`, and was otherwise added to the system's CAs.
 #[test]
 fn a_named_ca_is_the_only_trusted_one() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(database) = start_with_port(Kind::Postgres, &ports) else { return };
     let mut server = Server::new();
@@ -145,7 +143,6 @@ fn a_named_ca_is_the_only_trusted_one() {
 /// version 1.
 #[test]
 fn certificates_that_psql_accepts_are_accepted() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(mut database) = start_with_port(Kind::Postgres18, &ports) else { return };
     let dir = database.certificates().to_owned();
@@ -183,7 +180,6 @@ fn certificates_that_psql_accepts_are_accepted() {
 /// case.
 #[test]
 fn libpq_parameters_are_honoured_in_any_case() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(mut database) = start_with_port(Kind::Postgres, &ports) else { return };
     let url = format!("postgresql://app:Pass?Word@127.0.0.1:{}/K3S_Prod", ports.base);
@@ -216,7 +212,6 @@ fn libpq_parameters_are_honoured_in_any_case() {
 /// The launcher used to see the variables and the child did not, so the child was refused and restarted forever.
 #[test]
 fn variables_and_password_files_apply_to_every_connection() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(database) = start_with_port(Kind::Postgres, &ports) else { return };
     let (mut server, port) = (Server::new(), ports.base.to_string());
@@ -232,7 +227,6 @@ fn variables_and_password_files_apply_to_every_connection() {
 
 #[test]
 fn a_server_with_data_keeps_its_database_and_its_working_endpoint() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(mut database) = start_with_port(Kind::Postgres, &ports) else { return };
     admit(&mut database, "host all app 127.0.0.1/32 trust");
@@ -263,7 +257,6 @@ fn follow_advice(server: &Server, database: &Database, name: &str) {
 
 #[test]
 fn the_advice_for_postgres_works_when_it_is_followed() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     database.execute("postgres", "CREATE ROLE \"Plain\" LOGIN");
     let endpoint = database.endpoint("No-Such").replace("root@", "Plain@");
@@ -289,7 +282,6 @@ fn the_advice_for_postgres_works_when_it_is_followed() {
 /// MySQL only accepts the short form of its default authentication while it has the password in its cache.
 #[test]
 fn mysql_accepts_passwords_variables_and_its_own_advice() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let Some(database) = start_with_port(Kind::Mysql, &ports) else { return };
     database.execute("mysql", "CREATE USER app IDENTIFIED BY 'Pass/W@rd?'");
@@ -321,7 +313,6 @@ fn mysql_accepts_passwords_variables_and_its_own_advice() {
 /// The child used to wait with "Permission denied" for a key that only root could read.
 #[test]
 fn etcd_user_does_not_need_to_read_the_key() {
-    let _timed = Timed::start();
     if !nix::unistd::geteuid().is_root() {
         return skip("changing the user needs root");
     }

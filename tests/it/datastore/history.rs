@@ -9,7 +9,7 @@ use quorate_base::error::ErrorCode;
 
 use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all, start_two};
 use crate::kit::database::{Database, Kind, Proxy, Setup};
-use crate::kit::{Etcd, Node, Ports, Timed, eventually};
+use crate::kit::{Etcd, Node, Ports, eventually};
 use crate::restore::revisions::{assert_watcher_relists, write};
 
 on_newest! {
@@ -33,7 +33,6 @@ pub fn value(node: &Node, key: &str) -> String {
 
 /// After an asynchronous failover, another server reuses the sequence numbers of the entries that were lost.
 fn server_stops_when_another_has_written_over_its_lost_entry(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut nodes = start_two(&database);
     let [ahead, behind] = &mut nodes;
@@ -60,7 +59,6 @@ fn count_keys(node: &Node, prefix: &str) -> i64 {
 
 /// Rows that a compaction left behind used to outlive the tombstones above them.
 fn deleted_keys_stay_deleted_when_connections_drop_during_compaction(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let proxy = Proxy::start(&database, 99, 25);
     let mut node = server_at(&database.endpoint_through(&proxy, "cluster"), "n1", TOKEN);
@@ -94,7 +92,6 @@ fn deleted_keys_stay_deleted_when_connections_drop_during_compaction(kind: Kind)
 /// The way out of a real failover to a standby that missed a write, while another server has already moved on.
 #[test]
 fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let setup = Setup { port: Some(ports.base), ..Setup::default() };
     let Some(mut primary) = Database::start_with(Kind::Postgres18, setup) else { return };
@@ -154,7 +151,6 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
 
 /// The operator resets the wrong server, which does not have the last writes.
 fn reset_after_loading_a_dump_keeps_the_newer_copy_of_another_server(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut nodes = start_two(&database);
     let [older, newer] = &mut nodes;
@@ -197,7 +193,6 @@ fn reset_after_loading_a_dump_keeps_the_newer_copy_of_another_server(kind: Kind)
 /// Trimming or a restore deletes the entry that an append follows. PostgreSQL used to accept that append, which no
 /// other server would ever see.
 fn append_is_not_acknowledged_while_its_predecessor_is_being_deleted(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();
@@ -214,7 +209,6 @@ fn append_is_not_acknowledged_while_its_predecessor_is_being_deleted(kind: Kind)
 }
 
 fn damaged_image_is_replaced_before_a_new_server_uses_it(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut first = server(&database, "n1", &format!("{TOKEN}etcd-arg: snapshot-count=20\n"));
     first.start_ready();
@@ -243,7 +237,6 @@ fn damaged_image_is_replaced_before_a_new_server_uses_it(kind: Kind) {
 /// With `etcd-user`, because the launcher and the server then both have to work on files of that user.
 #[test]
 fn missing_or_damaged_copy_is_fetched_again() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
     let mut node = server(&database, "n1", &format!("{TOKEN}etcd-user: nobody\n"));
     fs::set_permissions(node.dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -286,7 +279,6 @@ fn missing_or_damaged_copy_is_fetched_again() {
 
 #[test]
 fn one_of_two_servers_with_the_same_data_directory_stops() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n1"].map(|name| server(&database, name, TOKEN));
     nodes[0].start_ready();
@@ -300,7 +292,6 @@ fn one_of_two_servers_with_the_same_data_directory_stops() {
 
 #[test]
 fn accepting_a_dump_raises_the_revision_even_on_a_new_server() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes[0].start_ready();
@@ -320,7 +311,6 @@ fn accepting_a_dump_raises_the_revision_even_on_a_new_server() {
 /// The old primary was not fenced, and is the first host in the endpoint.
 #[test]
 fn server_waits_while_two_hosts_accept_writes() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let setup = Setup { port: Some(ports.base), ..Setup::default() };
     let Some(mut former) = Database::start_with(Kind::Postgres18, setup) else { return };
@@ -343,7 +333,6 @@ fn server_waits_while_two_hosts_accept_writes() {
 
 #[test]
 fn reset_on_the_wrong_server_can_be_repeated_on_the_right_one() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
     let mut nodes = start_two(&database);
     let [older, newer] = &mut nodes;
@@ -363,7 +352,6 @@ fn reset_on_the_wrong_server_can_be_repeated_on_the_right_one() {
 
 #[test]
 fn mistyped_database_name_does_not_overwrite_another_cluster() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = [
         server(&database, "n1", TOKEN),
@@ -392,7 +380,6 @@ fn mistyped_database_name_does_not_overwrite_another_cluster() {
 /// Regression test: after a total loss, following the advice of a second server rolled back the recovered cluster.
 #[test]
 fn only_one_server_restores_after_a_total_loss() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let backups = tempfile::tempdir().unwrap();
     let config = format!("{TOKEN}etcd-snapshot-dir: {}\n", backups.path().display());
@@ -422,7 +409,6 @@ fn only_one_server_restores_after_a_total_loss() {
 /// The next start, however much later, used to finish the restore and drop what the other server had written.
 #[test]
 fn killed_restore_is_abandoned_if_another_server_has_written_since() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = start_two(&database);
     let [restoring, other] = &mut nodes;
@@ -451,7 +437,6 @@ fn killed_restore_is_abandoned_if_another_server_has_written_since() {
 /// On Galera, every write on another node aborts a transaction that has locked the journal.
 #[test]
 fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
     let mut nodes = start_two(&database);
     let [restoring, other] = &mut nodes;
@@ -473,7 +458,6 @@ fn restore_finishes_even_if_its_locked_transaction_always_conflicts() {
 /// A snapshot was taken from the local copy, even if that had not fetched the other server's writes yet.
 #[test]
 fn snapshot_contains_what_another_server_has_acknowledged() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = start_two(&database);
     for number in 0..5 {

@@ -5,12 +5,11 @@ use std::fs;
 use etcd_client::{Txn, TxnOp};
 
 use super::{member, node, save};
-use crate::kit::{DEADLINE, Timed};
+use crate::kit::DEADLINE;
 
 /// The server used to build the whole snapshot before it answered, and the launcher gave up after 5 s.
 #[test]
 fn a_snapshot_that_takes_long_to_prepare_is_saved() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::plan-snapshot=60*sleep(100)");
     node.start_ready();
     let puts: Vec<TxnOp> = (0..60).map(|number| TxnOp::put(format!("k/{number}"), "x", None)).collect();
@@ -22,7 +21,6 @@ fn a_snapshot_that_takes_long_to_prepare_is_saved() {
 
 #[test]
 fn clients_accept_the_empty_messages_that_precede_a_slow_snapshot() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::plan-snapshot=sleep(600)");
     node.start_settled();
     let first = node.access().ask(async |client| client.snapshot().await.ok()?.message().await.ok()?).unwrap();
@@ -37,7 +35,6 @@ fn clients_accept_the_empty_messages_that_precede_a_slow_snapshot() {
 #[test]
 fn a_client_that_stops_reading_its_snapshot_holds_up_neither_writers_nor_the_log() {
     const KEYS: usize = 16;
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let (access, log) = (node.access(), member(&node).join("state.db-wal"));
@@ -69,7 +66,6 @@ fn a_client_that_stops_reading_its_snapshot_holds_up_neither_writers_nor_the_log
 /// `HashKV` reads the whole database, but used to be cut off after 5 s.
 #[test]
 fn a_slow_hash_of_the_live_data_is_waited_for() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::scan=1*off->1*sleep(5500)");
     node.start_ready();
     node.access().put("key").unwrap();

@@ -9,7 +9,7 @@ use super::availability::Sleeper;
 use super::history::value;
 use super::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Access, DEADLINE, FaultHold, Node, Timed, eventually};
+use crate::kit::{Access, DEADLINE, FaultHold, Node, eventually};
 
 const TTL: i64 = 5;
 
@@ -54,7 +54,6 @@ fn renew_during(access: &Access, lease: i64, stall: impl FnOnce()) {
 /// Renewals go through the writer, which a defragmentation blocks, while the leader keeps expiring leases.
 #[test]
 fn stalled_writer_loses_no_lease_and_other_leases_still_expire() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let hold = FaultHold::new();
     let mut leader = server(&database, "n1", TOKEN);
@@ -90,7 +89,6 @@ fn while_appends_are_blocked(database: &Database, during: impl FnOnce()) {
 
 #[test]
 fn blocked_appends_lose_no_lease() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start_ready);
@@ -103,7 +101,6 @@ fn blocked_appends_lose_no_lease() {
 
 #[test]
 fn lease_reads_show_only_committed_grants_and_revocations() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::peers::Peer;
 use super::{node, peak_kib_of};
-use crate::kit::{DEADLINE, Timed, eventually};
+use crate::kit::{DEADLINE, eventually};
 
 const MAX_MESSAGE_BYTES: usize = 2 << 20;
 const MAX_TXN_DEPTH: usize = 40;
@@ -30,7 +30,6 @@ fn reads(count: usize) -> Txn {
 /// etcd's clients recognise these errors by their text.
 #[test]
 fn requests_beyond_the_limits_get_the_errors_of_etcd() {
-    let _timed = Timed::start();
     let mut server = Peer::sqlite();
     server.with_client(async |client| {
         client.put("k", vec![0; 1_500_000], None).await.unwrap();
@@ -80,7 +79,6 @@ fn requests_beyond_the_limits_get_the_errors_of_etcd() {
 /// Each of these requests used to cost between 120 and 350 MiB.
 #[test]
 fn requests_with_many_tiny_elements_need_little_memory() {
-    let _timed = Timed::start();
     let mut server = Peer::sqlite();
     let before = peak_kib_of(server.pid());
     let (http, answer) = server.call("kv/txn", &format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(1_390_000)));
@@ -97,7 +95,6 @@ fn requests_with_many_tiny_elements_need_little_memory() {
 
 #[test]
 fn flood_of_large_requests_is_rejected_while_small_requests_succeed() {
-    let _timed = Timed::start();
     let mut server = Peer::sqlite();
     let large = json!({"key": "aw==", "unknown": "x".repeat(4_000_000)}).to_string();
     let port = server.port;
@@ -123,7 +120,6 @@ fn flood_of_large_requests_is_rejected_while_small_requests_succeed() {
 #[test]
 fn max_concurrent_streams_is_announced_to_clients() {
     const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
-    let _timed = Timed::start();
     let server = Peer::sqlite_with(&["--max-concurrent-streams=7"]);
     let mut connection = TcpStream::connect(("127.0.0.1", server.port)).unwrap();
     connection.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -140,7 +136,6 @@ fn max_concurrent_streams_is_announced_to_clients() {
 /// With 256 file descriptors, the server accepts 128 clients and 32 connections that have not finished their handshake.
 #[test]
 fn flood_of_connections_does_not_lock_out_the_launcher() {
-    let _timed = Timed::start();
     let mut node = node();
     let server = node.server_command();
     let mut limited = Command::new("sh");

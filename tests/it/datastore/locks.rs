@@ -14,7 +14,7 @@ use super::peers::Peer;
 use super::shared::start_two;
 use crate::kit::client_urls::ClientUrl;
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Access, DEADLINE, Etcd, Timed, eventually};
+use crate::kit::{Access, DEADLINE, Etcd, eventually};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -55,7 +55,6 @@ fn assert_fails_with<T>(outcome: Outcome<T>, message: &str) {
 
 /// Runs `test` on etcd and then on SQLite, which shows that its expectations are etcd's behaviour.
 fn on_etcd_and_sqlite(test: impl AsyncFn(&mut Client) + Copy) {
-    let _timed = Timed::start();
     for server in Etcd::find("3.6").map(|etcd| Peer::etcd(&etcd)).into_iter().chain([Peer::sqlite()]) {
         server.with_client(async |client| tokio::time::timeout(DEADLINE, test(client)).await.unwrap());
     }
@@ -132,7 +131,6 @@ fn observers_see_each_leader_and_each_proclaimed_value() {
 
 #[test]
 fn the_gateway_serves_locks_and_elections_like_etcd() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
     let leader = json!({ "name": "ZQ==", "key": "ZS8x", "rev": 4, "lease": 1 });
     let responses = [Peer::etcd(&etcd), Peer::sqlite()].map(|mut server| {
@@ -160,7 +158,6 @@ fn the_gateway_serves_locks_and_elections_like_etcd() {
 /// The deletion by a cancelled call must not release the lock that the client's retry has acquired.
 #[test]
 fn a_retry_on_another_server_keeps_its_place_when_the_first_call_is_cancelled() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let (one, two) = (Peer::on(&database), Peer::on(&database));
     one.with_client(async |client| {
@@ -188,7 +185,6 @@ fn a_retry_on_another_server_keeps_its_place_when_the_first_call_is_cancelled() 
 
 #[test]
 fn etcdctl_and_the_services_exclude_each_other() {
-    let _timed = Timed::start();
     let mut node = node();
     let open = ClientUrl::add(&mut node, "client-urls-open", "http");
     node.start_ready();
@@ -263,7 +259,6 @@ async fn contend(contest: Arc<Contest>, servers: [Access; 2], index: usize, leas
 
 #[test]
 fn a_lock_never_has_two_holders_while_servers_are_killed() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = start_two(&database);
     let (runtime, contest) = (tokio::runtime::Runtime::new().unwrap(), Arc::<Contest>::default());

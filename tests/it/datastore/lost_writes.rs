@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use super::history::stops_because_the_database_went_back;
 use super::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Node, Timed, eventually};
+use crate::kit::{Node, eventually};
 use crate::restore::revisions::{assert_watcher_relists, write};
 
 /// Returns the number of missing writes in each retired directory that has any. 0 means that they were not counted.
@@ -27,7 +27,6 @@ fn save(node: &Node) -> String {
 
 #[test]
 fn lost_change_to_the_users_is_reported() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = server(&database, "n1", TOKEN);
     node.start_ready();
@@ -48,7 +47,6 @@ fn lost_change_to_the_users_is_reported() {
 /// The server replaces its copy without an operator, because its last entry has been trimmed.
 #[test]
 fn server_that_sets_its_copy_aside_bumps_the_revision() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let lines = format!("{TOKEN}etcd-arg: snapshot-count=20\n");
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, &lines));
@@ -103,7 +101,6 @@ fn assert_undo_reports_what_it_discards(node: &Node, writer: &Node) {
 
 #[test]
 fn undo_on_sqlite_reports_what_it_discards() {
-    let _timed = Timed::start();
     let mut node = super::node();
     node.start_ready();
     assert_undo_reports_what_it_discards(&node, &node);
@@ -112,7 +109,6 @@ fn undo_on_sqlite_reports_what_it_discards() {
 
 #[test]
 fn undo_on_a_shared_database_reports_what_it_discards() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = super::shared::start_two(&database);
     assert_undo_reports_what_it_discards(&nodes[0], &nodes[1]);
@@ -121,7 +117,6 @@ fn undo_on_a_shared_database_reports_what_it_discards() {
 
 #[test]
 fn undoing_an_undo_reports_only_the_writes_in_between() {
-    let _timed = Timed::start();
     let mut node = super::node();
     node.start_ready();
     let saved = save(&node);
@@ -140,7 +135,6 @@ fn undoing_an_undo_reports_only_the_writes_in_between() {
 /// The status of old data used to show the revision of the database file, without the commits in its write-ahead log.
 #[test]
 fn last_revision_is_found_after_a_crash() {
-    let _timed = Timed::start();
     let mut node = super::node();
     node.start_ready();
     let seen = write(&node, "last");

@@ -33,7 +33,7 @@ use etcd_client::{Compare, CompareOp, EventType, GetOptions, Txn, TxnOp, WatchOp
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{self, DEADLINE, Etcd, Node, TOKEN, Timed, Writer, eventually, executable};
+use crate::kit::{self, DEADLINE, Etcd, Node, TOKEN, Writer, eventually, executable};
 
 const SQLITE: &str = "--datastore-endpoint=sqlite://";
 
@@ -62,7 +62,6 @@ fn migrate(node: &Node, to: &str) -> kit::Ran {
 /// Without an etcd on the machine, from a configuration file.
 #[test]
 fn a_server_without_an_etcd_serves_its_api_from_one_file() {
-    let _timed = Timed::start();
     // In an empty PATH there is none.
     let node = Node::with_binary(None).env("PATH", "/nonexistent").config("");
     let refused = node.run_server();
@@ -95,7 +94,6 @@ fn a_server_without_an_etcd_serves_its_api_from_one_file() {
 /// What an operator and a program do with etcdctl.
 #[test]
 fn etcdctl_does_what_it_does_with_an_etcd() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::find("3.6").unwrap_or_else(Etcd::usual)).arg(SQLITE);
     node.start_ready();
     let ctl = |args: &[&str]| node.etcdctl(args);
@@ -145,7 +143,6 @@ fn etcdctl_does_what_it_does_with_an_etcd() {
 /// Its snapshot starts each etcd, with the same `HashKV`, and theirs are restored here.
 #[test]
 fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     for number in 0..40 {
@@ -185,7 +182,6 @@ fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
 /// Keys, revisions and leases; the configuration may still name the other one.
 #[test]
 fn data_moves_between_sqlite_and_etcd_in_place() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg(SQLITE);
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -220,7 +216,6 @@ pub const CONVERTING: [&str; 1] = ["convert"];
 /// The previous data is a file without a log, in the form of another datastore after a migration.
 #[test]
 fn a_restore_while_it_runs_can_be_undone_whatever_has_the_data() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let restore = |node: &Node, more: &[&str]| {
@@ -247,7 +242,6 @@ fn a_restore_while_it_runs_can_be_undone_whatever_has_the_data() {
 
 #[test]
 fn an_interrupted_migration_changes_nothing_and_can_be_repeated() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -271,7 +265,6 @@ fn an_interrupted_migration_changes_nothing_and_can_be_repeated() {
 /// for more.
 #[test]
 fn nothing_acknowledged_is_lost_when_the_server_is_killed() {
-    let _timed = Timed::start();
     let kills = kit::number("QUORATE_TEST_KILLS", 8);
     let mut node = node();
     node.start_ready();
@@ -315,7 +308,6 @@ fn nothing_acknowledged_is_lost_when_the_server_is_killed() {
 fn concurrent_transactions_are_serial() {
     const CLIENTS: usize = 16;
     const STEPS: i64 = 40;
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let access = node.access();
@@ -351,7 +343,6 @@ fn concurrent_transactions_are_serial() {
 /// The alarm stays until it is disarmed, and deletions go on.
 #[test]
 fn a_full_database_refuses_writes_until_there_is_room() {
-    let _timed = Timed::start();
     let mut node = node().arg("--etcd-quota-backend-bytes=4MiB").arg("--etcd-auto-defrag=false");
     node.start_ready();
     let value = "x".repeat(200 << 10);
@@ -370,7 +361,6 @@ fn a_full_database_refuses_writes_until_there_is_room() {
 /// Clients would go on writing to a file that is gone with the process.
 #[test]
 fn a_file_deleted_in_use_is_reported_and_can_still_be_saved() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_STORAGE_MS", "100");
     node.start_ready();
     node.etcdctl(&["put", "precious", "1"]);
@@ -387,7 +377,6 @@ fn a_file_deleted_in_use_is_reported_and_can_still_be_saved() {
 /// k3s keeps its data in a file of the same name.
 #[test]
 fn a_database_of_kine_is_refused_and_not_written_to() {
-    let _timed = Timed::start();
     let node = node();
     let file = member(&node).join("state.db");
     fs::create_dir_all(member(&node)).unwrap();
@@ -402,7 +391,6 @@ fn a_database_of_kine_is_refused_and_not_written_to() {
 /// It would serve its own index of the same file.
 #[test]
 fn a_second_server_on_the_same_file_is_refused() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let data = format!("--data-dir={}", node.etcd_dir().display());
@@ -417,7 +405,6 @@ fn a_second_server_on_the_same_file_is_refused() {
 /// Before anything is changed.
 #[test]
 fn what_one_file_cannot_do_is_refused_with_the_reason() {
-    let _timed = Timed::start();
     let mut node = node();
     let with = |args: &[&str]| node.run_server_with(args);
     with(&["--cluster-init"]).fails(ErrorCode::InvalidConfiguration, &["`cluster-init`", "sqlite://"]);
@@ -438,7 +425,6 @@ fn what_one_file_cannot_do_is_refused_with_the_reason() {
 fn a_slow_watcher_gets_every_event_later() {
     const EVENTS: i64 = 500;
     const VALUE_KIB: i64 = 256;
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let access = node.access();
@@ -485,7 +471,6 @@ fn a_slow_watcher_gets_every_event_later() {
 fn lists_of_everything_share_the_memory() {
     const CLIENTS: usize = 24;
     const KEYS: usize = 60;
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let value = "v".repeat(1 << 20);
@@ -528,7 +513,6 @@ fn lists_of_everything_share_the_memory() {
 #[test]
 fn lists_in_transactions_that_write_share_the_memory() {
     const CLIENTS: usize = 24;
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     let value = "v".repeat(1 << 20);
@@ -566,7 +550,6 @@ fn lists_in_transactions_that_write_share_the_memory() {
 /// As the page of RKE2 has it: `server/db` of a stopped server, and the token.
 #[test]
 fn a_cold_copy_and_the_token_start_on_another_machine() {
-    let _timed = Timed::start();
     let token = format!("--token={TOKEN}");
     let mut first = node().arg(&token);
     first.start_ready();

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::shared::{server, start_two};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 
 const TOKEN: &str = "token: a-long-password-for-a-test\n";
 
@@ -40,7 +40,6 @@ fn stop_and_wait_until_unlisted(stopped: &mut Node, other: &Node) {
 /// that token.
 #[test]
 fn server_that_missed_a_token_rotation_does_not_bring_back_the_old_token() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut one, mut two] = two_servers(&database);
     let token = |node: &Node| json_of(node, "token show")["token"].as_str().unwrap().to_owned();
@@ -77,7 +76,6 @@ fn server_that_missed_a_token_rotation_does_not_bring_back_the_old_token() {
 /// The rotation used to skip a server that was not in the member list, and reported "1 of 1".
 #[test]
 fn ca_rotation_waits_for_a_stopped_server_until_it_is_removed() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut one, mut two] = two_servers(&database);
     two.stop();
@@ -101,7 +99,6 @@ fn ca_rotation_waits_for_a_stopped_server_until_it_is_removed() {
 
 #[test]
 fn online_restore_reports_all_servers_and_where_to_undo_it() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut one, mut two] = two_servers(&database);
     one.access().put("kept").unwrap();
@@ -121,7 +118,6 @@ fn online_restore_reports_all_servers_and_where_to_undo_it() {
 /// Every SQL datastore was reported as SQLite, with the advice to configure `sqlite://`.
 #[test]
 fn migrated_server_names_its_datastore_and_never_replaces_lost_cas() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = Node::new(&Etcd::usual()).config("datastore-endpoint: \"sqlite://\"\n");
     node.start_settled();
@@ -141,7 +137,6 @@ fn migrated_server_names_its_datastore_and_never_replaces_lost_cas() {
 /// A migration to a shared database used to skip the checks that protect the writes of the other servers.
 #[test]
 fn migration_between_shared_databases_keeps_the_writes_of_other_servers() {
-    let _timed = Timed::start();
     let (Some(from), Some(to)) = (Database::start(Kind::Postgres), Database::start(Kind::Mariadb)) else { return };
     let [mut one, mut two] = start_two(&from);
     one.stop();
@@ -158,7 +153,6 @@ fn migration_between_shared_databases_keeps_the_writes_of_other_servers() {
 
 #[test]
 fn member_is_not_migrated_to_a_shared_database_while_its_cluster_is_serving() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();

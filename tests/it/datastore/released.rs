@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::shared::server;
 use super::{member, node, restore};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{Node, Timed, eventually};
+use crate::kit::{Node, eventually};
 use crate::released::{pack, tar};
 
 /// Relative to the root of the package, where tests run.
@@ -107,7 +107,6 @@ fn assert_has_the_snapshots(node: &Node) {
 
 #[test]
 fn sqlite_is_opened_whole_and_its_snapshots_are_restored() {
-    let _timed = Timed::start();
     let mut node = node();
     unpack("sqlite", &mut node);
     node.start_ready();
@@ -123,7 +122,6 @@ fn sqlite_is_opened_whole_and_its_snapshots_are_restored() {
 
 #[test]
 fn sqlite_is_opened_whole_after_a_crash() {
-    let _timed = Timed::start();
     let mut node = node();
     unpack("sqlite-crashed", &mut node);
     assert!(fs::metadata(member(&node).join("state.db-wal")).unwrap().len() > 0);
@@ -134,7 +132,6 @@ fn sqlite_is_opened_whole_after_a_crash() {
 
 /// The released server is upgraded with its local copy, and a new server joins with nothing but the database.
 fn a_dump_is_opened_whole(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let dump = fs::File::open(Path::new(FIXTURES).join(format!("{}.sql.zst", kind.word()))).unwrap();
     database.load_dump("cluster", &zstd::decode_all(dump).unwrap());

@@ -3,11 +3,9 @@
 use quorate_base::error::ErrorCode;
 
 use super::shared::{TOKEN, have_the_same, server};
-use crate::kit::Timed;
 use crate::kit::database::{Database, Kind, Setup};
 
 fn writes_are_committed_whatever_mysql_defaults_to(kind: Kind) {
-    let _timed = Timed::start();
     let arguments = &["--autocommit=0", "--max-allowed-packet=1M", "--transaction-isolation=READ-UNCOMMITTED"];
     let Some(database) = Database::start_with(kind, Setup { arguments, ..Setup::default() }) else { return };
     database.execute(
@@ -41,7 +39,6 @@ fn writes_are_committed_whatever_mariadb_defaults_to() {
 
 #[test]
 fn commits_are_synchronous_whatever_postgresql_defaults_to() {
-    let _timed = Timed::start();
     let arguments = &["--synchronous_commit=off", "--default_transaction_isolation=serializable"];
     let Some(database) = Database::start_with(Kind::Postgres18, Setup { arguments, ..Setup::default() }) else {
         return;

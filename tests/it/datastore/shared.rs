@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::database::{Database, Kind, PgBouncer, Proxy, Setup};
-use crate::kit::{Etcd, Node, Ports, Timed, Writer, eventually};
+use crate::kit::{Etcd, Node, Ports, Writer, eventually};
 
 pub const TOKEN: &str = "token: a-long-password-for-a-test\n";
 
@@ -64,7 +64,6 @@ on_each! {
 
 /// Two begin it at once, and it is joined by a third with nothing but the endpoint and the token.
 fn servers_share_a_database(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     // An image of the state every few entries.
     let options = format!("{TOKEN}etcd-arg: snapshot-count=20\n");
@@ -192,7 +191,6 @@ fn value_in_an_etcd_restored_from(node: &Node, key: &str) -> String {
 
 /// Into the database, out of it, and back.
 fn a_restore_on_one_server_is_one_on_all_and_can_be_undone(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     // With data of its own, which moves into the database.
     let mut one = Node::new(&Etcd::usual()).env("QUORATE_TEST_PUBLISH_MS", "200");
@@ -253,7 +251,6 @@ fn a_restore_on_one_server_is_one_on_all_and_can_be_undone(kind: Kind) {
 /// One command on one server. The other one goes on writing until its data is replaced, and an undo has all that it has
 /// acknowledged.
 fn a_restore_of_all_while_they_run_is_undone_with_every_write(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start);
@@ -299,7 +296,6 @@ fn a_restore_of_all_while_they_run_is_undone_with_every_write(kind: Kind) {
 
 /// With TLS, its own CA, and a certificate instead of a password.
 fn a_database_that_wants_certificates_gets_them(kind: Kind) {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let port = ports.base;
     let Some(database) = Database::start_with(kind, Setup { port: Some(port), ..Setup::default() }) else { return };
@@ -326,7 +322,6 @@ fn a_database_that_wants_certificates_gets_them(kind: Kind) {
 
 /// Each passes without a restart, and no write is acknowledged that is not there.
 fn a_database_without_room_connections_or_writes_is_named_and_used_again(kind: Kind) {
-    let _timed = Timed::start();
     let Some(mut database) = Database::start_with(kind, Setup { is_small: true, ..Setup::default() }) else { return };
     database.execute("cluster", kind.user_with_few_rights());
     let endpoint = database.endpoint("cluster").replace("root@", "app@");
@@ -368,7 +363,6 @@ fn a_database_without_room_connections_or_writes_is_named_and_used_again(kind: K
 
 /// Writes, reads, watches and leases take turns on one connection, also after the database has ended it.
 fn a_server_keeps_to_its_number_of_connections(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut node = server(&database, "n1", &format!("{TOKEN}datastore-max-open-connections: 1\n"));
     node.start_ready();
@@ -407,7 +401,6 @@ fn a_server_keeps_to_its_number_of_connections(kind: Kind) {
 /// PgBouncer gives each transaction another connection, where statements of before are unknown.
 #[test]
 fn servers_share_a_database_behind_a_pooler() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let Some(pooler) = PgBouncer::start(&database) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server_at(&pooler.endpoint("cluster"), name, TOKEN));
@@ -428,7 +421,6 @@ fn servers_share_a_database_behind_a_pooler() {
 /// Also on the one that does what one has to do: nothing has to be handed over.
 #[test]
 fn what_servers_do_in_turn_works_on_one_database() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start);
@@ -455,7 +447,6 @@ fn what_servers_do_in_turn_works_on_one_database() {
 /// The second address is that of a standby, which takes over.
 #[test]
 fn a_standby_that_takes_over_is_found_and_has_everything() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let [first, second] = [ports.base, ports.base + 1];
     let setup = Setup { port: Some(first), ..Setup::default() };
@@ -493,7 +484,6 @@ impl Drop for AtEnd<'_> {
 
 /// Counters that are raised by comparing: two servers never take the same step, whatever dies.
 fn nothing_acknowledged_is_lost_between_servers_and_a_database_that_fail(kind: Kind) {
-    let _timed = Timed::start();
     let Some(mut database) = Database::start(kind) else { return };
     let mut nodes = [server(&database, "n1", TOKEN), server(&database, "n2", TOKEN)];
     nodes.iter_mut().for_each(Node::start);
@@ -579,7 +569,6 @@ fn nothing_acknowledged_is_lost_between_servers_and_a_database_that_fail(kind: K
 /// Between statement and answer, too: a server finds out what has become of the entry before it answers.
 fn lost_connections_change_nothing_that_was_answered(kind: Kind) {
     const WRITES: i64 = 150;
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let proxy = Proxy::start(&database, 4711, 25);
     let endpoint = database.endpoint_through(&proxy, "cluster");
@@ -637,7 +626,6 @@ fn lost_connections_change_nothing_that_was_answered(kind: Kind) {
 
 /// Its administrator has restored it, or a standby that was behind took over.
 fn a_database_that_went_back_in_time_is_refused_and_brought_forward(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     let mut nodes = ["n1", "n2"].map(|name| server(&database, name, TOKEN));
     nodes.iter_mut().for_each(Node::start);

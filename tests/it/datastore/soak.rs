@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 
 use super::shared::{TOKEN, have_the_same, server, start_all};
 use crate::kit::database::{Database, Kind, Setup};
-use crate::kit::{self, Etcd, Node, Ports, Timed, Writer, eventually};
+use crate::kit::{self, Etcd, Node, Ports, Writer, eventually};
 
 fn number_from_env(name: &str, usual: u64) -> u64 {
     std::env::var(name).map_or(usual, |text| text.parse().unwrap())
@@ -28,7 +28,6 @@ fn add_synchronous_standby(primary: &Database, port: u16) -> Database {
 #[test]
 #[ignore = "takes minutes; make soak runs it"]
 fn no_acknowledged_write_is_lost_under_random_faults_and_failovers() {
-    let _timed = Timed::start();
     let seed = number_from_env("QUORATE_TEST_SEED", 17);
     let end = Instant::now() + Duration::from_secs(number_from_env("QUORATE_TEST_FAULT_SECONDS", 180));
     println!("QUORATE_TEST_SEED={seed}");
@@ -116,7 +115,6 @@ pub fn start_released(node: &mut Node, released: &Path) {
 
 /// Servers of both versions write, store images and start from each other's images.
 fn servers_are_upgraded_one_at_a_time(kind: Kind) {
-    let _timed = Timed::start();
     let released = kit::target().join("released/47cd121d/quorate");
     if !released.exists() {
         return kit::skip("the released executable was not built (scripts/build-released.sh)");

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::peers::{Peer, chunk};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{DEADLINE, Timed, eventually};
+use crate::kit::{DEADLINE, eventually};
 
 const NO_LEADER: &str = "etcdserver: no leader";
 
@@ -35,7 +35,6 @@ fn lines(mut stream: impl std::io::BufRead) -> Vec<Value> {
 /// ever.
 #[test]
 fn watch_resumes_across_a_large_deletion() {
-    let _timed = Timed::start();
     Peer::sqlite_with(&["--max-txn-ops=1000"]).with_client(async |client| {
         for batch in 0..51 {
             let puts: Vec<_> = (0..1000).map(|number| TxnOp::put(format!("k/{batch}/{number}"), "", None)).collect();
@@ -61,7 +60,6 @@ fn watch_resumes_across_a_large_deletion() {
 /// python-etcd3 expects this. The responses must still fit into the 4 MiB that clients accept by default.
 #[test]
 fn past_revisions_are_combined_into_one_response() {
-    let _timed = Timed::start();
     Peer::sqlite().with_client(async |client| {
         for size in [1, 1, 1_400_000, 1_400_000, 1_400_000] {
             client.put("k", vec![0; size], None).await.unwrap();
@@ -80,7 +78,6 @@ fn past_revisions_are_combined_into_one_response() {
 fn keep_alives_of_one_stream_are_committed_together_and_answered_in_order() {
     const LEASES: i64 = 1000;
     const UNKNOWN: i64 = 500;
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let server = Peer::on(&database);
     server.with_client(async |client| {
@@ -106,7 +103,6 @@ fn keep_alives_of_one_stream_are_committed_together_and_answered_in_order() {
 #[test]
 fn calls_that_require_a_leader_fail_without_the_database() {
     const HAS_LEADER: &str = "Grpc-Metadata-Hasleader: true\r\n";
-    let _timed = Timed::start();
     let Some(mut database) = Database::start(Kind::Postgres) else { return };
     let server = Peer::on(&database);
     let is_no_leader = |error: etcd_client::Error| matches!(error, etcd_client::Error::GRpcStatus(status) if status.code() == tonic::Code::Unavailable && status.message() == NO_LEADER);

@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use quorate_base::error::ErrorCode;
 
 use super::{member, migrate, node, restore, save};
-use crate::kit::{self, Node, TOKEN, Timed};
+use crate::kit::{self, Node, TOKEN};
 
 const WAYS_OUT: [&str; 2] = [" @latest", " --cluster-reset. "];
 
@@ -46,7 +46,6 @@ fn damage(path: &Path, at: fn(u64) -> u64) {
 
 #[test]
 fn a_lost_or_damaged_log_is_refused_until_the_older_state_is_accepted() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     write_keys(&node, "old");
@@ -80,7 +79,6 @@ fn a_lost_or_damaged_log_is_refused_until_the_older_state_is_accepted() {
 /// The receipt in `state.lock` does not count in a copy, as it may not after a power loss.
 #[test]
 fn a_hot_copy_starts_only_with_its_whole_log() {
-    let _timed = Timed::start();
     let token = format!("--token={TOKEN}");
     let (mut original, mut copy) = (node().arg(&token), node().arg(&token));
     original.start_ready();
@@ -104,7 +102,6 @@ fn a_hot_copy_starts_only_with_its_whole_log() {
 
 #[test]
 fn a_cold_copy_is_not_mixed_with_the_log_of_a_crashed_server() {
-    let _timed = Timed::start();
     let mut node = node();
     let (db, backup) = (node.server_dir().join("db"), node.dir.path().join("backup"));
     node.start_ready();

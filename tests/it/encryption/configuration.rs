@@ -6,11 +6,10 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use super::*;
-use crate::kit::{Cluster, Timed, eventually};
+use crate::kit::{Cluster, eventually};
 
 #[test]
 fn a_broken_key_configuration_is_an_error() {
-    let _timed = Timed::start();
     let key = AgeKey::generate();
     let private = fs::read_to_string(key.identity()).unwrap();
     for (config, fact) in [
@@ -35,7 +34,6 @@ fn a_broken_key_configuration_is_an_error() {
 
 #[test]
 fn a_reload_turns_encryption_on_and_keeps_the_recipients_if_their_file_breaks() {
-    let _timed = Timed::start();
     let (first, second) = (AgeKey::generate(), AgeKey::generate());
     let mut node = started("");
     let plain = save(&node);
@@ -69,7 +67,6 @@ fn a_reload_turns_encryption_on_and_keeps_the_recipients_if_their_file_breaks() 
 
 #[test]
 fn a_server_that_does_not_encrypt_like_the_others_is_reported() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     fs::write(cluster[0].config_path(), TOKEN_MODE).unwrap();
     fs::write(cluster[1].config_path(), "etcd-archive: true\n").unwrap();

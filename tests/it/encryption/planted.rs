@@ -7,7 +7,6 @@ use quorate_base::error::ErrorCode;
 use serde_json::json;
 
 use super::*;
-use crate::kit::Timed;
 use crate::s3::basic::restore;
 
 /// Returns a plain snapshot in which the secret has the value `planted`.
@@ -45,7 +44,6 @@ fn started_earlier(config: &str) -> Node {
 
 #[test]
 fn planted_snapshots_are_never_chosen_and_push_nothing_out() {
-    let _timed = Timed::start();
     let (store, key, foreign) = (Store::start(), AgeKey::generate(), other_snapshot());
     let mut node = started_earlier(&format!("{}{}", store.config(), key.config("token")));
     let real = [save(&node), save(&node), save(&node)];
@@ -107,7 +105,6 @@ fn planted_snapshots_are_never_chosen_and_push_nothing_out() {
 
 #[test]
 fn without_encryption_an_unsigned_snapshot_causes_a_warning_unless_signatures_are_required() {
-    let _timed = Timed::start();
     let (store, foreign) = (Store::start(), other_snapshot());
     let mut node = started_earlier(&store.config());
     let real = save(&node);
@@ -129,7 +126,6 @@ fn without_encryption_an_unsigned_snapshot_causes_a_warning_unless_signatures_ar
 
 #[test]
 fn a_leaked_token_cannot_sign_snapshots_after_its_rotation() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started_earlier(&format!("{}{TOKEN_MODE}", store.config()));
     let old = save(&node);

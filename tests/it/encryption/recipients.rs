@@ -5,7 +5,6 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use super::*;
-use crate::kit::Timed;
 use crate::kit::external::{ExternalCluster, snapshot_command};
 use crate::s3::basic::{list, restore};
 
@@ -15,7 +14,6 @@ fn statuses(node: &Node) -> Vec<String> {
 
 #[test]
 fn a_server_manages_snapshots_that_it_cannot_read() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), AgeKey::generate());
     let mut node = started(&format!("{}{}", store.config(), key.config("recipients")));
     node.wait_event("bootstrap-stored", &[]);
@@ -69,7 +67,6 @@ fn a_server_manages_snapshots_that_it_cannot_read() {
 
 #[test]
 fn damage_is_found_with_and_without_the_key() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), AgeKey::generate());
     let mut node = started(&format!("{}{}", store.config(), key.config("recipients")));
     let (older, name) = (save(&node), save(&node));
@@ -97,7 +94,6 @@ fn damage_is_found_with_and_without_the_key() {
 
 #[test]
 fn an_external_etcd_is_backed_up_with_flags_alone() {
-    let _timed = Timed::start();
     let (mut cluster, key) = (ExternalCluster::plain(&Etcd::usual(), 1), AgeKey::generate());
     cluster.start();
     cluster.put(SECRET_KEY, SECRET_VALUE);

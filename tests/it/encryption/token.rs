@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 
 use super::*;
 use crate::kit::s3::Fault;
-use crate::kit::{Cluster, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, delete_dir, eventually};
 use crate::s3::basic::{fill, plain, restore};
 use crate::snapshot::encryption_status::has_problem;
 use crate::snapshot::save::STEPS;
@@ -21,7 +21,6 @@ fn server_ca(node: &Node) -> Vec<u8> {
 /// for it.
 #[test]
 fn the_emergency_procedure_needs_only_age_zstd_and_the_newest_token() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&format!("{}{TOKEN_MODE}", store.config()));
     let name = save(&node);
@@ -52,7 +51,6 @@ fn the_emergency_procedure_needs_only_age_zstd_and_the_newest_token() {
 
 #[test]
 fn the_newest_token_opens_every_snapshot_and_an_old_token_only_the_old_ones() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!("{}{TOKEN_MODE}", store.config());
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.config(&config));
@@ -122,7 +120,6 @@ fn the_newest_token_opens_every_snapshot_and_an_old_token_only_the_old_ones() {
 
 #[test]
 fn a_rotation_reports_a_key_file_that_is_not_in_the_bucket_yet() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&format!("{}{TOKEN_MODE}", store.config()));
     node = node.env("QUORATE_TEST_LOOK_MS", "200");
@@ -159,7 +156,6 @@ fn a_rotation_reports_a_key_file_that_is_not_in_the_bucket_yet() {
 /// These are the rows for encrypted snapshots in `launch/token_table.md`.
 #[test]
 fn a_restore_needs_a_key_and_is_refused_before_anything_changes() {
-    let _timed = Timed::start();
     let (store, spare) = (Store::start(), AgeKey::generate());
     let mut node = started(&format!("{}{}", store.config(), spare.config("true")));
     let name = save(&node);
@@ -201,7 +197,6 @@ fn a_restore_needs_a_key_and_is_refused_before_anything_changes() {
 
 #[test]
 fn a_crash_at_any_step_of_a_save_leaves_no_plaintext() {
-    let _timed = Timed::start();
     let mut node = started(TOKEN_MODE);
     // A database of this size is copied directly, unless that is turned off.
     fill(&node, 180, plain);
@@ -224,7 +219,6 @@ fn a_crash_at_any_step_of_a_save_leaves_no_plaintext() {
 
 #[test]
 fn the_emergency_snapshot_is_encrypted_although_the_token_file_is_gone() {
-    let _timed = Timed::start();
     let elsewhere = tempfile::tempdir().unwrap();
     let mut node = started(&format!("{TOKEN_MODE}etcd-snapshot-dir: {}\n", elsewhere.path().display()));
     save(&node);
@@ -241,7 +235,6 @@ fn the_emergency_snapshot_is_encrypted_although_the_token_file_is_gone() {
 
 #[test]
 fn a_server_that_backs_up_an_external_etcd_can_rotate_its_token() {
-    let _timed = Timed::start();
     let (store, mut etcd) = (Store::start(), crate::kit::external::ExternalCluster::plain(&Etcd::usual(), 1));
     let mut node = Node::new(&Etcd::usual()).config(&format!("{}{}{TOKEN_MODE}", etcd.config(), store.config()));
     node = node.env("QUORATE_TOKEN", PASSWORD);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{set_version, with_embedded};
 use crate::kit::client_urls::{APP_USER, AS_ROOT, ClientUrl, enable_auth};
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed, embedded_executable, eventually, skip};
+use crate::kit::{Etcd, Node, embedded_executable, eventually, skip_optional};
 
 const OWN_KEY: &str = "/app/a";
 const SECRET_KEY: &str = "/secret";
@@ -106,7 +106,6 @@ fn assert_warned(node: &Node, etcd: &Etcd) {
 
 #[test]
 fn embedded_versions_keep_a_user_within_their_prefix() {
-    let _timed = Timed::start();
     let Some(executable) = embedded_executable() else { return };
     for minor in ["3.5", "3.6"] {
         let mut node = with_embedded(Node::with_binary(None), &executable);
@@ -120,10 +119,9 @@ fn embedded_versions_keep_a_user_within_their_prefix() {
 
 #[test]
 fn password_url_on_a_flawed_etcd_is_served_with_a_warning() {
-    let _timed = Timed::start();
     let is_flawed = |etcd: &Etcd| ("3.5.28".."3.5.37").contains(&etcd.version().as_str());
     let Some(etcd) = Etcd::packaged().filter(is_flawed) else {
-        return skip(
+        return skip_optional(
             "the packaged etcd is not one of 3.5.28 to 3.5.36, which serve a password URL despite their flaws",
         );
     };
@@ -139,7 +137,6 @@ fn password_url_on_a_flawed_etcd_is_served_with_a_warning() {
 
 #[test]
 fn external_etcd_with_a_flaw_is_reported_once_authentication_is_enabled() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.4") else { return };
     let mut cluster = ExternalCluster::plain(&etcd, 1);
     let mut node = Node::new(&etcd);
@@ -164,7 +161,6 @@ fn external_etcd_with_a_flaw_is_reported_once_authentication_is_enabled() {
 
 #[test]
 fn sql_datastore_is_not_mistaken_for_a_flawed_etcd() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://");
     let (url, lease) = start_with_secret(&mut node);
     assert_eq!(leaks(&node, &url, lease), [""; 0]);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{running_minor, set_version, with_embedded};
 use crate::archive::bucket::{uploading, wait_uploaded};
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, TOKEN, Timed, embedded_executable, eventually};
+use crate::kit::{Etcd, Node, TOKEN, embedded_executable, eventually};
 use crate::restore::save;
 
 fn embedded_node() -> Option<Node> {
@@ -46,7 +46,6 @@ fn drilled_with(node: &Node, snapshot: &str) -> String {
 
 #[test]
 fn new_cluster_gets_the_newest_version_that_accepts_its_settings() {
-    let _timed = Timed::start();
     for (argument, expected) in [("snapshot-count=5000", "3.6"), ("enable-v2=true", "3.5")] {
         let Some(node) = embedded_node() else { return };
         let mut node = node.arg(&format!("--etcd-arg={argument}"));
@@ -63,7 +62,6 @@ fn new_cluster_gets_the_newest_version_that_accepts_its_settings() {
 
 #[test]
 fn existing_data_keeps_its_minor_version() {
-    let _timed = Timed::start();
     for (writer, expected) in [("3.4", "3.5"), ("3.5", "3.5"), ("3.6", "3.6")] {
         let Some(mut node) = embedded_node() else { return };
         let Some(_) = write_with(&mut node, writer) else { continue };
@@ -77,7 +75,6 @@ fn existing_data_keeps_its_minor_version() {
 
 #[test]
 fn restore_keeps_the_version_of_the_cluster_or_else_of_the_snapshot() {
-    let _timed = Timed::start();
     let (Some(mut older), Some(mut newer)) = (embedded_node(), embedded_node()) else { return };
     let (Some(of_older), Some(of_newer)) = (write_with(&mut older, "3.5"), write_with(&mut newer, "3.6")) else {
         return;
@@ -105,7 +102,6 @@ fn restore_keeps_the_version_of_the_cluster_or_else_of_the_snapshot() {
 
 #[test]
 fn snapshot_from_before_an_upgrade_leads_back_and_an_undo_returns() {
-    let _timed = Timed::start();
     let Some(mut node) = embedded_node() else { return };
     let Some(snapshot) = write_with(&mut node, "3.5") else { return };
     set_version(&node, "3.6");
@@ -122,7 +118,6 @@ fn snapshot_from_before_an_upgrade_leads_back_and_an_undo_returns() {
 /// Regression test. `@latest` started from the snapshot before the upgrade, and so returned to the old version.
 #[test]
 fn newest_backup_has_the_new_version_after_an_upgrade() {
-    let _timed = Timed::start();
     let store = Store::start();
     let with_bucket = || Some(uploading(embedded_node()?, &store).arg(&format!("--token={TOKEN}")));
     let Some(mut node) = with_bucket() else { return };
@@ -144,7 +139,6 @@ fn newest_backup_has_the_new_version_after_an_upgrade() {
 /// prepared for a downgrade.
 #[test]
 fn older_version_is_refused_right_after_the_first_start() {
-    let _timed = Timed::start();
     let Some(mut node) = embedded_node() else { return };
     node.start_ready();
     eventually("the cluster version", || {
@@ -157,7 +151,6 @@ fn older_version_is_refused_right_after_the_first_start() {
 
 #[test]
 fn etcd_version_is_never_ignored() {
-    let _timed = Timed::start();
     let Some(mut node) = embedded_node() else { return };
     set_version(&node, "3.7");
     node.run_server().fails(ErrorCode::EtcdUnsupported, &["3.7", "etcd-binary"]);

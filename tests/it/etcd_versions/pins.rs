@@ -6,7 +6,7 @@ use std::process::Command;
 use quorate_base::version::EtcdVersion;
 use quorate_plan::etcd_advisories::fixing_release;
 
-use crate::kit::{Ran, Timed, embedded_executable};
+use crate::kit::{Ran, embedded_executable};
 
 const LOCK: &str = include_str!("../../../packaging/etcd.lock");
 const SERVER_MODULE: &str = "go.etcd.io/etcd/server/v3 v";
@@ -18,7 +18,6 @@ fn pinned_versions() -> Vec<EtcdVersion> {
 
 #[test]
 fn executable_embeds_the_pinned_versions_and_none_has_a_known_bypass() {
-    let _timed = Timed::start();
     let pinned = pinned_versions();
     assert_eq!(pinned.iter().map(|version| fixing_release(*version)).collect::<Vec<_>>(), [None, None]);
     let Some(executable) = embedded_executable() else { return };
@@ -30,7 +29,6 @@ fn executable_embeds_the_pinned_versions_and_none_has_a_known_bypass() {
 
 #[test]
 fn build_fails_instead_of_using_another_etcd() {
-    let _timed = Timed::start();
     let Some(_) = embedded_executable() else { return };
     let dir = tempfile::tempdir().unwrap();
     let (lock, output) = (dir.path().join("etcd.lock"), dir.path().join("etcd"));

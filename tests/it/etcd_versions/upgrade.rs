@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 
 use super::{running_minor, set_version, with_embedded};
 use crate::cluster::join::wait_for_voters;
-use crate::kit::{self, Cluster, Etcd, Node, Timed, Writer, embedded_executable, eventually_or};
+use crate::kit::{self, Cluster, Etcd, Node, Writer, embedded_executable, eventually_or};
 
 #[track_caller]
 fn assert_all_run(cluster: &Cluster, minor: &str) {
@@ -40,7 +40,6 @@ fn upgrade_etcd(cluster: &Cluster) {
 
 #[test]
 fn cluster_is_upgraded_and_downgraded_with_one_setting() {
-    let _timed = Timed::start();
     let Some(executable) = embedded_executable() else { return };
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| with_embedded(node, &executable));
     set_version(&cluster[0], "3.5");
@@ -95,7 +94,6 @@ fn install(executable: &Path, installed: &Path) {
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn released_cluster_keeps_its_etcd_until_it_is_upgraded() {
-    let _timed = Timed::start();
     let Some(current) = embedded_executable() else { return };
     let released = kit::target().join("released/892be88e/quorate");
     let Some(packaged) = Etcd::packaged().filter(|etcd| etcd.version().starts_with("3.5.") && released.exists()) else {

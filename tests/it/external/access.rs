@@ -6,9 +6,9 @@ use std::process::Command;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Ran, Timed, eventually, new_authority};
+use crate::kit::{Etcd, Node, Ran, eventually, new_authority};
 
-crate::matrix!(passwords_work_after_the_token_expires);
+crate::matrix!(passwords_work_after_the_token_expires: v3_6);
 
 mod cases {
     use super::*;
@@ -52,7 +52,6 @@ mod cases {
 
 #[test]
 fn tls_mistakes_are_named_and_a_renewed_certificate_is_used() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
     cluster.start();
     let other_ca = cluster.file("other.crt");
@@ -80,7 +79,6 @@ fn tls_mistakes_are_named_and_a_renewed_certificate_is_used() {
 /// rustls alone rejects each of these certificates.
 #[test]
 fn certificates_from_old_guides_work() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
     let dir = cluster.dir.path().to_path_buf();
     let openssl = |line: &str| {

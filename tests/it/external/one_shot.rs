@@ -10,9 +10,9 @@ use quorate_base::error::ErrorCode;
 use super::{json, s3_flags, saved_name, with};
 use crate::kit::external::{ExternalCluster, snapshot_command};
 use crate::kit::s3::{ACCESS_KEY, BUCKET, Fault, SECRET_KEY, Store};
-use crate::kit::{Etcd, MemberProcess, Node, Ports, Ran, Timed, assert_no_drafts, eventually, skip_without, target};
+use crate::kit::{Etcd, MemberProcess, Node, Ports, Ran, assert_no_drafts, eventually, skip_without_conda, target};
 
-crate::matrix!(backups_are_uploaded_and_pruned_but_survive_a_wipe);
+crate::matrix!(backups_are_uploaded_and_pruned_but_survive_a_wipe: v3_7);
 
 mod cases {
     use super::*;
@@ -58,7 +58,6 @@ mod cases {
 
 #[test]
 fn a_backup_needs_no_root_and_fails_unless_the_upload_succeeds() {
-    let _timed = Timed::start();
     let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
     cluster.start();
     cluster.put("key", "value");
@@ -93,7 +92,6 @@ fn a_backup_needs_no_root_and_fails_unless_the_upload_succeeds() {
 
 #[test]
 fn etcdctl_variables_do_not_redirect_the_save_of_a_server() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let closed = Ports::claim();
@@ -111,7 +109,6 @@ fn etcdctl_variables_do_not_redirect_the_save_of_a_server() {
 
 #[test]
 fn a_working_member_is_chosen_and_a_lost_quorum_is_reported() {
-    let _timed = Timed::start();
     let (mut cluster, mut other) =
         (ExternalCluster::plain(&Etcd::usual(), 3), ExternalCluster::plain(&Etcd::usual(), 1));
     other.spawn_all();
@@ -136,10 +133,9 @@ fn a_working_member_is_chosen_and_a_lost_quorum_is_reported() {
 
 #[test]
 fn a_backup_in_several_parts_is_uploaded_to_seaweedfs() {
-    let _timed = Timed::start();
     let weed = target().join("tools/seaweedfs/bin/weed");
     if !weed.exists() {
-        return skip_without("conda", "SeaweedFS is not in target/tools (make conda installs it with micromamba)");
+        return skip_without_conda("SeaweedFS is not in target/tools (make conda installs it with micromamba)");
     }
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
     let (http, grpc) = (Ports::claim(), Ports::claim());
@@ -193,7 +189,6 @@ fn a_backup_in_several_parts_is_uploaded_to_seaweedfs() {
 /// Retention used to rely on the first snapshot after a wipe, which may never be uploaded or may be deleted.
 #[test]
 fn snapshots_from_before_a_wipe_survive_without_the_evidence() {
-    let _timed = Timed::start();
     let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
     cluster.start();
     let (s3, closed) = (s3_flags(&store.endpoint()), s3_flags("http://127.0.0.1:1"));
@@ -224,7 +219,6 @@ fn snapshots_from_before_a_wipe_survive_without_the_evidence() {
 /// The manual advised `delete --force`, which never overrides a hold.
 #[test]
 fn documented_cleanup_removes_the_snapshots_from_before_a_wipe() {
-    let _timed = Timed::start();
     let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
     cluster.start();
     let s3 = s3_flags(&store.endpoint());

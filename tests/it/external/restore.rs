@@ -9,9 +9,9 @@ use quorate_base::error::ErrorCode;
 use super::{json, saved_name};
 use crate::kit::external::ExternalCluster;
 use crate::kit::kubernetes::ControlPlane;
-use crate::kit::{Etcd, Ran, Timed, eventually};
+use crate::kit::{Etcd, Ran, eventually};
 
-crate::matrix!(printed_steps_restore_a_cluster_and_go_back);
+crate::matrix!(printed_steps_restore_a_cluster_and_go_back: v3_5);
 
 /// Returns the commands in the steps: one for each member, and then the command that goes back.
 fn commands(steps: &str) -> Vec<&str> {
@@ -73,7 +73,6 @@ mod cases {
 #[test]
 fn kubernetes_accepts_the_manifests_and_gets_a_deleted_namespace_back() {
     const OBJECTS: &str = "-n shop get configmaps -o custom-columns=:metadata.name,:metadata.uid";
-    let _timed = Timed::start();
     let Some(plane) = ControlPlane::prepare() else { return };
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
     cluster.start();
@@ -103,7 +102,6 @@ fn kubernetes_accepts_the_manifests_and_gets_a_deleted_namespace_back() {
 /// `--data-dir-out` did not mention the older etcd version, and `--members-out` did not mention the cleared alarms.
 #[test]
 fn both_forms_of_restore_print_the_same_warnings() {
-    let _timed = Timed::start();
     let Some(etcd) = Etcd::find("3.6") else { return };
     let mut cluster = ExternalCluster::plain(&etcd, 1);
     cluster.flags.push("--quota-backend-bytes=200000".into());

@@ -11,9 +11,9 @@ use serde_json::Value;
 use super::{json, saved_name};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed, eventually, eventually_or};
+use crate::kit::{Etcd, Node, eventually, eventually_or};
 
-crate::matrix!(no_task_route_or_command_changes_the_cluster);
+crate::matrix!(no_task_route_or_command_changes_the_cluster: v3_5);
 
 /// Sends a request to the control socket, and returns the whole response.
 fn request(node: &Node, method: &str, path: &str) -> String {
@@ -111,7 +111,6 @@ mod cases {
 
 #[test]
 fn an_outage_and_a_wipe_are_reported_and_prune_nothing() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let mut node = Node::with_binary(None).config(&cluster.config());
     node.start();
@@ -149,7 +148,6 @@ fn an_outage_and_a_wipe_are_reported_and_prune_nothing() {
 
 #[test]
 fn several_servers_fill_every_slot_although_one_is_killed() {
-    let _timed = Timed::start();
     let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
     let config = format!(
         "{}{}etcd-snapshot-schedule-cron: '0 * * * *'\netcd-snapshot-retention: 0\n",

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::install::machine::Machine;
-use crate::kit::{Network, Ran, Timed, skip_without};
+use crate::kit::{Network, Ran, skip};
 
 /// Passes for ssh: enters the Debian whose name is the last argument but one.
 const SSH: &str = r#"#!/bin/sh
@@ -40,10 +40,9 @@ impl Playbook {
 
 #[test]
 fn the_role_makes_a_cluster_and_its_second_run_changes_nothing() {
-    let _timed = Timed::start();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/pypi/bin/ansible-playbook");
     if !program.exists() {
-        return skip_without("pypi", "there is no Ansible (make pypi)");
+        return skip("there is no Ansible (make pypi)");
     }
     let Some(network) = Network::new(3) else { return };
     let Some(machines) = Machine::boot_all(&network, 3) else { return };

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::Signal;
 
-use crate::kit::{Network, Ports, Ran, Timed, embedded_executable, eventually, network, skip, try_http_get};
+use crate::kit::{Network, Ports, Ran, embedded_executable, eventually, network, skip, try_http_get};
 
 /// The arguments of buildah that run a program in a container, which needs no control groups so.
 fn inside<'a>(container: &'a str, program: &[&'a str]) -> Vec<&'a str> {
@@ -16,7 +16,6 @@ fn inside<'a>(container: &'a str, program: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn the_image_serves_and_has_no_shell() {
-    let _timed = Timed::start();
     let Some(program) = embedded_executable() else { return };
     if !nix::unistd::geteuid().is_root() || Command::new("buildah").arg("--version").output().is_err() {
         return skip("an image needs root and buildah");
@@ -97,7 +96,6 @@ impl Drop for Servers {
 /// namespace of its own. `tests/containers/compose.rs` has the slower tests, which use podman.
 #[test]
 fn the_compose_file_is_a_cluster_of_three() {
-    let _timed = Timed::start();
     let (Some(program), Some(network)) = (embedded_executable(), Network::new(3)) else { return };
     let text = fs::read_to_string("packaging/container/compose.yaml").unwrap();
     let mut file: serde_yaml::Value = serde_yaml::from_str(&text).unwrap();

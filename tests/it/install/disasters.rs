@@ -6,7 +6,7 @@ use std::thread;
 use crate::cluster::disasters::{commands, commands_of};
 use crate::cluster::operations;
 use crate::install::machine::Machine;
-use crate::kit::{Network, Timed, eventually, go_on};
+use crate::kit::{Network, eventually};
 
 /// Types the commands of a section. Those that start several servers are typed on all of them at once.
 #[track_caller]
@@ -25,7 +25,7 @@ fn run(machines: &[Machine], commands: &[(usize, &'static str)]) {
             let typed: Vec<_> =
                 group.iter().map(|(node, line)| scope.spawn(move || type_command(&machines[*node], line))).collect();
             for typed in typed {
-                typed.join().unwrap_or_else(|panic| go_on(panic));
+                typed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             }
         });
     }
@@ -57,7 +57,6 @@ fn has_voters(machines: &[Machine]) {
 
 #[test]
 fn each_disaster_is_over_after_what_its_page_says() {
-    let _timed = Timed::start();
     let Some(network) = Network::new(3) else { return };
     let Some(machines) = Machine::boot_all(&network, 3) else { return };
     for (number, machine) in machines.iter().enumerate() {

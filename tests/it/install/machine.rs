@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::kit::network::path_of;
-use crate::kit::{Network, Ran, eventually, eventually_or, skip, skip_without};
+use crate::kit::{Network, Ran, eventually, eventually_or, skip};
 
 fn target(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(path)
@@ -22,7 +22,7 @@ impl Tree {
     pub fn new() -> Option<Self> {
         let lower = target("test-root");
         if !lower.join(".complete").exists() || !target("dist/test/SHA256SUMS").exists() {
-            skip_without("test-root", "there is no Debian to install on (make test-root dist-test)");
+            skip("there is no Debian to install on (make test-root dist-test)");
             return None;
         }
         let tree = Self { dir: tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap() };

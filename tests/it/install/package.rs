@@ -1,11 +1,10 @@
 //! The Debian package.
 
 use crate::install::machine::Machine;
-use crate::kit::{Timed, eventually};
+use crate::kit::eventually;
 
 #[test]
 fn a_package_is_installed_upgraded_removed_and_purged_and_the_data_stays() {
-    let _timed = Timed::start();
     let Some(machine) = Machine::boot() else { return };
     let installed = machine.must("dpkg -i /dist/*.deb 2>&1");
     assert!(

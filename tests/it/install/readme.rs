@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use crate::install::machine::Machine;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Ran, Timed};
+use crate::kit::{Etcd, Node, Ran};
 use crate::pages::{broken_links, commands_of_section as commands};
 
 /// What is typed on an installed server, in this order.
@@ -22,7 +22,6 @@ const TYPED: [(&str, &str); 8] = [
 
 #[test]
 fn what_the_pages_say_about_installing_works_word_by_word() {
-    let _timed = Timed::start();
     let Some(machine) = Machine::boot() else { return };
     machine.must("mkdir -p /clone/target && ln -s /dist /clone/target/dist");
     let follow = |place: &str, page: &str, heading: &str, only: &str| {
@@ -51,7 +50,6 @@ fn what_the_pages_say_about_installing_works_word_by_word() {
 
 #[test]
 fn what_it_says_about_trying_works() {
-    let _timed = Timed::start();
     let (made, typed): (Vec<_>, Vec<_>) =
         commands("README.md", "Quick start").into_iter().partition(|line| line.starts_with("make "));
     // The continuous integration makes the same.
@@ -73,7 +71,6 @@ fn what_it_says_about_trying_works() {
 
 #[test]
 fn what_is_said_about_another_machine_works() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).listening();
     node.start_ready();
     let elsewhere = tempfile::tempdir().unwrap();
@@ -91,7 +88,6 @@ fn what_is_said_about_another_machine_works() {
 
 #[test]
 fn what_is_said_about_object_storage_works() {
-    let _timed = Timed::start();
     let store = Store::start();
     // The short timeout is for tests of faults: on a busy machine the store needs longer to join parts.
     let mut node = Node::new(&Etcd::usual()).config(&store.config().replace("etcd-s3-timeout: 2s\n", ""));

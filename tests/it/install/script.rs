@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use crate::install::machine::Tree;
-use crate::kit::{Mount, Timed};
+use crate::kit::Mount;
 
 const UNPACK: &str = "cd /root && tar -xzf /dist/quorate-*.tar.gz && cd quorate-*";
 
@@ -14,7 +14,6 @@ const UNTOUCHED: &str =
 
 #[test]
 fn without_systemd_it_installs_and_says_how_to_start() {
-    let _timed = Timed::start();
     let Some(tree) = Tree::new() else { return };
     let first = tree.run(&format!("{UNPACK} && QUORATE_TOKEN=it\\'s-\\$3same QUORATE_DATA_DIR=/srv/q QUORATE_LOG=info QUORATE_ETCD_ARG='max-txn-ops=200 snapshot-count=7000' ./install.sh"));
     first.succeeds();
@@ -63,7 +62,6 @@ fn without_systemd_it_installs_and_says_how_to_start() {
 
 #[test]
 fn what_goes_wrong_is_said_and_nothing_is_installed() {
-    let _timed = Timed::start();
     let Some(tree) = Tree::new() else { return };
     tree.run(UNPACK).succeeds();
     let install = |before: &str| tree.run(&format!("cd /root/quorate-* && {before} ./install.sh"));
@@ -109,7 +107,6 @@ fn what_goes_wrong_is_said_and_nothing_is_installed() {
 
 #[test]
 fn a_read_only_bin_dir_is_named_or_avoided() {
-    let _timed = Timed::start();
     let Some(tree) = Tree::new() else { return };
     tree.run(UNPACK).succeeds();
     let Some(mount) = Mount::tmpfs(&tree.root().join("usr/local/bin"), "ro") else { return };
@@ -126,7 +123,6 @@ fn a_read_only_bin_dir_is_named_or_avoided() {
 
 #[test]
 fn uninstalling_removes_only_the_requested_data() {
-    let _timed = Timed::start();
     let Some(tree) = Tree::new() else { return };
     tree.run(&format!("{UNPACK} && ./install.sh")).succeeds();
     let (data, payload) = ("/var/lib/quorate", "0".repeat(64));
@@ -171,7 +167,6 @@ fn uninstalling_removes_only_the_requested_data() {
 
 #[test]
 fn the_scripts_and_the_unit_are_clean() {
-    let _timed = Timed::start();
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     for script in ["install.sh", "uninstall.sh", "dist.sh"] {
         let path = root.join("packaging").join(script);

@@ -4,13 +4,12 @@ use quorate_base::error::ErrorCode;
 
 use crate::install::machine::Machine;
 use crate::kit::events::lines_of;
-use crate::kit::{Timed, eventually};
+use crate::kit::eventually;
 
 const STATUS: &str = "quorate status -o json";
 
 #[test]
 fn an_installation_by_script_is_started_reloaded_killed_stopped_rebooted_and_removed() {
-    let _timed = Timed::start();
     let Some(mut machine) = Machine::boot() else { return };
     let installed = machine.run("cd /root && tar -xzf /dist/quorate-*.tar.gz && cd quorate-* && ./install.sh");
     assert_eq!(
@@ -74,7 +73,6 @@ fn an_installation_by_script_is_started_reloaded_killed_stopped_rebooted_and_rem
 /// The page "Backup and Restore" of RKE2's documentation, with this program's name.
 #[test]
 fn the_procedure_for_restoring_is_followed_word_by_word() {
-    let _timed = Timed::start();
     let Some(machine) = Machine::boot() else { return };
     machine.must("cd /root && tar -xzf /dist/quorate-*.tar.gz && cd quorate-* && ./install.sh");
     machine.must("quorate etcdctl put a 1 && quorate etcd-snapshot save --name pre-upgrade-snapshot");
@@ -180,7 +178,6 @@ fn programs(machine: &Machine) {
 
 #[test]
 fn the_unit_is_understood_and_closed() {
-    let _timed = Timed::start();
     let Some(machine) = Machine::boot() else { return };
     machine.must(
         "cd /root && tar -xzf /dist/quorate-*.tar.gz && cd quorate-* && INSTALL_QUORATE_SKIP_START=true ./install.sh",

@@ -9,7 +9,6 @@ use std::time::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::weight::Weight;
 use super::{Access, DEADLINE, Etcd, Node, Ports, eventually, eventually_or, try_http_get};
 
 /// Returns the command for an etcd that joins `cluster` (etcd's `initial-cluster`). It uses the certificates in `tls`
@@ -93,13 +92,12 @@ pub struct BareEtcd {
     pub access: Access,
     _ports: Ports,
     _dir: tempfile::TempDir,
-    _weight: Weight,
 }
 
 impl BareEtcd {
     /// Adds a member to the cluster of `node`, starts it, and waits until it serves clients.
     pub fn join(node: &Node, etcd: &Etcd, name: &str) -> Self {
-        let (weight, ports, dir) = (Weight::take(1), Ports::claim(), tempfile::tempdir().unwrap());
+        let (ports, dir) = (Ports::claim(), tempfile::tempdir().unwrap());
         let (client, peer) = (ports.client(), format!("https://127.0.0.1:{}", ports.peer()));
         let tls = node.server_dir().join("tls/etcd");
         // List the members first, because once the new member is added, the cluster may not respond until it has
@@ -128,7 +126,7 @@ impl BareEtcd {
         command.args(["--heartbeat-interval=100", "--election-timeout=1000"]);
         let access = node.access().at_port(client);
         let (process, _) = start_joining(command, || access.hash_kv());
-        Self { process, access, _ports: ports, _dir: dir, _weight: weight }
+        Self { process, access, _ports: ports, _dir: dir }
     }
 
     /// Sends SIGKILL.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::{eventually, eventually_or, skip_without};
+use super::{eventually, eventually_or, skip};
 
 /// The `WebDriver` code for the Tab key.
 const TAB: &str = "\u{e004}";
@@ -65,7 +65,7 @@ impl Browser {
     /// Starts the browser. Skips the test and returns `None` if chromedriver is not installed.
     pub fn start() -> Option<Self> {
         let Some(Driver { process: driver, address }) = Driver::start() else {
-            skip_without("browser", "there is no chromedriver (packaging/setup.sh test installs it)");
+            skip("there is no chromedriver (packaging/setup.sh test installs it)");
             return None;
         };
         let profile = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
@@ -216,7 +216,7 @@ impl Browser {
             .map(|version| version.path().join("site-packages/axe_core_python/axe.min.js"))
             .find(|path| path.exists());
         let Some(axe) = found else {
-            skip_without("pypi", "axe-core is not in target/tools (make pypi installs it)");
+            skip("axe-core is not in target/tools (make pypi installs it)");
             return Vec::new();
         };
         let axe = std::fs::read_to_string(axe).unwrap();

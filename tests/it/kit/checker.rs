@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 
 use tempfile::TempDir;
 
-use super::{Ran, skip_without, target};
+use super::{Ran, skip, target};
 
 /// The kinds of traffic that etcd's robustness tests define.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +31,7 @@ impl Checker {
     pub fn new(traffic: Traffic) -> Option<Self> {
         let program = target().join("tools/checker/checker");
         if !program.exists() {
-            skip_without("checker", "the robustness checker is not in target/tools (make checker builds it with Go)");
+            skip("the robustness checker is not in target/tools (make checker builds it with Go)");
             return None;
         }
         Some(Self { program, traffic, process: None, dir: tempfile::tempdir().unwrap() })

@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use super::weight::Weight;
 use super::{Etcd, Host, Network, Node, Ports};
 
 /// The token's password in every test cluster.
@@ -21,7 +20,6 @@ pub struct Cluster {
     // The nodes must be dropped before the network, because their processes use it until they exit.
     nodes: Vec<Node>,
     network: Option<Network>,
-    _weight: Weight,
 }
 
 impl Cluster {
@@ -79,7 +77,6 @@ impl Cluster {
     }
 
     fn on(etcd: &Etcd, count: usize, host: impl Fn(usize) -> Host, network: Option<Network>) -> Self {
-        let weight = Weight::take(count);
         let ports = Arc::new(Ports::claim());
         let node = |number: usize| {
             let name = format!("node{}", number + 1);
@@ -87,7 +84,7 @@ impl Cluster {
             node.is_quiet = true;
             node
         };
-        Self { nodes: (0..count).map(node).collect(), network, _weight: weight }
+        Self { nodes: (0..count).map(node).collect(), network }
     }
 
     /// Applies `change` to each server's configuration.
@@ -123,7 +120,7 @@ impl Cluster {
             let threads: Vec<_> = self.nodes.iter().map(|node| scope.spawn(move || act(node))).collect();
             // Join all threads before propagating a panic.
             let results: Vec<_> = threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
-            results.into_iter().map(|result| result.unwrap_or_else(|panic| super::go_on(panic))).collect()
+            results.into_iter().map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
         })
     }
 
@@ -133,7 +130,7 @@ impl Cluster {
             let act = &act;
             let threads: Vec<_> = self.nodes.iter_mut().map(|node| scope.spawn(move || act(node))).collect();
             let results: Vec<_> = threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
-            results.into_iter().map(|result| result.unwrap_or_else(|panic| super::go_on(panic))).collect()
+            results.into_iter().map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
         })
     }
 

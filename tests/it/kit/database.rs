@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use super::{Mount, eventually, new_authority, skip_without, target};
+use super::{Mount, eventually, new_authority, skip, skip_without_conda, target};
 
 /// The user ID that the databases run as, because they refuse to run as root.
 pub const USER: u32 = 65534;
@@ -103,7 +103,7 @@ fn programs(kind: Kind) -> Option<PathBuf> {
         }
     };
     if found.is_none() {
-        skip_without("database", "there is no PostgreSQL or MariaDB (packaging/setup.sh test installs them)");
+        skip("there is no PostgreSQL or MariaDB (packaging/setup.sh test installs them)");
     }
     found
 }
@@ -111,13 +111,13 @@ fn programs(kind: Kind) -> Option<PathBuf> {
 fn conda_programs(name: &str, server: &str) -> Option<PathBuf> {
     let dir = target().join("tools").join(name);
     if !dir.join(".complete").exists() {
-        skip_without("conda", &format!("{name} is not in target/tools (make conda installs it with micromamba)"));
+        skip_without_conda(&format!("{name} is not in target/tools (make conda installs it with micromamba)"));
         return None;
     }
     let programs = dir.join("bin").canonicalize().unwrap();
     let version = Command::new(programs.join(server)).arg("--version").uid(USER).gid(USER).current_dir("/").output();
     if !version.is_ok_and(|output| output.status.success()) {
-        skip_without("conda", &format!("user {USER} cannot run the programs in {}", programs.display()));
+        skip_without_conda(&format!("user {USER} cannot run the programs in {}", programs.display()));
         return None;
     }
     Some(programs)
@@ -644,7 +644,7 @@ impl PgBouncer {
     pub fn start(database: &Database) -> Option<Self> {
         let programs = target().join("tools/pgbouncer");
         if !programs.exists() {
-            skip_without("pgbouncer", "there is no pgbouncer here");
+            skip("there is no pgbouncer here");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

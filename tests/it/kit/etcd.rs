@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::{Timed, left_to_soak, skip_without, target};
+use super::{skip, target};
 
 /// An installed etcd of one minor version.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ impl Etcd {
         if dir.join("etcd").exists() && dir.join("etcdctl").exists() {
             return Some(Self { minor, dir });
         }
-        skip_without("etcd", &format!("etcd {minor} is not in target/etcd (make matrix fetches it)"));
+        skip(&format!("etcd {minor} is not in target/etcd (make matrix fetches it)"));
         None
     }
 
@@ -47,39 +47,37 @@ impl Etcd {
     }
 }
 
-/// Generates a test for each supported minor version from a function in the `cases` module. The full run uses one of
-/// them, and `make soak` runs all.
+/// Generates a test for each supported minor version from a function in the `cases` module, as in
+/// `matrix!(name: v3_6)`. The full run uses the given version. The other tests are ignored, and `make soak` runs them.
 #[macro_export]
 macro_rules! matrix {
-    ($($name:ident),+ $(,)?) => {$(
-        mod $name {
-            #[test]
-            fn v3_4() { $crate::kit::with_etcd("3.4", stringify!($name), super::cases::$name); }
-            #[test]
-            fn v3_5() { $crate::kit::with_etcd("3.5", stringify!($name), super::cases::$name); }
-            #[test]
-            fn v3_6() { $crate::kit::with_etcd("3.6", stringify!($name), super::cases::$name); }
-            #[test]
-            fn v3_7() { $crate::kit::with_etcd("3.7", stringify!($name), super::cases::$name); }
-        }
+    ($($name:ident: $version:ident),+ $(,)?) => {$(
+        mod $name { $crate::matrix!(@versions $version, super::cases::$name); }
     )+};
+    (@versions $chosen:ident, $case:path) => {
+        $crate::matrix!(@ignore_unless $chosen v3_4, fn v3_4() { $crate::kit::Etcd::find("3.4").inspect($case); });
+        $crate::matrix!(@ignore_unless $chosen v3_5, fn v3_5() { $crate::kit::Etcd::find("3.5").inspect($case); });
+        $crate::matrix!(@ignore_unless $chosen v3_6, fn v3_6() { $crate::kit::Etcd::find("3.6").inspect($case); });
+        $crate::matrix!(@ignore_unless $chosen v3_7, fn v3_7() { $crate::kit::Etcd::find("3.7").inspect($case); });
+    };
+    (@ignore_unless all $version:ident, $test:item) => { #[test] $test };
+    (@ignore_unless v3_4 v3_4, $test:item) => { #[test] $test };
+    (@ignore_unless v3_5 v3_5, $test:item) => { #[test] $test };
+    (@ignore_unless v3_6 v3_6, $test:item) => { #[test] $test };
+    (@ignore_unless v3_7 v3_7, $test:item) => { #[test] $test };
+    (@ignore_unless $chosen:ident $version:ident, $test:item) => {
+        // A mistyped version must not compile, because all four tests would be ignored.
+        const _: fn() = $chosen;
+        #[test]
+        #[ignore = "another version of etcd: make soak-versions"]
+        $test
+    };
 }
 
-/// Returns whether the full run has the test `name` with this version. The name picks one version for each test, and
-/// the two embedded versions get most of the tests.
-fn is_chosen(minor: &str, name: &str) -> bool {
-    const SHARES: [&str; 6] = ["3.4", "3.5", "3.6", "3.7", "3.5", "3.6"];
-    minor == SHARES[name.bytes().map(usize::from).sum::<usize>() % SHARES.len()]
-}
-
-/// Runs one test case with one etcd version, unless that combination is left to `make soak`.
-pub fn with_etcd(minor: &'static str, name: &str, case: fn(&Etcd)) {
-    let is_all = std::env::var_os("QUORATE_TEST_ALL_MINORS").is_some();
-    if !is_all && !is_chosen(minor, name) {
-        return left_to_soak();
-    }
-    let _timed = Timed::start();
-    if let Some(etcd) = Etcd::find(minor) {
-        case(&etcd);
-    }
+/// Generates a test for each supported minor version from a function in this module. The full run has all of them.
+#[macro_export]
+macro_rules! on_every_etcd {
+    ($name:ident) => {
+        mod $name { $crate::matrix!(@versions all, super::$name); }
+    };
 }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use super::{Access, Ports, Ran, eventually_or, skip_without, target};
+use super::{Access, Ports, Ran, eventually_or, skip_without_conda, target};
 
 /// A Kubernetes process that is killed when this value is dropped.
 pub struct Component(Child);
@@ -28,7 +28,7 @@ impl ControlPlane {
     pub fn prepare() -> Option<Self> {
         let installed = target().join("tools/kubernetes");
         if !installed.join(".complete").exists() {
-            skip_without("conda", "kubernetes is not in target/tools (make conda installs it with micromamba)");
+            skip_without_conda("kubernetes is not in target/tools (make conda installs it with micromamba)");
             return None;
         }
         let plane = Self { programs: installed.join("bin"), dir: tempfile::tempdir().unwrap(), ports: Ports::claim() };

@@ -30,7 +30,7 @@ mod process;
 pub mod prometheus;
 pub mod relay;
 pub mod s3;
-mod weight;
+mod skip;
 mod writer;
 
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 pub use access::Access;
 pub use bare::{BareEtcd, MemberProcess, member_command, start_joining};
 pub use cluster::{Cluster, TOKEN};
-pub use etcd::{Etcd, with_etcd};
+pub use etcd::Etcd;
 pub use hold::FaultHold;
 pub use network::Network;
 pub use node::{Host, Node};
@@ -54,6 +54,7 @@ pub use process::{
     files_outside_archive, files_under, is_draft, is_running, is_stopped,
 };
 use quorate_base::error::ErrorCode;
+pub use skip::{skip, skip_optional, skip_without_conda};
 pub use writer::{Ledger, Writer};
 
 /// How long a test waits for a condition. It is generous enough that only a hang reaches it, even on a busy machine.
@@ -85,104 +86,10 @@ pub fn eventually_or<T>(what: impl Fn() -> String, mut look: impl FnMut() -> Opt
     }
 }
 
-/// Reports on the terminal and to `make test` that something was not tested.
-pub fn skip(why: &str) {
-    println!("SKIPPED: {why}");
-    note("skipped", why);
-}
-
-/// Records that the full run skips this etcd version for this test, and leaves it to `make soak`.
-pub fn left_to_soak() {
-    println!("left to make soak");
-    note("left", "tests of one more version of etcd: make soak");
-}
-
 /// Returns the number in the environment variable `name`, or `usual` if it is not set. Tests use this for longer or
 /// repeated runs.
 pub fn number(name: &str, usual: u64) -> u64 {
     std::env::var(name).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
-}
-
-/// Skips a test because a dependency that `make` fetches or builds is missing, such as `etcd`, `embedded`, `pypi`,
-/// `prometheus` or `test-root`.
-///
-/// # Panics
-/// Panics if `QUORATE_TEST_REQUIRE` lists `piece` or is `all`.
-pub fn skip_without(piece: &str, why: &str) {
-    let required = std::env::var("QUORATE_TEST_REQUIRE").unwrap_or_default();
-    assert!(!is_required(&required, piece), "QUORATE_TEST_REQUIRE={required}, and {why}");
-    skip(why);
-}
-
-fn is_required(required: &str, piece: &str) -> bool {
-    required.split(',').any(|one| one == piece || one == "all")
-}
-
-#[test]
-fn what_is_required_is_not_skipped() {
-    assert!(is_required("all", "pypi") && is_required("etcd,pypi", "pypi"));
-    assert!(!is_required("etcd", "pypi") && !is_required("", "etcd"));
-}
-
-fn note(kind: &str, text: &str) {
-    let Some(path) = std::env::var_os("QUORATE_TEST_NOTES") else { return };
-    if let Ok(mut notes) = File::options().append(true).create(true).open(path) {
-        let _ = writeln!(notes, "{kind}\t{text}");
-    }
-}
-
-thread_local! {
-    /// The message of this thread's last panic, which may have been expected and caught.
-    static PANIC: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) };
-}
-
-/// Installs a panic hook that keeps the message for [`Timed`]. In a long run, the original message is far above the
-/// summary.
-fn remember_panics() {
-    static ONCE: std::sync::Once = std::sync::Once::new();
-    ONCE.call_once(|| {
-        let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            PANIC.set(on_one_line(&panic.to_string()));
-            usual(panic);
-        }));
-    });
-}
-
-fn on_one_line(why: &str) -> String {
-    /// The maximum length in characters, because some messages contain whole logs.
-    const LONGEST: usize = 900;
-    why.replace(['\n', '\t'], " ").chars().take(LONGEST).collect()
-}
-
-/// Resumes another thread's panic in the thread that joined it, and keeps its message for [`Timed`].
-pub fn go_on(panic: Box<dyn std::any::Any + Send>) -> ! {
-    let why = panic.downcast_ref::<String>().cloned();
-    let why = why.or_else(|| panic.downcast_ref::<&str>().map(|why| (*why).to_owned()));
-    PANIC.set(on_one_line(&why.unwrap_or_default()));
-    std::panic::resume_unwind(panic)
-}
-
-/// A guard that records a test's duration, for the list of the slowest tests, and the reason if the test fails.
-pub struct Timed {
-    begun: Instant,
-}
-
-impl Timed {
-    pub fn start() -> Self {
-        remember_panics();
-        Self { begun: Instant::now() }
-    }
-}
-
-impl Drop for Timed {
-    fn drop(&mut self) {
-        let name = std::thread::current().name().unwrap_or("?").to_owned();
-        note("time", &format!("{}\t{name}", self.begun.elapsed().as_millis()));
-        if std::thread::panicking() {
-            note("failed", &format!("{name}: {}", PANIC.take()));
-        }
-    }
 }
 
 /// Returns Cargo's `target` directory, where `make` also puts the tools that tests need.
@@ -271,7 +178,7 @@ pub fn embedded_executable() -> Option<PathBuf> {
     if path.exists() {
         return Some(path);
     }
-    skip_without("embedded", "target/embedded/quorate was not built (make embedded)");
+    skip("target/embedded/quorate was not built (make embedded)");
     None
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::skip;
+use super::{skip, skip_optional};
 
 const NAMESPACES: &str = "/run/netns";
 const PREFIX: &str = "quorate-test";
@@ -130,7 +130,7 @@ impl Network {
         let rule = format!("rule add priority {CLOSED_PORT} to {} ipproto tcp dport {port} prohibit", self.address(to));
         let is_done = run("ip", &["-n", &namespace].into_iter().chain(rule.split(' ')).collect::<Vec<_>>()).is_some();
         if !is_done {
-            skip("this kernel cannot close a port for one node (ip rule)");
+            skip_optional("this kernel cannot close a port for one node (ip rule)");
         }
         is_done
     }
@@ -164,7 +164,7 @@ impl Network {
         let is_done =
             tc(&self.namespace(node), &["qdisc", "replace", "dev", "eth0", "root", "netem", "delay", &delay]).is_some();
         if !is_done {
-            skip("this kernel cannot delay packets (tc netem)");
+            skip_optional("this kernel cannot delay packets (tc netem)");
         }
         is_done
     }
@@ -186,7 +186,7 @@ pub fn inside<T: Send>(namespace: Option<&str>, act: impl FnOnce() -> T + Send) 
         nix::sched::setns(file.as_fd(), nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         act()
     };
-    std::thread::scope(|scope| scope.spawn(in_thread).join().unwrap_or_else(|panic| super::go_on(panic)))
+    std::thread::scope(|scope| scope.spawn(in_thread).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
 }
 
 /// Returns a command that runs `program` in a network namespace. The program keeps the process ID of the command.

@@ -13,7 +13,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use super::weight::Weight;
 use super::{
     Access, DEADLINE, Etcd, POLL, Ports, Ran, eventually, eventually_gone, executable, files_under, is_running,
     network, skip, try_http_get,
@@ -84,7 +83,7 @@ pub struct Node {
     log_start: usize,
     /// Whether to leave it to the cluster to print the log of a failed test.
     pub(super) is_quiet: bool,
-    weight: Option<Weight>,
+    is_in_cluster: bool,
 }
 
 impl Node {
@@ -93,16 +92,15 @@ impl Node {
     }
 
     pub fn with_binary(etcd: Option<PathBuf>) -> Self {
-        let weight = Weight::take(1);
         let mut node = Self::part_of_cluster("node", Host::default(), Arc::new(Ports::claim()), etcd);
-        node.weight = Some(weight);
+        node.is_in_cluster = false;
         // This variable runs all single-server tests on a different datastore.
         let datastore = std::env::var("QUORATE_TEST_DATASTORE").ok();
         node.args.extend(datastore.map(|endpoint| format!("--datastore-endpoint={endpoint}")));
         node
     }
 
-    /// Creates a server of a cluster, whose servers share their ports and their slots.
+    /// Creates a server of a cluster, whose servers share their ports.
     pub(super) fn part_of_cluster(name: &str, host: Host, ports: Arc<Ports>, etcd: Option<PathBuf>) -> Self {
         let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
         fs::write(dir.path().join("config.yaml"), "").unwrap();
@@ -120,7 +118,7 @@ impl Node {
             launcher: None,
             log_start: 0,
             is_quiet: false,
-            weight: None,
+            is_in_cluster: true,
             dir,
         }
     }
@@ -259,7 +257,7 @@ impl Node {
         ]
         .into_iter()
         // A single server only opens the remote listener if its cluster record lists other servers.
-        .chain((self.weight.is_none() || self.knows_others()).then_some(("supervisor-port", self.ports.supervisor())))
+        .chain((self.is_in_cluster || self.knows_others()).then_some(("supervisor-port", self.ports.supervisor())))
         {
             if !self.args.iter().any(|arg| arg.starts_with(&format!("--{option}="))) {
                 command.arg(format!("--{option}={port}"));

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{Node, Ports, eventually, skip_without, target};
+use super::{Node, Ports, eventually, skip, target};
 
 const RULES: &str = include_str!("../../../packaging/monitoring/alerts.yaml");
 
@@ -25,7 +25,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
     if path.exists() {
         return Some(path);
     }
-    skip_without("prometheus", "there is no prometheus here");
+    skip("there is no prometheus here");
     None
 }
 

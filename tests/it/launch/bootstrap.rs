@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// The records below `/quorate/bootstrap/`, with their values.
 pub fn records(node: &Node) -> Vec<(String, String)> {
@@ -49,7 +49,6 @@ mod cases {
 
     /// Written by the first healthy server, put back, and alone, whatever clients do.
     pub fn the_sealed_cas_are_in_etcd_once_and_come_back(etcd: &Etcd) {
-        let _timed = Timed::start();
         let mut node = quick(etcd);
         node.start_ready();
         let (key, value) = one_record(&node, &[]);
@@ -87,7 +86,7 @@ mod cases {
     }
 }
 
-crate::matrix!(the_sealed_cas_are_in_etcd_once_and_come_back);
+crate::matrix!(the_sealed_cas_are_in_etcd_once_and_come_back: v3_6);
 
 fn hex(text: &str) -> String {
     text.bytes().map(|byte| format!("{byte:02x}")).collect()
@@ -95,7 +94,6 @@ fn hex(text: &str) -> String {
 
 #[test]
 fn with_authentication_the_launcher_still_writes_them() {
-    let _timed = Timed::start();
     let mut node = quick(&Etcd::usual());
     node.start_ready();
     let (key, _) = one_record(&node, &[]);
@@ -115,7 +113,6 @@ fn with_authentication_the_launcher_still_writes_them() {
 /// They are no keys of users: an empty cluster stays empty in what counts keys.
 #[test]
 fn own_keys_are_not_counted_as_users_keys() {
-    let _timed = Timed::start();
     let mut node = quick(&Etcd::usual());
     node.start_ready();
     one_record(&node, &[]);
@@ -140,7 +137,6 @@ fn own_keys_are_not_counted_as_users_keys() {
 
 #[test]
 fn what_was_not_stored_is_stored_by_the_next_check() {
-    let _timed = Timed::start();
     let mut node = quick(&Etcd::usual()).env("FAILPOINTS", "bootstrap::sealed=1*return(eio)");
     node.start_ready();
     node.wait_code(quorate_base::error::ErrorCode::OsError, &["retrying"]);
@@ -157,7 +153,6 @@ fn what_was_not_stored_is_stored_by_the_next_check() {
 
 #[test]
 fn a_snapshot_has_the_sealed_cas_in_its_manifest() {
-    let _timed = Timed::start();
     let mut node = quick(&Etcd::usual());
     node.start_ready();
     let (_, value) = one_record(&node, &[]);

@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{self, Etcd, FaultHold, Node, Timed, etcds_on, eventually, fake_etcd, http_get, is_running};
+use crate::kit::{self, Etcd, FaultHold, Node, etcds_on, eventually, fake_etcd, http_get, is_running};
 
 /// A fake that starts like an etcd would, but hears no SIGTERM.
 const DEAF: &str = "trap '' TERM\necho started >&2\nwhile :; do sleep 0.05; done";
 
 #[test]
 fn an_idle_child_that_is_killed_comes_back() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let killed = node.signal_child(Signal::SIGKILL);
@@ -30,7 +29,6 @@ fn an_idle_child_that_is_killed_comes_back() {
 
 #[test]
 fn a_child_that_exits_at_once_fails_the_server_with_its_last_lines() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None).arg("--log-format=json").env("QUORATE_TEST_BACKOFF_MS", "10");
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", "echo 'the disk is on fire' >&2; exit 7"));
     let ran = node.run_server();
@@ -47,7 +45,6 @@ fn a_child_that_exits_at_once_fails_the_server_with_its_last_lines() {
 
 #[test]
 fn an_unread_report_does_not_prevent_the_exit() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None);
     let flood = "head -c 200000 /dev/zero | tr '\\0' 'x' | fold -w 1000 >&2; exit 7";
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", flood));
@@ -60,7 +57,6 @@ fn an_unread_report_does_not_prevent_the_exit() {
 
 #[test]
 fn a_failure_is_json_if_the_log_is() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).arg("--log-format=json");
     let _taken = std::net::TcpListener::bind(("127.0.0.1", node.ports.client())).unwrap();
     let ran = node.run_server();
@@ -74,7 +70,6 @@ fn a_failure_is_json_if_the_log_is() {
 /// An upgrade of the package while quorate runs.
 #[test]
 fn a_binary_that_was_replaced_is_not_run_before_it_was_looked_at() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     let binary = node.dir.path().join("etcd");
@@ -101,7 +96,6 @@ fn a_binary_that_was_replaced_is_not_run_before_it_was_looked_at() {
 
 #[test]
 fn a_child_that_runs_out_of_memory_is_said_to() {
-    let _timed = Timed::start();
     let Some(group) = MemoryGroup::new("24000000") else { return };
     let mut node = Node::with_binary(None);
     // tail keeps the last line, and /dev/zero has no end of line.
@@ -123,7 +117,7 @@ impl MemoryGroup {
                 return Some(group);
             }
         }
-        kit::skip("no control group with a limit on memory can be made here");
+        kit::skip_optional("no control group with a limit on memory can be made here");
         None
     }
 }
@@ -140,7 +134,6 @@ impl Drop for MemoryGroup {
 
 #[test]
 fn a_stopped_child_is_seen_and_can_still_be_stopped_in_order() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("QUORATE_LOG", "quorate=info,etcd=info");
     node.start_ready();
     let pid = node.signal_child(Signal::SIGSTOP);
@@ -156,7 +149,6 @@ fn a_stopped_child_is_seen_and_can_still_be_stopped_in_order() {
 
 #[test]
 fn a_deaf_child_is_killed_after_the_grace() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None).env("QUORATE_TEST_GRACE_MS", "300");
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", DEAF));
     node.start();
@@ -167,7 +159,6 @@ fn a_deaf_child_is_killed_after_the_grace() {
 
 #[test]
 fn a_second_signal_kills_etcd_at_once() {
-    let _timed = Timed::start();
     // Far longer than what the end is waited for.
     let mut node = Node::with_binary(None).env("QUORATE_TEST_GRACE_MS", "3600000");
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", DEAF));
@@ -184,7 +175,6 @@ fn a_second_signal_kills_etcd_at_once() {
 /// Signals were not heeded for as long as a snapshot took to be cancelled.
 #[test]
 fn a_second_signal_does_not_wait_for_a_snapshot() {
-    let _timed = Timed::start();
     let hold = FaultHold::new();
     let mut node = Node::new(&Etcd::usual())
         .without_archive("a base snapshot would be held instead of the save")
@@ -207,7 +197,6 @@ fn a_second_signal_does_not_wait_for_a_snapshot() {
 /// A background task that ended was not noticed, and what it had seen last was shown for ever.
 #[test]
 fn a_background_task_that_is_lost_ends_the_server_in_order() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", "server::storage_look=3*off->panic");
     node.env.push(("QUORATE_TEST_STORAGE_MS".into(), "500".into()));
     node.start_ready();
@@ -219,7 +208,6 @@ fn a_background_task_that_is_lost_ends_the_server_in_order() {
 
 #[test]
 fn a_signal_during_the_start_ends_it_cleanly() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     for delay_ms in [0, 10, 20, 30, 35, 40, 45, 50, 60, 80, 120] {
         let mut node = Node::new(&etcd);
@@ -240,7 +228,6 @@ fn a_signal_during_the_start_ends_it_cleanly() {
 
 #[test]
 fn a_killed_launcher_takes_its_child_along_and_the_next_one_starts_clean() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -260,7 +247,6 @@ fn a_killed_launcher_takes_its_child_along_and_the_next_one_starts_clean() {
 
 #[test]
 fn an_orphan_that_hangs_is_recognised_and_ended_first() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None).env("QUORATE_TEST_GRACE_MS", "300");
     // It hears neither the signal that its launcher's death sends nor that of the next launcher.
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", &DEAF.replace("TERM", "TERM HUP")));
@@ -280,7 +266,6 @@ fn an_orphan_that_hangs_is_recognised_and_ended_first() {
 
 #[test]
 fn a_foreign_process_with_the_recorded_pid_is_left_alone() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -297,7 +282,6 @@ fn a_foreign_process_with_the_recorded_pid_is_left_alone() {
 
 #[test]
 fn a_foreign_etcd_on_the_data_is_named_and_left_alone() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     node.start_ready();
@@ -323,7 +307,6 @@ fn a_foreign_etcd_on_the_data_is_named_and_left_alone() {
 
 #[test]
 fn two_launchers_never_share_a_directory() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let pid = node.child_pid();
@@ -336,7 +319,6 @@ fn two_launchers_never_share_a_directory() {
 
 #[test]
 fn a_flood_of_lines_is_thinned_and_a_deaf_reader_blocks_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None);
     let body = "i=0; while [ $i -lt 200000 ]; do echo \"{\\\"level\\\":\\\"info\\\",\\\"msg\\\":\\\"line $i\\\"}\"; i=$((i+1)); done >&2\n\
                 echo flood is over >&2; exec sleep 1000";
@@ -369,7 +351,6 @@ fn a_flood_of_lines_is_thinned_and_a_deaf_reader_blocks_nothing() {
 
 #[test]
 fn as_pid_1_it_reaps_what_it_adopts_and_stops_in_order() {
-    let _timed = Timed::start();
     if !nix::unistd::geteuid().is_root() {
         return kit::skip("being PID 1 needs root");
     }
@@ -404,7 +385,6 @@ fn as_pid_1_it_reaps_what_it_adopts_and_stops_in_order() {
 /// members, and ends.
 #[test]
 fn data_that_etcd_finds_different_from_that_of_the_others_is_to_be_replaced() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd).env("QUORATE_TEST_BACKOFF_MS", "10");
     node.start_ready();
@@ -421,7 +401,6 @@ fn data_that_etcd_finds_different_from_that_of_the_others_is_to_be_replaced() {
 /// A storage check that outlived the previous run held the lock, so the server exited in the middle of the restore.
 #[test]
 fn server_restarts_itself_while_a_storage_check_is_running() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_STORAGE_MS", "1");
     let mut node = node.env("FAILPOINTS", "server::storage_look=sleep(1500)");
     node.start_ready();

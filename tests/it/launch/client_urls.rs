@@ -10,7 +10,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::kit::client_urls::{APP_USER, AS_ROOT, ClientUrl, enable_auth};
-use crate::kit::{DEADLINE, Etcd, Node, Ports, Ran, Timed, eventually, skip};
+use crate::kit::{DEADLINE, Etcd, Node, Ports, Ran, eventually, skip};
 use crate::restore::coordinated::leave_undecided;
 use crate::restore::save;
 
@@ -169,17 +169,18 @@ mod cases {
     }
 }
 
-crate::matrix!(password_urls_on_etcd, open_urls_on_etcd);
+crate::matrix!(
+    password_urls_on_etcd: v3_7,
+    open_urls_on_etcd: v3_5,
+);
 
 #[test]
 fn password_urls_on_sqlite() {
-    let _timed = Timed::start();
     password_urls_are_served_only_with_authentication(on_sqlite());
 }
 
 #[test]
 fn open_urls_on_sqlite() {
-    let _timed = Timed::start();
     open_urls_survive_a_killed_child(on_sqlite());
 }
 
@@ -208,13 +209,11 @@ fn no_url_is_served_during_an_undecided_restore(mut node: Node) {
 
 #[test]
 fn undecided_restore_on_etcd() {
-    let _timed = Timed::start();
     no_url_is_served_during_an_undecided_restore(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn undecided_restore_on_sqlite() {
-    let _timed = Timed::start();
     no_url_is_served_during_an_undecided_restore(on_sqlite());
 }
 
@@ -253,19 +252,16 @@ fn weak_seal_keeps_open_urls_closed_until_it_is_compacted(node: Node) {
 
 #[test]
 fn weak_seal_on_etcd() {
-    let _timed = Timed::start();
     weak_seal_keeps_open_urls_closed_until_it_is_compacted(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn weak_seal_on_sqlite() {
-    let _timed = Timed::start();
     weak_seal_keeps_open_urls_closed_until_it_is_compacted(on_sqlite());
 }
 
 #[test]
 fn status_shows_that_a_removed_url_needs_a_restart() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let config = format!("{PASSWORD}: http://127.0.0.1:{}\n", ports.client());
     let mut node = Node::new(&Etcd::usual()).config(&config);
@@ -308,19 +304,16 @@ fn restore_notes_a_change_of_authentication(mut node: Node) {
 
 #[test]
 fn authentication_note_on_etcd() {
-    let _timed = Timed::start();
     restore_notes_a_change_of_authentication(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn authentication_note_on_sqlite() {
-    let _timed = Timed::start();
     restore_notes_a_change_of_authentication(on_sqlite());
 }
 
 #[test]
 fn renewed_certificate_is_presented_without_a_restart() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let mut url = ClientUrl::add(&mut node, OPEN, "https");
     node.start_ready();
@@ -337,7 +330,6 @@ fn renewed_certificate_is_presented_without_a_restart() {
 
 #[test]
 fn taken_port_and_exposed_url_are_reported() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let url = format!("http://0.0.0.0:{}", ports.client());
     let mut node = Node::new(&Etcd::usual()).config(&format!("{PASSWORD}: {url}\n"));
@@ -357,7 +349,6 @@ fn taken_port_and_exposed_url_are_reported() {
 
 #[test]
 fn socket_is_private_to_etcd_user_and_cannot_be_redirected() {
-    let _timed = Timed::start();
     if !nix::unistd::geteuid().is_root() {
         return skip("running etcd as another user needs root");
     }

@@ -6,11 +6,10 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{Etcd, Node, Ran, eventually};
 
 #[test]
 fn without_a_server_the_exit_code_is_6() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.quorate(&["status"]).fails(ErrorCode::NotRunning, &["systemctl start"]);
     node.start_ready();
@@ -27,7 +26,6 @@ fn without_a_server_the_exit_code_is_6() {
 
 #[test]
 fn status_fits_80_columns_and_speaks_json_and_yaml() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let table = node.quorate(&["status"]);
@@ -56,7 +54,6 @@ fn status_fits_80_columns_and_speaks_json_and_yaml() {
 
 #[test]
 fn etcdctl_is_etcdctl() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     // From the first foreign word on, options are etcdctl's, also those that quorate has too.
@@ -95,7 +92,6 @@ fn etcdctl_is_etcdctl() {
 
 #[test]
 fn an_unhealthy_table_fits_80_columns_and_says_why() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.signal_child(Signal::SIGSTOP);
@@ -112,7 +108,6 @@ fn an_unhealthy_table_fits_80_columns_and_says_why() {
 
 #[test]
 fn etcd_is_usable_while_the_launcher_hangs() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let etcd = Etcd::usual();
     let yaml = format!("etcd-client-port: {}\netcd-binary: {}\n", node.ports.client(), etcd.binary().display());
@@ -128,7 +123,6 @@ fn etcd_is_usable_while_the_launcher_hangs() {
 
 #[test]
 fn what_cannot_be_printed_is_no_success() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     for verb in ["status", "env"] {
@@ -142,7 +136,6 @@ fn what_cannot_be_printed_is_no_success() {
 
 #[test]
 fn a_missing_etcdctl_names_the_package() {
-    let _timed = Timed::start();
     let node = Node::with_binary(None);
     let output = Command::new(&node.executable)
         .args(["etcdctl", "--data-dir"])
@@ -164,7 +157,6 @@ fn a_missing_etcdctl_names_the_package() {
 
 #[test]
 fn env_is_what_a_shell_needs() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     node.data_dir = node.dir.path().join("it's a dir");
@@ -181,7 +173,6 @@ fn env_is_what_a_shell_needs() {
 
 #[test]
 fn the_commands_find_the_server_through_the_configuration() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let yaml = format!("data-dir: {}\n", node.data_dir.display());
     fs::write(node.config_path(), &yaml).unwrap();
@@ -224,7 +215,6 @@ fn codes_and_events_are_explained() {
 
 #[test]
 fn versions_completions_and_manual_pages_are_made() {
-    let _timed = Timed::start();
     let version: serde_json::Value = serde_json::from_str(run(&["version", "-o", "json"]).succeeds()).unwrap();
     assert_eq!((&version["version"], &version["etcd"]), (&env!("CARGO_PKG_VERSION").into(), &serde_json::Value::Null));
     assert!(run(&["version"]).succeeds().contains(env!("CARGO_PKG_VERSION")));
@@ -276,7 +266,6 @@ fn versions_completions_and_manual_pages_are_made() {
 
 #[test]
 fn help_names_every_option_with_its_variable() {
-    let _timed = Timed::start();
     let help = |verb: &str| {
         Ran::of(&Command::new(crate::kit::executable()).args([verb, "--help"]).output().unwrap()).succeeds().to_owned()
     };

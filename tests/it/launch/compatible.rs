@@ -10,7 +10,7 @@ use std::process::Command;
 use quorate_base::error::ErrorCode;
 use serde_json::{Value, json};
 
-use crate::kit::{Ran, Timed};
+use crate::kit::Ran;
 
 /// The control API of quorate at commit 1b4c942, with the fields that it has. Its server runs on after the executable
 /// was replaced.
@@ -96,7 +96,6 @@ fn answer(stream: UnixStream, status: &Value) {
 
 #[test]
 fn commands_work_with_a_server_that_still_runs_the_earlier_version() {
-    let _timed = Timed::start();
     let server = EarlierServer::start(None);
     for with_mistake in [false, true] {
         let endpoints = "https://127.0.0.1:2379";
@@ -118,7 +117,6 @@ fn commands_work_with_a_server_that_still_runs_the_earlier_version() {
 
 #[test]
 fn the_status_of_an_earlier_version_without_etcd_is_not_healthy() {
-    let _timed = Timed::start();
     let server = EarlierServer::start(Some("etcd does not answer"));
     let json = server.run(&["status", "-o", "json"], false);
     let status: Value = serde_json::from_str(&json.out).unwrap_or_else(|_| panic!("{json:?}"));

@@ -6,11 +6,10 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, delete_dir};
+use crate::kit::{Etcd, Node, delete_dir};
 
 #[test]
 fn each_bad_configuration_is_one_clear_error_and_nothing_is_touched() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     for (yaml, facts) in [
         ("data-dirr: /x\n", &["config.yaml:1: ", "`data-dirr`", "`data-dir`?"][..]),
@@ -56,7 +55,6 @@ fn each_bad_configuration_is_one_clear_error_and_nothing_is_touched() {
 
 #[test]
 fn each_bad_flag_is_refused_and_nothing_is_touched() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let same_port = |node: &Node| format!("--etcd-peer-port={}", node.ports.client());
     let invalid = ErrorCode::InvalidConfiguration;
@@ -88,7 +86,6 @@ fn each_bad_flag_is_refused_and_nothing_is_touched() {
 
 #[test]
 fn files_that_cannot_be_read_are_named() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     fs::write(node.config_path(), b"node-name: a\ntls-san: \xff\xfe\n").unwrap();
     node.run_server().fails(ErrorCode::InvalidConfiguration, &["config.yaml", "line 2", "UTF-8"]);
@@ -102,7 +99,6 @@ fn files_that_cannot_be_read_are_named() {
 
 #[test]
 fn all_problems_of_all_sources_come_at_once() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual())
         .config("node-nam: x\netcd-peer-port: 0\n")
         .arg("--tls-san=not ok")
@@ -130,7 +126,6 @@ fn all_problems_of_all_sources_come_at_once() {
 
 #[test]
 fn sources_win_in_the_right_order_and_are_shown() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual())
         .config("debug: yes\nlog-format: json\netcd-quota-backend-bytes: 1GiB\ntls-san: [a.example, b.example]\n")
         .env("QUORATE_LOG_FORMAT", "text")
@@ -169,7 +164,6 @@ fn sources_win_in_the_right_order_and_are_shown() {
 
 #[test]
 fn secrets_appear_nowhere() {
-    let _timed = Timed::start();
     const SECRET: &str = "hunter2-and-more";
     for by_environment in [false, true] {
         let mut node = Node::new(&Etcd::usual()).arg("--debug");
@@ -208,7 +202,6 @@ fn secrets_appear_nowhere() {
 /// In a file it is only for a join; given as such, it is a mistake.
 #[test]
 fn another_clusters_token_is_refused_or_pointed_out() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -232,7 +225,6 @@ fn another_clusters_token_is_refused_or_pointed_out() {
 
 #[test]
 fn a_token_of_k3s_is_refused_before_anything_is_made_of_it() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let token = format!("K10{}::server:the-password", "5f".repeat(32));
     node.args.push(format!("--token={token}"));
@@ -249,7 +241,6 @@ fn a_token_of_k3s_is_refused_before_anything_is_made_of_it() {
 
 #[test]
 fn a_token_file_is_read_whole_or_refused_and_shown_nowhere() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--debug");
     let file = node.dir.path().join("token");
     fs::write(&file, "x".repeat(4097)).unwrap();
@@ -272,7 +263,6 @@ fn a_token_file_is_read_whole_or_refused_and_shown_nowhere() {
 
 #[test]
 fn a_bad_configuration_leaves_existing_data_as_it_is() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -292,7 +282,6 @@ fn a_bad_configuration_leaves_existing_data_as_it_is() {
 #[test]
 fn a_path_that_is_no_text_is_refused() {
     use std::os::unix::ffi::OsStringExt as _;
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let dir = node.dir.path().join(std::ffi::OsString::from_vec(b"bad-\xff".to_vec()));
     fs::create_dir(&dir).unwrap();
@@ -304,7 +293,6 @@ fn a_path_that_is_no_text_is_refused() {
 
 #[test]
 fn a_misspelt_variable_is_pointed_out() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).env("QUORATE_DATADIR", "/x").arg("--print-config");
     let ran = node.run_server();
     ran.succeeds();
@@ -313,7 +301,6 @@ fn a_misspelt_variable_is_pointed_out() {
 
 #[test]
 fn a_configuration_may_come_through_a_pipe() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let run = |script: &str| {
         let mut command = Command::new("bash");
@@ -332,7 +319,6 @@ fn a_configuration_may_come_through_a_pipe() {
 #[test]
 fn a_secret_that_others_can_read_is_pointed_out() {
     use std::os::unix::fs::PermissionsExt as _;
-    let _timed = Timed::start();
     let node =
         Node::new(&Etcd::usual()).config("etcd-s3-secret-key: hunter2\netcd-s3-access-key: a\n").arg("--print-config");
     let warned = |mode: u32| {
@@ -352,7 +338,6 @@ fn a_secret_that_others_can_read_is_pointed_out() {
 
 #[test]
 fn the_data_directory_of_k3s_is_left_alone() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     fs::create_dir_all(node.data_dir.join("server/cred")).unwrap();
     let before = node.files();
@@ -363,7 +348,6 @@ fn the_data_directory_of_k3s_is_left_alone() {
 
 #[test]
 fn a_time_zone_that_does_not_exist_is_pointed_out() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).env("TZ", "No/Where").arg("--print-config");
     let ran = node.run_server();
     ran.succeeds();
@@ -372,7 +356,6 @@ fn a_time_zone_that_does_not_exist_is_pointed_out() {
 
 #[test]
 fn the_file_can_be_named_by_a_variable_and_must_then_exist() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 5GiB\n");
     let print = |path: &std::path::Path| {
         let mut command = Command::new(&node.executable);

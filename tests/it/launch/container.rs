@@ -8,7 +8,7 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, Timed, eventually, try_http_get};
+use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, eventually, try_http_get};
 
 /// Starts the server as PID 1 of its own namespaces, after running the shell commands `mounts` there. Returns a
 /// function that runs a quorate command in those namespaces.
@@ -46,7 +46,6 @@ fn set_mode(path: &Path, mode: u32) {
 
 #[test]
 fn server_runs_on_the_mounts_of_a_pod() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     // An emptyDir is writable for everyone.
     let Some(_volume) = Mount::tmpfs(&node.data_dir, "size=1g,mode=0777") else { return };
@@ -102,7 +101,6 @@ fn server_runs_on_the_mounts_of_a_pod() {
 /// Kubernetes opens every file in a volume to `fsGroup`, unless the pod sets `fsGroupChangePolicy`.
 #[test]
 fn repaired_permissions_are_summarized_in_a_container() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let Some(_volume) = Mount::tmpfs(&node.data_dir, "size=1g,mode=0700") else { return };
     node.start_settled();
@@ -115,7 +113,6 @@ fn repaired_permissions_are_summarized_in_a_container() {
 
 #[test]
 fn client_certificate_can_be_written_to_standard_output() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let (archive, dir) = (node.dir.path().join("app.tar"), node.dir.path().join("app"));

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cluster::join::wait_for_voters;
 use crate::kit::client_urls::ClientUrl;
-use crate::kit::{Cluster, Etcd, Node, Ports, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, Ports, eventually};
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
@@ -29,7 +29,6 @@ fn with_root_password(node: Node, password: &str) -> Node {
 
 #[test]
 fn each_kind_of_client_discovers_urls_that_it_can_use() {
-    let _timed = Timed::start();
     let ports = Ports::claim();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3)
         .with(|node| with_root_password(node, "\u{feff}root secret\r\n").env("QUORATE_TEST_PUBLISH_MS", "300"));
@@ -77,13 +76,11 @@ fn open_url_lists_itself(mut node: Node) {
 
 #[test]
 fn open_url_lists_itself_on_etcd() {
-    let _timed = Timed::start();
     open_url_lists_itself(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn open_url_lists_itself_on_sqlite() {
-    let _timed = Timed::start();
     open_url_lists_itself(Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://"));
 }
 
@@ -114,12 +111,10 @@ fn root_is_set_up_once(node: Node) {
 
 #[test]
 fn root_is_set_up_once_on_etcd() {
-    let _timed = Timed::start();
     root_is_set_up_once(Node::new(&Etcd::usual()));
 }
 
 #[test]
 fn root_is_set_up_once_on_sqlite() {
-    let _timed = Timed::start();
     root_is_set_up_once(Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://"));
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Mount, Node, Timed, embedded_executable, etcds_on, eventually};
+use crate::kit::{Etcd, Mount, Node, embedded_executable, etcds_on, eventually};
 
 fn node() -> Option<Node> {
     let mut node = Node::with_binary(None).env("PATH", "/nonexistent");
@@ -25,7 +25,6 @@ fn unpacked(node: &Node) -> Vec<PathBuf> {
 
 #[test]
 fn it_needs_nothing_else() {
-    let _timed = Timed::start();
     let Some(mut node) = node() else { return };
     node.start_ready();
     assert_eq!(node.etcdctl(&["put", "a", "1"]), "OK\n");
@@ -56,7 +55,6 @@ fn it_needs_nothing_else() {
 
 #[test]
 fn etcdctl_writes_nothing_into_a_data_directory() {
-    let _timed = Timed::start();
     let Some(node) = node() else { return };
     let ran = node.quorate(&["etcdctl", "--", "version"]);
     assert!(ran.succeeds().contains("etcdctl version"), "{ran:?}");
@@ -65,7 +63,6 @@ fn etcdctl_writes_nothing_into_a_data_directory() {
 
 #[test]
 fn a_bad_argument_leaves_the_data_directory_untouched() {
-    let _timed = Timed::start();
     let Some(node) = node() else { return };
     let node = node.arg("--etcd-arg=no-such-thing=1");
     node.run_server().fails(ErrorCode::EtcdArgument, &["no-such-thing=1"]);
@@ -74,7 +71,6 @@ fn a_bad_argument_leaves_the_data_directory_untouched() {
 
 #[test]
 fn it_runs_from_memory_where_nothing_may_be_executed() {
-    let _timed = Timed::start();
     let Some(mut node) = node() else { return };
     node.data_dir = node.dir.path().join("noexec");
     let Some(_mount) = Mount::tmpfs(&node.data_dir, "size=400m,noexec") else { return };

@@ -6,11 +6,10 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Ran, Timed};
+use crate::kit::{Etcd, Node, Ran};
 
 #[test]
 fn an_empty_restore_path_is_never_a_reset() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -61,7 +60,6 @@ fn an_empty_restore_path_is_never_a_reset() {
 
 #[test]
 fn an_empty_variable_is_not_set_and_usage_lines_know_no_variables() {
-    let _timed = Timed::start();
     let run = |args: &[&str], config: &str| {
         let mut command = Command::new(crate::kit::executable());
         command.args(args).env("QUORATE_CONFIG", config).env("QUORATE_DATA_DIR", "").env("QUORATE_TOKEN", "");
@@ -91,7 +89,6 @@ fn an_empty_variable_is_not_set_and_usage_lines_know_no_variables() {
 /// Wrappers write `--tls-san="$NAMES"`, and templates leave keys without a value.
 #[test]
 fn an_empty_option_is_not_set_and_pointed_out() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.yaml");
     let run = |args: &[String], yaml: &str| {
@@ -128,7 +125,6 @@ fn an_empty_option_is_not_set_and_pointed_out() {
 /// an upgrade.
 #[test]
 fn empty_value_in_a_later_file_names_the_value_in_effect() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).config("etcd-s3-folder: prod-folder\ntoken: a-secret-password\n");
     let later = node.config_path().with_extension("yaml.d");
     fs::create_dir(&later).unwrap();
@@ -150,7 +146,6 @@ fn empty_value_in_a_later_file_names_the_value_in_effect() {
 /// `RKE2_CLUSTER_RESET=true` led to a normal start, without a word.
 #[test]
 fn variables_of_k3s_and_rke2_name_their_counterpart() {
-    let _timed = Timed::start();
     let table = [
         ("RKE2_CLUSTER_RESET", Some("QUORATE_CLUSTER_RESET")),
         ("RKE2_TOKEN", Some("QUORATE_TOKEN")),

@@ -7,11 +7,10 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{self, Etcd, Mount, Node, Timed, delete_dir, etcds_on, eventually, fake_etcd};
+use crate::kit::{self, Etcd, Mount, Node, delete_dir, etcds_on, eventually, fake_etcd};
 
 #[test]
 fn a_taken_port_is_named_with_its_option_and_holder() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let us = std::process::id().to_string();
     for (port, option) in [
@@ -29,7 +28,6 @@ fn a_taken_port_is_named_with_its_option_and_holder() {
 /// As after `apt-get install etcd-server`, whose service sits on the port.
 #[test]
 fn an_etcd_on_the_port_is_taken_for_the_distributions_service() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let node = Node::new(&etcd);
     let dir = tempfile::tempdir().unwrap();
@@ -51,7 +49,6 @@ fn an_etcd_on_the_port_is_taken_for_the_distributions_service() {
 
 #[test]
 fn a_bad_binary_is_refused_and_nothing_is_touched() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None);
     let dir = node.dir.path().to_path_buf();
     let write = |name: &str, text: &str, mode: u32| {
@@ -88,7 +85,6 @@ fn a_bad_binary_is_refused_and_nothing_is_touched() {
 
 #[test]
 fn a_lost_data_directory_never_becomes_an_empty_cluster() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let cluster = node.status_json()["member"]["cluster_id"].as_str().unwrap().to_owned();
@@ -130,7 +126,6 @@ fn a_lost_data_directory_never_becomes_an_empty_cluster() {
 /// again on it, etcd (seen with 3.5) has no voter and waits for ever.
 #[test]
 fn a_first_start_interrupted_before_the_first_commit_is_repeated() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let wal = node.etcd_dir().join("member/wal");
     fs::create_dir_all(&wal).unwrap();
@@ -159,7 +154,6 @@ fn a_first_start_interrupted_before_the_first_commit_is_repeated() {
 /// Without `cluster.json`, too: what a start sees must be no cluster at all before it begins one.
 #[test]
 fn data_that_cannot_be_resumed_never_becomes_an_empty_cluster() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -202,7 +196,6 @@ fn data_that_cannot_be_resumed_never_becomes_an_empty_cluster() {
 
 #[test]
 fn an_interrupted_new_cluster_is_continued_and_counted_once() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -219,7 +212,6 @@ fn an_interrupted_new_cluster_is_continued_and_counted_once() {
 
 #[test]
 fn things_in_the_way_are_named() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     fs::create_dir_all(node.server_dir().join("lock")).unwrap();
     node.run_server().fails(ErrorCode::WriteFailed, &["server/lock"]);
@@ -230,7 +222,6 @@ fn things_in_the_way_are_named() {
 
 #[test]
 fn a_mounted_data_directory_gets_a_new_cluster_inside_it() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--new-cluster");
     let Some(mount) = Mount::tmpfs(&node.etcd_dir(), "size=400m,mode=755") else { return };
     fs::create_dir_all(mount.path.join("member/snap")).unwrap();
@@ -250,7 +241,6 @@ fn a_mounted_data_directory_gets_a_new_cluster_inside_it() {
 
 #[test]
 fn data_goes_up_one_minor_at_a_time_and_never_down() {
-    let _timed = Timed::start();
     let (Some(old), Some(middle), Some(new)) = (Etcd::find("3.4"), Etcd::find("3.5"), Etcd::find("3.6")) else {
         return;
     };
@@ -291,7 +281,6 @@ fn data_goes_up_one_minor_at_a_time_and_never_down() {
 
 #[test]
 fn a_full_disk_is_said_before_anything_is_begun() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.data_dir = node.dir.path().join("small");
     let Some(mount) = Mount::tmpfs(&node.data_dir, "size=24m") else { return };
@@ -312,7 +301,6 @@ fn a_full_disk_is_said_before_anything_is_begun() {
 
 #[test]
 fn a_read_only_data_directory_is_said() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.data_dir = node.dir.path().join("frozen");
     let Some(mount) = Mount::tmpfs(&node.data_dir, "size=400m") else { return };
@@ -332,7 +320,6 @@ fn a_read_only_data_directory_is_said() {
 
 #[test]
 fn directories_are_fixed_or_refused() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -359,7 +346,6 @@ fn directories_are_fixed_or_refused() {
 
 #[test]
 fn a_symbolic_link_is_followed_and_warned_of() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let disk = node.dir.path().join("disk");
     fs::create_dir_all(&disk).unwrap();
@@ -372,7 +358,6 @@ fn a_symbolic_link_is_followed_and_warned_of() {
 
 #[test]
 fn an_impossible_clock_is_refused() {
-    let _timed = Timed::start();
     // To 1990.
     let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_CLOCK_SHIFT", "-1160000000");
     node.run_server().fails(ErrorCode::ClockWrong, &[" 19", "timedatectl"]);
@@ -381,7 +366,6 @@ fn an_impossible_clock_is_refused() {
 
 #[test]
 fn expired_and_broken_certificates_are_fixed_or_explained() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.stop();
@@ -419,7 +403,6 @@ fn expired_and_broken_certificates_are_fixed_or_explained() {
 /// etcd took each new entry for one that it had applied: it was healthy, and answered no write.
 #[test]
 fn a_log_without_its_end_is_not_gone_on_with() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.wait_event("bootstrap-stored", &[]);
@@ -449,7 +432,6 @@ fn a_log_without_its_end_is_not_gone_on_with() {
 
 #[test]
 fn a_new_address_is_updated_in_the_single_member() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -464,7 +446,6 @@ fn a_new_address_is_updated_in_the_single_member() {
 
 #[test]
 fn a_foreign_thing_in_the_place_of_the_socket_is_refused_and_a_dead_socket_replaced() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let socket = node.server_dir().join("quorate.sock");
@@ -483,7 +464,6 @@ fn a_foreign_thing_in_the_place_of_the_socket_is_refused_and_a_dead_socket_repla
 
 #[test]
 fn a_long_path_is_no_obstacle() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.data_dir = node.dir.path().join("d".repeat(120)).join("e".repeat(60));
     node.start_ready();
@@ -495,7 +475,6 @@ fn a_long_path_is_no_obstacle() {
 /// one cluster, with nothing left lying around.
 #[test]
 fn a_start_that_is_killed_at_any_step_is_followed_by_a_good_one() {
-    let _timed = Timed::start();
     sweep("kill", |node| {
         let mut command = node.server_command();
         let status = command.output().unwrap().status;
@@ -506,7 +485,6 @@ fn a_start_that_is_killed_at_any_step_is_followed_by_a_good_one() {
 /// The same with the disk full at every step: it fails with a message, then works.
 #[test]
 fn a_start_that_hits_a_full_disk_at_any_step_says_so_and_is_followed_by_a_good_one() {
-    let _timed = Timed::start();
     sweep("enospc", |node| {
         let ran = node.run_server();
         ran.fails(ErrorCode::NoSpace, &["No space left on device"]);
@@ -544,7 +522,6 @@ fn sweep(fault: &str, faulty_start: impl Fn(&Node)) {
 
 #[test]
 fn a_slow_disk_is_said() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let Some(traced) = node.start_traced("fdatasync", "delay_enter=30000:when=1..5") else { return };
     node.wait_event("disk-slow", &[]);

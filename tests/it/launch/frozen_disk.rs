@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::kit::{Etcd, Mount, Node, Timed, eventually, http_get};
+use crate::kit::{Etcd, Mount, Node, eventually, http_get};
 
 /// Certificates, the record of the cluster and the status were read and written on the event loop, so that two requests
 /// were enough to freeze signals, the watchdog and every route.
 #[test]
 fn a_frozen_disk_freezes_neither_signals_nor_routes() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let Some(mount) = Mount::ext4(&node.data_dir, &node.dir.path().join("image"), 512) else { return };
     for (name, value) in [

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Ran, Timed};
+use crate::kit::Ran;
 
 /// Runs quorate with the arguments in `line`, as if the terminal were 80 columns wide.
 fn run(line: &str) -> Ran {
@@ -14,7 +14,6 @@ fn run(line: &str) -> Ran {
 
 #[test]
 fn guesses_print_the_intended_command_and_run_nothing() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("data");
     let flag = format!("--data-dir={}", data_dir.display());
@@ -43,7 +42,6 @@ fn guesses_print_the_intended_command_and_run_nothing() {
 
 #[test]
 fn json_error_has_the_tip_as_its_next_step() {
-    let _timed = Timed::start();
     let ran = run("save -o json");
     ran.fails(ErrorCode::Usage, &[]);
     let error: serde_json::Value = serde_json::from_str(&ran.err).unwrap();
@@ -52,7 +50,6 @@ fn json_error_has_the_tip_as_its_next_step() {
 
 #[test]
 fn help_pages_show_only_what_applies() {
-    let _timed = Timed::start();
     assert!(run("-h").succeeds().contains("quorate restore --to"));
     let short = run("server -h");
     assert!(short.succeeds().lines().count() < 60 && short.out.contains("quorate server --help"), "{}", short.out);
@@ -66,7 +63,6 @@ fn help_pages_show_only_what_applies() {
 
 #[test]
 fn manual_pages_describe_the_options_that_apply() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     run(&format!("man {}", dir.path().display())).succeeds();
     let page = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
@@ -78,7 +74,6 @@ fn manual_pages_describe_the_options_that_apply() {
 
 #[test]
 fn explain_lists_every_code_without_a_table() {
-    let _timed = Timed::start();
     let ran = run("explain");
     let list = ran.succeeds();
     for code in ErrorCode::ALL {

@@ -7,7 +7,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Mount, Node, Timed, delete_dir, eventually, http_get};
+use crate::kit::{Etcd, Mount, Node, delete_dir, eventually, http_get};
 
 /// The codes of the problems that `status` lists.
 fn problems(node: &Node) -> Vec<String> {
@@ -38,7 +38,6 @@ fn save_elsewhere(node: &Node) -> (tempfile::TempDir, PathBuf) {
 /// The data deleted under a running server was "healthy", and lost at the next stop.
 #[test]
 fn data_deleted_under_a_running_etcd_is_unhealthy_and_can_still_be_saved() {
-    let _timed = Timed::start();
     let mut node = quick();
     node.start_ready();
     node.etcdctl(&["put", "precious", "1"]);
@@ -70,7 +69,6 @@ fn data_deleted_under_a_running_etcd_is_unhealthy_and_can_still_be_saved() {
 /// The server was healthy, and no new client could connect.
 #[test]
 fn certificates_deleted_under_a_running_etcd_are_named_and_come_back() {
-    let _timed = Timed::start();
     let mut node = quick();
     node.start_ready();
     node.wait_event("bootstrap-stored", &[]);
@@ -114,7 +112,6 @@ fn each_file_of_the_data_is_watched() {
 /// Without its directory the server could not be reached, and every advice was wrong.
 #[test]
 fn a_server_whose_directory_was_deleted_can_be_reached_and_saved() {
-    let _timed = Timed::start();
     let mut node = quick();
     node.start_ready();
     node.etcdctl(&["put", "precious", "1"]);
@@ -138,7 +135,6 @@ fn a_server_whose_directory_was_deleted_can_be_reached_and_saved() {
 /// A full disk was "healthy", and the reason of etcd's end was not shown.
 #[test]
 fn a_full_disk_is_unhealthy_and_etcds_last_words_are_shown() {
-    let _timed = Timed::start();
     let mut node = quick();
     let Some(disk) = Mount::tmpfs(&node.dir.path().join("disk"), "size=300m") else { return };
     node.data_dir = disk.path.join("data");
@@ -177,7 +173,6 @@ fn a_full_disk_is_unhealthy_and_etcds_last_words_are_shown() {
 /// An ext4 that refuses writes after an error is still mounted read-write (Linux 6.15), and `statvfs` does not show it.
 #[test]
 fn a_disk_that_the_kernel_has_closed_is_read_only() {
-    let _timed = Timed::start();
     let mut node = quick();
     let Some(mount) = Mount::ext4(&node.data_dir, &node.dir.path().join("image"), 512) else { return };
     mount.remount("errors=remount-ro");
@@ -186,7 +181,7 @@ fn a_disk_that_the_kernel_has_closed_is_read_only() {
     let device = String::from_utf8(source.stdout).unwrap().trim().to_owned();
     let trigger = Path::new("/sys/fs/ext4").join(device.trim_start_matches("/dev/")).join("trigger_fs_error");
     if fs::write(&trigger, "test").is_err() {
-        return crate::kit::skip("this kernel cannot simulate an error in a file system");
+        return crate::kit::skip_optional("this kernel cannot simulate an error in a file system");
     }
     wait_for_problem(&node, "disk-read-only");
     let repair = format!("umount {} && fsck {device}", node.data_dir.display());
@@ -202,7 +197,6 @@ fn a_disk_that_the_kernel_has_closed_is_read_only() {
 /// Another view of the data, which is read-only: files that are open keep a file system itself from being made so.
 #[test]
 fn a_read_only_disk_is_unhealthy() {
-    let _timed = Timed::start();
     let mut node = quick();
     node.start_ready();
     let etcd = node.etcd_dir();
@@ -219,7 +213,6 @@ fn a_read_only_disk_is_unhealthy() {
 /// An etcd that keeps exiting is degraded once it is back, with the count and the way it ended.
 #[test]
 fn an_etcd_that_keeps_crashing_is_degraded() {
-    let _timed = Timed::start();
     let mut node = quick();
     node.start_ready();
     for _ in 0..2 {
@@ -240,7 +233,6 @@ fn an_etcd_that_keeps_crashing_is_degraded() {
 /// Every check in one table, with and without a server; what is bad has a next step, and is exit 1.
 #[test]
 fn the_doctor_finds_what_is_wrong() {
-    let _timed = Timed::start();
     let mut node = quick();
     let ports: Vec<String> = [
         ("etcd-client-port", node.ports.client()),

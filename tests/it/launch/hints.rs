@@ -11,7 +11,7 @@ use quorate_base::error::ErrorCode;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Mount, Node, Timed, delete_dir};
+use crate::kit::{Etcd, Mount, Node, delete_dir};
 use crate::s3::basic::started;
 use crate::snapshot::space::write_history;
 
@@ -48,7 +48,6 @@ fn comes_back(mut node: Node, (path, harm, code, fact): (&str, Harm, ErrorCode, 
 /// The way back was that for the files of an etcd, and moved the directory above.
 #[test]
 fn files_of_sqlite_that_were_moved_come_back() {
-    let _timed = Timed::start();
     for (path, code) in
         [("db/etcd/member", ErrorCode::DataMoved), ("db/etcd/member/state.db", ErrorCode::DatabaseMoved)]
     {
@@ -59,7 +58,6 @@ fn files_of_sqlite_that_were_moved_come_back() {
 /// A server whose database or log had another name was healthy, and did not start again.
 #[test]
 fn files_that_are_gone_under_a_running_etcd_come_back() {
-    let _timed = Timed::start();
     let replace: Harm = |path, _| {
         fs::copy(path, path.with_extension("copy")).unwrap();
         fs::rename(path.with_extension("copy"), path).unwrap();
@@ -88,7 +86,6 @@ fn files_that_are_gone_under_a_running_etcd_come_back() {
 
 #[test]
 fn what_fills_the_disk_of_the_data_is_found() {
-    let _timed = Timed::start();
     let mut node = node();
     let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=500m,nr_inodes=2000") else { return };
     node.data_dir = disk.path.join("data");
@@ -112,7 +109,6 @@ fn what_fills_the_disk_of_the_data_is_found() {
 
 #[test]
 fn the_disk_of_the_snapshots_is_made_usable_again() {
-    let _timed = Timed::start();
     let node = node();
     let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=262m,mode=700") else { return };
     let mut node = node.config(&format!("etcd-snapshot-dir: {}\n", disk.path.display()));
@@ -138,7 +134,6 @@ fn the_disk_of_the_snapshots_is_made_usable_again() {
 
 #[test]
 fn a_database_near_its_quota_or_at_it_gets_room() {
-    let _timed = Timed::start();
     let mut node = node().config("etcd-quota-backend-bytes: 20MiB\netcd-auto-defrag: false\n");
     node.start_ready();
     assert!(write_history(&node, "/busy/key", 170));
@@ -155,7 +150,6 @@ fn a_database_near_its_quota_or_at_it_gets_room() {
 
 #[test]
 fn the_reason_of_failing_uploads_is_found() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     node.stop();
@@ -175,7 +169,6 @@ fn the_reason_of_failing_uploads_is_found() {
 /// The schedule does not look at the clock in time.
 #[test]
 fn a_snapshot_that_is_overdue_is_taken_by_hand() {
-    let _timed = Timed::start();
     let mut node = node().with_clock(-2 * DAY).env("QUORATE_TEST_LOOK_MS", "3600000");
     node.start_ready();
     node.set_clock(0);
@@ -186,7 +179,6 @@ fn a_snapshot_that_is_overdue_is_taken_by_hand() {
 
 #[test]
 fn cas_that_expire_soon_are_replaced() {
-    let _timed = Timed::start();
     let mut node = node().env("QUORATE_TEST_CERTIFICATE_MS", "200");
     let tls = node.server_dir().join("tls/etcd");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&tls).unwrap();
@@ -209,7 +201,6 @@ fn cas_that_expire_soon_are_replaced() {
 /// Of a server with `--etcd-binary`, it said that there is no etcd.
 #[test]
 fn the_doctor_finds_an_etcd_that_hangs() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     node.signal_child(Signal::SIGSTOP);
@@ -226,7 +217,6 @@ fn the_doctor_finds_an_etcd_that_hangs() {
 /// The directory was not quoted.
 #[test]
 fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let dir = node.dir.path().join("my snapshots");
@@ -247,7 +237,6 @@ fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
 /// RKE1's page restores on a new node before anything runs there.
 #[test]
 fn online_restore_without_a_server_names_the_offline_restore() {
-    let _timed = Timed::start();
     let mut node = node();
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);

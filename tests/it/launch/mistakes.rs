@@ -8,11 +8,10 @@ use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Ran, Timed};
+use crate::kit::{Etcd, Node, Ran};
 
 #[test]
 fn with_mistakes_in_the_configuration_nothing_is_written_or_deleted() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual());
     let dir = node.server_dir().join("db/snapshots");
     fs::create_dir_all(&dir).unwrap();
@@ -98,7 +97,6 @@ fn with_mistakes_in_the_configuration_nothing_is_written_or_deleted() {
 
 #[test]
 fn the_next_command_of_a_configuration_error_reports_the_same_problems() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("it's c2.yaml"), "etcd-client-port: many\nnode-nam: x\n").unwrap();
     fs::write(dir.path().join("empty.yaml"), "").unwrap();

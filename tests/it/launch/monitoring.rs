@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, eventually, fake_etcd, http_get, http_get_over};
+use crate::kit::{Etcd, Node, eventually, fake_etcd, http_get, http_get_over};
 
 #[test]
 fn systemd_gets_ready_status_stopping_and_watchdog() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let socket = node.dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
@@ -43,7 +42,6 @@ fn systemd_gets_ready_status_stopping_and_watchdog() {
 #[test]
 fn idle_connections_do_not_keep_probes_out() {
     use std::io::Write as _;
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let port = node.ports.metrics();
@@ -63,7 +61,6 @@ fn idle_connections_do_not_keep_probes_out() {
 
 #[test]
 fn metrics_and_probes_are_served_on_loopback() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let port = node.ports.metrics();
@@ -98,7 +95,6 @@ fn metrics_and_probes_are_served_on_loopback() {
 
 #[test]
 fn etcds_own_metrics_are_on_loopback_unless_exposed() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--node-ip=127.0.0.2");
     node.start_ready();
     let connect = |address: &str| TcpStream::connect((address, node.ports.etcd_metrics()));
@@ -116,7 +112,6 @@ fn etcds_own_metrics_are_on_loopback_unless_exposed() {
 
 #[test]
 fn every_log_line_is_json_if_asked() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--log-format=json").arg("--debug");
     node.start_ready();
     node.stop();
@@ -138,7 +133,6 @@ fn every_log_line_is_json_if_asked() {
 /// 50 lines of a first start, none of which said whether the cluster was new.
 #[test]
 fn a_start_is_a_few_lines_that_say_what_it_starts_on() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--log-format=json");
     for is_first in [true, false] {
         node.start_ready();
@@ -166,7 +160,6 @@ fn a_start_is_a_few_lines_that_say_what_it_starts_on() {
 /// What etcd says for information is kept back while it starts, and shown if it does not become ready.
 #[test]
 fn an_etcd_that_does_not_become_ready_is_heard() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None);
     let line = r#"{"level":"info","msg":"looking for the reason"}"#;
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", &format!("echo '{line}' >&2; exit 3")));
@@ -177,7 +170,6 @@ fn an_etcd_that_does_not_become_ready_is_heard() {
 
 #[test]
 fn the_filter_chooses_lines() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("QUORATE_LOG", "quorate=info,etcd=off");
     node.start_ready();
     node.stop();
@@ -190,7 +182,6 @@ fn the_filter_chooses_lines() {
 
 #[test]
 fn what_is_remembered_of_the_cluster_is_kept_up_to_date() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     node.start_ready();
@@ -209,7 +200,6 @@ fn what_is_remembered_of_the_cluster_is_kept_up_to_date() {
 
 #[test]
 fn an_alarm_is_ill_health() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-quota-backend-bytes=1MiB").arg("--etcd-auto-defrag=false");
     node.start_ready();
     let value = "x".repeat(100_000);
@@ -239,9 +229,8 @@ fn an_alarm_is_ill_health() {
 
 #[test]
 fn ipv6_works_too() {
-    let _timed = Timed::start();
     if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return crate::kit::skip("there is no IPv6 here");
+        return crate::kit::skip_optional("there is no IPv6 here");
     }
     let mut node = Node::new(&Etcd::usual()).arg("--node-ip=::1");
     node.start_ready();

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 
-use crate::kit::{self, Access, Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{self, Access, Etcd, Node, Ran, eventually};
 use crate::pages::blocks_of_section;
 
 const USER: &str = "nobody";
@@ -64,7 +64,6 @@ fn expire(node: &Node, dir: &Path) {
 
 #[test]
 fn a_program_of_another_user_connects_also_with_authentication_on() {
-    let _timed = Timed::start();
     let Some((mut node, clients)) = node() else { return };
     node.start_ready();
     let make = ["certificate", "client", "patroni", "--owner", USER];
@@ -129,7 +128,6 @@ fn a_program_of_another_user_connects_also_with_authentication_on() {
 
 #[test]
 fn what_the_configuration_lists_is_kept_fresh_and_what_cannot_be_is_a_problem() {
-    let _timed = Timed::start();
     let Some((node, clients)) = node() else { return };
     let ran = node.dir.path().join("ran");
     let list = |owner: &str| {
@@ -190,7 +188,6 @@ fn what_the_configuration_lists_is_kept_fresh_and_what_cannot_be_is_a_problem() 
 /// docs/start/clients.md: the programs that can run here, with the files of the page.
 #[test]
 fn what_the_page_about_clients_says_connects() {
-    let _timed = Timed::start();
     let Some((node, clients)) = node() else { return };
     let page = "docs/start/clients.md";
     let list = blocks_of_section(page, "On a server", "yaml").concat();
@@ -233,7 +230,7 @@ fn what_the_page_about_clients_says_connects() {
         );
         assert!(ran.succeeds().contains("bar"), "{ran:?}");
     } else {
-        kit::skip_without("pypi", "there is no etcd3gw (make pypi)");
+        kit::skip("there is no etcd3gw (make pypi)");
     }
     node.stop();
 }
@@ -241,7 +238,6 @@ fn what_the_page_about_clients_says_connects() {
 /// Follows docs/operate/access.md on etcd and on SQLite, with a program whose certificate names its user.
 #[test]
 fn a_certificate_that_names_a_user_has_the_rights_of_its_role() {
-    let _timed = Timed::start();
     for endpoint in ["etcd://", "sqlite://"] {
         follow_the_guide_for_users(Node::new(&Etcd::usual()).config(&format!("datastore-endpoint: \"{endpoint}\"\n")));
     }
@@ -271,7 +267,6 @@ fn follow_the_guide_for_users(mut node: Node) {
 
 #[test]
 fn common_ways_to_list_programs_are_accepted_or_explained() {
-    let _timed = Timed::start();
     let print = |yaml: &str| Node::new(&Etcd::usual()).config(yaml).run_server_with(&["--print-config"]);
     let listed = print("client-certificates: patroni, apisix\n");
     assert!(listed.succeeds().contains("client-certificates: [patroni, apisix]"), "{listed:?}");

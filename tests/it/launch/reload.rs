@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::events::lines_of;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// Sends SIGHUP and gives the log lines from there to the end of the reload.
 fn reload(node: &Node) -> String {
@@ -24,7 +24,6 @@ fn pending(log: &str) -> Vec<String> {
 
 #[test]
 fn what_can_be_applied_is_and_the_rest_is_named() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("tls-san: [a.example]\n");
     node.start_ready();
     let pid = node.child_pid();
@@ -64,7 +63,6 @@ fn what_can_be_applied_is_and_the_rest_is_named() {
 
 #[test]
 fn debug_can_be_switched_on_and_off() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     fs::write(node.config_path(), "debug: true\n").unwrap();
@@ -87,7 +85,6 @@ fn debug_can_be_switched_on_and_off() {
 
 #[test]
 fn systemd_is_notified_of_a_reload() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let socket = node.dir.path().join("notify");
     let systemd = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::kit::events::lines_of;
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -17,7 +17,6 @@ fn chmod(path: &Path, mode: u32) {
 /// them in its environment.
 #[test]
 fn etcd_gets_an_environment_that_is_made_from_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let (wrapper, seen) = (node.dir.path().join("etcd"), node.dir.path().join("seen"));
     let script = format!("#!/bin/sh\nenv >>{}\nexec {} \"$@\"\n", seen.display(), Etcd::usual().binary().display());
@@ -70,7 +69,6 @@ fn etcd_gets_an_environment_that_is_made_from_nothing() {
 /// `ps` shows flags to all users. An address without a password is no secret.
 #[test]
 fn a_secret_in_a_flag_is_named_with_its_places() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--token=a-long-password-for-a-test").arg("--etcd-s3-proxy=none");
     node.start_ready();
     let said: Vec<String> = node.log().lines().filter(|line| line.contains("process list")).map(Into::into).collect();
@@ -85,7 +83,6 @@ fn a_secret_in_a_flag_is_named_with_its_places() {
 /// Whatever lies in the server's directory and could be read by others is closed, and said.
 #[test]
 fn what_others_could_read_is_closed_and_named() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
@@ -125,7 +122,6 @@ fn what_others_could_read_is_closed_and_named() {
 /// The keys were readable in the launcher's environment, and the operator's commands inherited them.
 #[test]
 fn aws_keys_and_pgpassword_are_used_but_masked_and_not_inherited() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual());
     let seen = node.dir.path().join("seen");

@@ -1,12 +1,12 @@
 //! A start, on every supported etcd.
 
 crate::matrix!(
-    starts_serves_and_stops,
-    keeps_every_acknowledged_write_over_kills,
-    refuses_arguments_that_this_etcd_does_not_take,
-    works_with_etcds_auth,
-    renews_certificates_without_a_restart,
-    trusts_a_ca_that_was_put_in_place_while_it_ran,
+    starts_serves_and_stops: v3_6,
+    keeps_every_acknowledged_write_over_kills: v3_6,
+    refuses_arguments_that_this_etcd_does_not_take: v3_6,
+    works_with_etcds_auth: v3_5,
+    renews_certificates_without_a_restart: v3_6,
+    trusts_a_ca_that_was_put_in_place_while_it_ran: v3_6,
 );
 
 mod cases {
@@ -244,11 +244,10 @@ mod cases {
 /// etcd 3.6 panics on what was written through the API v2. Only `upgrade-check` looked for it, and a start went on.
 #[test]
 fn data_of_the_v2_api_is_not_given_to_an_etcd_without_it() {
-    use crate::kit::{Etcd, Node, Timed, skip_without};
+    use crate::kit::{Etcd, Node, skip};
 
-    let _timed = Timed::start();
     let (Some(old), Some(new)) = (Etcd::find("3.5"), Etcd::find("3.6")) else {
-        return skip_without("etcd", "etcd 3.5 and 3.6 are not both here: make matrix");
+        return skip("etcd 3.5 and 3.6 are not both here: make matrix");
     };
     let mut node = Node::new(&old).arg("--etcd-arg=enable-v2=true");
     node.start_ready();

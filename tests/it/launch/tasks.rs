@@ -2,7 +2,7 @@
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, etcds_on};
+use crate::kit::{Etcd, Node, etcds_on};
 
 /// Every task that `launcher::assemble` starts, except for the three that most servers do not have: `reaper`,
 /// `copy-progress` and `relay`.
@@ -43,7 +43,6 @@ const TASKS: [&str; 31] = [
 /// A background task that ended was not noticed, and what it had seen last was shown for ever.
 #[test]
 fn whichever_task_panics_or_returns_the_server_ends_in_order_with_exit_1() {
-    let _timed = Timed::start();
     let source = include_str!("../../../crates/server/src/launcher/assemble.rs");
     let started = source.split("tasks.spawn(").skip(1).filter(|rest| rest.trim_start().starts_with('"')).count();
     assert_eq!(started, TASKS.len() + 3, "a task of the launcher is missing here");

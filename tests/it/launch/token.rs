@@ -4,11 +4,10 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 #[test]
 fn a_token_that_is_easy_to_guess_is_named_at_the_start_without_its_password() {
-    let _timed = Timed::start();
     let password = "Summer2026!";
     let mut node = Node::new(&Etcd::usual()).env("QUORATE_TOKEN", password);
     node.start_ready();
@@ -32,7 +31,6 @@ fn a_token_that_is_easy_to_guess_is_named_at_the_start_without_its_password() {
 /// Programs that set up a machine may start the server before they put the token there.
 #[test]
 fn a_token_file_is_waited_for_and_nothing_is_changed_before() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let file = node.dir.path().join("secrets/token");
     let socket = node.dir.path().join("notify");
@@ -72,7 +70,6 @@ fn a_token_file_is_waited_for_and_nothing_is_changed_before() {
 
 #[test]
 fn waiting_for_a_token_file_ends_at_its_deadline_or_with_a_signal() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let file = node.dir.path().join("later");
     node.args.push(format!("--token-file={}", file.display()));
@@ -100,7 +97,6 @@ fn shown(node: &Node) -> String {
 
 #[test]
 fn a_rotation_takes_effect_at_once_and_leaves_no_trace_of_the_old_token() {
-    let _timed = Timed::start();
     let mut node = super::bootstrap::quick(&Etcd::usual()).arg("--debug");
     node.start_ready();
     let (key, _) = super::bootstrap::one_record(&node, &[]);
@@ -173,7 +169,6 @@ fn a_rotation_takes_effect_at_once_and_leaves_no_trace_of_the_old_token() {
 
 #[test]
 fn status_warns_until_the_token_file_is_updated_after_a_rotation() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let file = node.dir.path().join("configured-token");
     fs::write(&file, crate::kit::TOKEN).unwrap();
@@ -199,7 +194,6 @@ fn status_warns_until_the_token_file_is_updated_after_a_rotation() {
 /// Each step of a rotation, failing and killed: afterwards the old or the new token is in the file and in etcd.
 #[test]
 fn an_interrupted_rotation_leaves_one_token_everywhere() {
-    let _timed = Timed::start();
     for step in ["token::begun", "token::journalled", "token::sealed", "token::written"] {
         for fault in ["return(eio)", "return(kill)"] {
             let context = format!("{step}={fault}");
@@ -237,7 +231,6 @@ fn an_interrupted_rotation_leaves_one_token_everywhere() {
 /// A lone server with another token than the record in etcd: the file was replaced or removed.
 #[test]
 fn a_token_that_was_replaced_by_hand_is_used() {
-    let _timed = Timed::start();
     let mut node = super::bootstrap::quick(&Etcd::usual());
     node.start_ready();
     let (key, _) = super::bootstrap::one_record(&node, &[]);

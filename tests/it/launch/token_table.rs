@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::kit::{Cluster, Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, delete_dir, eventually};
 
 const PASSWORD: &str = "k7Kp2mQ9vT4bN8sLw3";
 const OTHER: &str = "another-Password-9x7Kp";
@@ -213,7 +213,6 @@ fn member(subject: &str, state: &str) -> Case {
 
 #[test]
 fn each_row_of_a_start_is_true() {
-    let _timed = Timed::start();
     for (subject, state, expected) in rows("start") {
         let mut case = member(subject, state);
         let exit = start(&mut case.node);
@@ -223,7 +222,6 @@ fn each_row_of_a_start_is_true() {
 
 #[test]
 fn each_row_of_a_reset_is_true() {
-    let _timed = Timed::start();
     for (subject, state, expected) in rows("reset") {
         let mut case = member(subject, state);
         let ran = case.node.run_server_with(&["--cluster-reset"]);
@@ -234,7 +232,6 @@ fn each_row_of_a_reset_is_true() {
 
 #[test]
 fn each_row_of_a_restore_is_true() {
-    let _timed = Timed::start();
     for (subject, state, expected) in rows("restore") {
         let auth = if subject == "auth" { Template::for_auth(state) } else { None };
         let without_record = (subject == "seal" && state == "missing").then(|| Template::make(None, false));
@@ -326,7 +323,6 @@ fn joiner(subject: &str, state: &str) -> (Cluster, Option<Vec<u8>>) {
 
 #[test]
 fn each_row_of_a_join_is_true() {
-    let _timed = Timed::start();
     for (subject, state, expected) in rows("join") {
         let (mut cluster, elsewhere) = joiner(subject, state);
         let given = cluster[0].args.iter().find_map(|arg| arg.strip_prefix("--token=")).unwrap().to_owned();

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{self, Etcd, Node, Timed, embedded_executable, eventually};
+use crate::kit::{self, Etcd, Node, embedded_executable, eventually};
 
 /// Debian has it since ever, for exactly this: a user that owns nothing else.
 const USER: &str = "nobody";
@@ -34,7 +34,6 @@ fn uids_of(pid: i32) -> String {
 
 #[test]
 fn it_owns_its_data_and_reads_nothing_else() {
-    let _timed = Timed::start();
     let Some((uid, gid)) = ids() else { return };
     // A data directory from before, when etcd ran as root.
     let mut node = node(&Etcd::usual());
@@ -89,7 +88,6 @@ fn it_owns_its_data_and_reads_nothing_else() {
 
 #[test]
 fn a_first_start_as_a_user_works_and_runs_from_memory_too() {
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }
@@ -112,7 +110,6 @@ fn a_first_start_as_a_user_works_and_runs_from_memory_too() {
 #[test]
 fn what_keeps_it_from_running_is_named() {
     use std::os::unix::fs::PermissionsExt as _;
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }
@@ -136,7 +133,6 @@ fn what_keeps_it_from_running_is_named() {
 #[test]
 fn root_is_not_led_astray_by_others() {
     use std::os::unix::fs::PermissionsExt as _;
-    let _timed = Timed::start();
     let Some((uid, gid)) = ids() else { return };
     let mut node = node(&Etcd::usual());
     node.args.push(format!("--etcd-user={USER}"));
@@ -184,7 +180,6 @@ fn root_is_not_led_astray_by_others() {
 
 #[test]
 fn a_file_that_cannot_be_handed_over_stops_the_start_and_the_next_one_works() {
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }

@@ -4,13 +4,12 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, eventually, fake_etcd};
+use crate::kit::{Etcd, Node, eventually, fake_etcd};
 
 /// One start for all: a token file that is gone, a snapshot directory of another user, a taken control port, CAs of a
 /// first start with a clock that was ahead, and a full disk. Each of them kept etcd from its data, or ended the server.
 #[test]
 fn a_server_with_data_starts_whatever_else_is_wrong_and_waits_for_space() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd).with_clock(0).env("QUORATE_TEST_BACKOFF_MS", "10");
     node.start_ready();

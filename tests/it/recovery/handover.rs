@@ -6,11 +6,10 @@ use quorate_base::error::ErrorCode;
 
 use super::{restored, three_servers, value};
 use crate::archive::{archiving, flush, put, start_archiving};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 #[test]
 fn server_flags_are_only_handed_over_with_yes() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     put(&cluster[0], "key", "kept");
     cluster[0].quorate(&["backup", "--name=before"]).succeeds();
@@ -52,7 +51,6 @@ fn waiting_server() -> Node {
 
 #[test]
 fn a_server_that_waits_after_a_refusal_is_restored_in_place() {
-    let _timed = Timed::start();
     let mut node = waiting_server();
     assert_eq!(restored(&node, &[], "offline")["needs_start"], false);
     assert_eq!(value(&node, "key"), "backed up");
@@ -61,7 +59,6 @@ fn a_server_that_waits_after_a_refusal_is_restored_in_place() {
 
 #[test]
 fn a_server_that_waits_after_a_refusal_can_begin_a_new_cluster() {
-    let _timed = Timed::start();
     let mut node = waiting_server();
     node.run_server_with(&["--new-cluster", "--yes"]).succeeds();
     assert_eq!(value(&node, "key"), "");

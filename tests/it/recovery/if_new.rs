@@ -8,7 +8,7 @@ use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::put;
 use crate::cluster::join::wait_for_voters;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, TOKEN, Timed, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, delete_dir, eventually};
 
 fn value(node: &Node) -> String {
     node.etcdctl(&["get", "key", "--print-value-only"]).trim_end().to_owned()
@@ -30,7 +30,6 @@ fn set(node: &mut Node, option: &str, value: &str) {
 
 #[test]
 fn founders_restore_the_newest_state_once() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster =
         Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store).arg("--restore-if-new=true"));
@@ -68,7 +67,6 @@ fn founders_restore_the_newest_state_once() {
 /// founder waited for it to bootstrap the new cluster.
 #[test]
 fn founders_restore_after_losing_their_disks_one_by_one() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster =
         Cluster::founding(&Etcd::usual(), 2).with(|node| uploading(node, &store).arg("--restore-if-new=true"));
@@ -89,7 +87,6 @@ fn founders_restore_after_losing_their_disks_one_by_one() {
 /// Regression test: a founder that had already received the old cluster's CAs never stopped waiting to join it.
 #[test]
 fn founders_restore_if_the_cluster_is_lost_during_a_join() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster =
         Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store).arg("--restore-if-new=true"));
@@ -115,7 +112,6 @@ fn founders_restore_if_the_cluster_is_lost_during_a_join() {
 /// The founders have already agreed when the restore fails, so the next start must not simply bootstrap the cluster.
 #[test]
 fn failed_restore_never_ends_in_an_empty_cluster() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2).with(|node| uploading(node, &store));
     cluster.start_ready();
@@ -137,7 +133,6 @@ fn failed_restore_never_ends_in_an_empty_cluster() {
 /// A founder that sees no backups must not create an empty cluster with the help of a founder that has some.
 #[test]
 fn backups_on_one_founder_are_not_hidden() {
-    let _timed = Timed::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2).with(|node| {
         let dir = format!("--etcd-snapshot-dir={}", node.dir.path().join("snapshots").display());
         node.arg(&dir).arg("--restore-if-new=latest")
@@ -157,7 +152,6 @@ fn backups_on_one_founder_are_not_hidden() {
 
 #[test]
 fn import_is_not_repeated_once_the_cluster_has_backups() {
-    let _timed = Timed::start();
     let mut source = Node::new(&Etcd::usual());
     source.start_ready();
     put(&source, "key", "imported");
@@ -193,7 +187,6 @@ fn import_is_not_repeated_once_the_cluster_has_backups() {
 /// The configured token does not change with a rotation, and only opens the backups from before it.
 #[test]
 fn token_from_before_a_rotation_does_not_restore_older_data() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!("{}etcd-snapshot-encryption: token\nrestore-if-new: true\n", uploading_config(&store));
     let mut node = uploading(Node::new(&Etcd::usual()), &store).config(&config).arg(&format!("--token={TOKEN}"));

@@ -12,11 +12,10 @@ use crate::archive::{archiving, put, start_archiving};
 use crate::encryption::AgeKey;
 use crate::kit::external::{ExternalCluster, snapshot_command};
 use crate::kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Ran, TOKEN, Timed};
+use crate::kit::{Etcd, Node, Ran, TOKEN};
 
 #[test]
 fn doubtful_times_are_refused_or_explained() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     put(&node, "key", "value");
@@ -46,7 +45,6 @@ fn a_password_is_not_sent_in_the_clear_if_a_variable_asks_for_tls() {
 
 #[test]
 fn an_etcdctl_script_carries_over() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
     cluster.start();
     let (config, endpoints) = (cluster.file("backup.yaml"), cluster.endpoints());
@@ -95,7 +93,6 @@ fn a_secret_in_place_of_its_file_is_never_printed() {
 
 #[test]
 fn a_comment_in_the_s3_file_is_refused_unless_a_server_already_relies_on_it() {
-    let _timed = Timed::start();
     let (store, node) = (Store::start(), Node::new(&Etcd::usual()));
     let file = node.dir.path().join("s3.env");
     let write = |folder: &str| {
@@ -124,7 +121,6 @@ fn a_comment_in_the_s3_file_is_refused_unless_a_server_already_relies_on_it() {
 
 #[test]
 fn several_identities_and_a_relative_data_directory_are_accepted() {
-    let _timed = Timed::start();
     let (key, other) = (AgeKey::generate(), AgeKey::generate());
     let mut node = Node::new(&Etcd::usual()).config(&key.config("recipients"));
     node.start_ready();

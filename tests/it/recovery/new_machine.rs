@@ -8,7 +8,7 @@ use super::{json, value};
 use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving};
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Ran, TOKEN, Timed, eventually, files_under};
+use crate::kit::{Etcd, Node, Ran, TOKEN, eventually, files_under};
 
 /// Runs a cluster with encrypted backups, and loses it.
 fn lost_cluster(store: &Store) {
@@ -38,7 +38,6 @@ fn restore_from(store: &Store, node: &Node, token: &str, args: &[&str]) -> Ran {
 
 #[test]
 fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
-    let _timed = Timed::start();
     let store = Store::start();
     lost_cluster(&store);
     let mut node = bare_machine();
@@ -64,7 +63,6 @@ fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
 
 #[test]
 fn a_copy_never_writes_to_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     lost_cluster(&store);
     let (mut node, before) = (bare_machine(), files_under(&store.path("prod")));
@@ -79,7 +77,6 @@ fn a_copy_never_writes_to_the_bucket() {
 
 #[test]
 fn a_token_from_before_a_rotation_does_not_silently_select_older_data() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!("{}etcd-snapshot-encryption: token\n", uploading_config(&store));
     let mut old = uploading(Node::new(&Etcd::usual()), &store).config(&config);

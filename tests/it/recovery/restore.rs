@@ -9,13 +9,12 @@ use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
 use crate::datastore::shared::start_two;
 use crate::kit::database::{Database, Kind};
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Etcd, Node, delete_dir, eventually};
 use crate::restore::coordinated::leave_undecided;
 use crate::restore::save;
 
 #[test]
 fn a_running_cluster_returns_to_a_moment_and_back() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     let good = put(&cluster[0], "key", "good").to_string();
     put(&cluster[0], "key", "bad");
@@ -35,7 +34,6 @@ fn a_running_cluster_returns_to_a_moment_and_back() {
 
 #[test]
 fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     cluster[2].stop();
     restore(&cluster[2], &["--yes"]).fails(ErrorCode::ClusterHasQuorum, &["start"]);
@@ -65,7 +63,6 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
 /// nothing.
 #[test]
 fn the_plan_names_the_servers_whose_writes_may_be_lost() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     cluster.stop();
     for index in [1, 2] {
@@ -82,7 +79,6 @@ fn the_plan_names_the_servers_whose_writes_may_be_lost() {
 
 #[test]
 fn a_server_without_quorum_restores_a_moment_and_never_discards_newer_data_by_default() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     cluster[2].stop();
     let good = put(&cluster[0], "key", "good").to_string();
@@ -97,7 +93,6 @@ fn a_server_without_quorum_restores_a_moment_and_never_discards_newer_data_by_de
 
 #[test]
 fn stopped_servers_are_reset_restored_and_undone() {
-    let _timed = Timed::start();
     let mut cluster = three_servers();
     let good = put(&cluster[0], "key", "good").to_string();
     put(&cluster[0], "key", "bad");
@@ -117,7 +112,6 @@ fn stopped_servers_are_reset_restored_and_undone() {
 }
 
 fn lost_data_is_replaced_by_the_newest_backup(mut node: Node, database: &str) {
-    let _timed = Timed::start();
     start_archiving(&mut node);
     put(&node, "key", "in the snapshot");
     let saved = json(&node.quorate(&["backup", "-o", "json"]));
@@ -157,7 +151,6 @@ fn damaged_or_missing_sqlite_data_is_replaced_by_the_newest_backup() {
 
 #[test]
 fn an_unfinished_restore_blocks_another_and_is_completed() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     put(&node, "key", "saved");
@@ -178,7 +171,6 @@ fn an_unfinished_restore_blocks_another_and_is_completed() {
 
 #[test]
 fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut first, mut second] = start_two(&database);
     wait_restorable(&first);
@@ -203,7 +195,6 @@ fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
 
 #[test]
 fn an_external_etcd_only_gets_data_directories() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     cluster.start();
     let mut node = Node::new(&Etcd::usual()).config(&cluster.config());

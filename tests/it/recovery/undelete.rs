@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{json, value};
 use crate::archive::{archiving, flush, put, revision, start_archiving};
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 fn keys(items: &Value) -> Vec<&str> {
     items.as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()
@@ -14,7 +14,6 @@ fn keys(items: &Value) -> Vec<&str> {
 
 #[test]
 fn only_the_deleted_keys_come_back() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual())).with_clock(-60);
     start_archiving(&mut node);
     for key in ["/users/1", "/users/10", "/users/2", "/users/3"] {
@@ -46,7 +45,6 @@ fn only_the_deleted_keys_come_back() {
 
 #[test]
 fn the_command_that_changes_suggests_selects_one_deletion() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let names = ["\u{1}first", "/users/1", "/users/10"];
@@ -71,7 +69,6 @@ fn the_command_that_changes_suggests_selects_one_deletion() {
 
 #[test]
 fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\n");
     node.start_ready();
     put(&node, "/app/a", "saved");
@@ -85,7 +82,6 @@ fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
 
 #[test]
 fn writes_during_a_deletion_do_not_split_it() {
-    let _timed = Timed::start();
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let names = ["/loop/1", "/loop/2", "/loop/3", "/loop/4"];

@@ -12,7 +12,7 @@ use crate::archive::{json, put, start_archiving, time_of, value_at, wait_restora
 use crate::encryption::TOKEN_MODE;
 use crate::kit::client_urls::{AS_ROOT, enable_auth};
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, TOKEN, Timed, eventually};
+use crate::kit::{Etcd, Node, TOKEN, eventually};
 use crate::s3::basic::{name_of, restore, save};
 
 const COMMIT: &str = "892be88e";
@@ -141,7 +141,6 @@ fn new_machine(store: &Store, name: &str) -> Node {
 
 #[test]
 fn data_directory_opens_without_the_bucket() {
-    let _timed = Timed::start();
     let history = History::read();
     let mut node = Node::new(&Etcd::usual()).config(&format!("{TOKEN_MODE}{KEEP_ARCHIVE}node-name: node\n"));
     unpack(COMMIT, "server.tar.gz", &node.data_dir);
@@ -154,7 +153,6 @@ fn data_directory_opens_without_the_bucket() {
 
 #[test]
 fn upgraded_server_continues_its_timeline() {
-    let _timed = Timed::start();
     let (history, store) = (History::read(), released_bucket());
     let mut node = new_machine(&store, "node");
     unpack(COMMIT, "server.tar.gz", &node.data_dir);
@@ -171,7 +169,6 @@ fn upgraded_server_continues_its_timeline() {
 
 #[test]
 fn bucket_opens_on_a_new_machine() {
-    let _timed = Timed::start();
     let (history, store) = (History::read(), released_bucket());
     for name in ["node", "replacement"] {
         let node = new_machine(&store, name);
@@ -188,7 +185,6 @@ fn bucket_opens_on_a_new_machine() {
 
 #[test]
 fn sqlite_users_log_in_before_and_after_a_restore() {
-    let _timed = Timed::start();
     let assert_users_work = |node: &Node| {
         assert_eq!(node.etcdctl(&["get", "/app/key", "--print-value-only", AS_APP]), "newest\n");
         assert_eq!(node.etcdctl(&["get", "/other", "--print-value-only", AS_ROOT]), "private\n");

@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, Timed, eventually};
+use crate::kit::{Cluster, Etcd, Node, eventually};
 
 /// The commits whose data is kept.
 const RELEASED: [&str; 1] = ["bb1b1c1"];
@@ -90,7 +90,6 @@ fn writes_what_is_kept() {
 
 #[test]
 fn the_data_of_a_released_server_is_opened_whole() {
-    let _timed = Timed::start();
     for commit in RELEASED {
         let mut node = Node::new(&Etcd::usual());
         unpack(commit, "server.tar.gz", &node.data_dir);
@@ -117,7 +116,6 @@ fn the_data_of_a_released_server_is_opened_whole() {
 
 #[test]
 fn the_snapshots_and_members_of_a_released_cluster_are_restored() {
-    let _timed = Timed::start();
     for commit in RELEASED {
         let mut member = Node::new(&Etcd::usual());
         unpack(commit, "member.tar.gz", &member.data_dir);

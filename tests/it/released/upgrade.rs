@@ -6,7 +6,7 @@ use crate::archive::bucket::{uploading, wait_uploaded};
 use crate::archive::json;
 use crate::kit::dns::Dns;
 use crate::kit::s3::Store;
-use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Timed, Writer};
+use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Writer};
 
 fn released_executable() -> Option<PathBuf> {
     let path = kit::target().join("released/892be88e/quorate");
@@ -20,7 +20,6 @@ fn released_executable() -> Option<PathBuf> {
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn servers_switch_to_names_during_a_rolling_upgrade() {
-    let _timed = Timed::start();
     let Some(released) = released_executable() else { return };
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
@@ -60,7 +59,6 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn bucket_has_every_write_after_a_rolling_upgrade() {
-    let _timed = Timed::start();
     let Some(released) = released_executable() else { return };
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use quorate_base::error::ErrorCode;
 
 use super::{everything, keys, restore, restored, save, snapshot_dir};
-use crate::kit::{Etcd, Mount, Node, Timed};
+use crate::kit::{Etcd, Mount, Node};
 
 struct Prepared {
     node: Node,
@@ -49,7 +49,6 @@ impl Prepared {
 
 #[test]
 fn files_that_are_no_good_snapshot_change_nothing() {
-    let _timed = Timed::start();
     let prepared = prepared();
     let good = &prepared.good;
     let dir = prepared.node.dir.path();
@@ -74,7 +73,6 @@ fn files_that_are_no_good_snapshot_change_nothing() {
 
 #[test]
 fn archives_that_are_not_one_snapshot_change_nothing() {
-    let _timed = Timed::start();
     let prepared = prepared();
     let path = prepared.node.dir.path().join("two.zip");
     let mut archive = zip::ZipWriter::new(fs::File::create(&path).unwrap());
@@ -105,7 +103,6 @@ fn archives_that_are_not_one_snapshot_change_nothing() {
 
 #[test]
 fn too_little_room_and_a_read_only_disk_change_nothing() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     let Some(mount) = Mount::tmpfs(&node.data_dir, "size=700m,mode=700") else { return };
@@ -141,7 +138,6 @@ fn too_little_room_and_a_read_only_disk_change_nothing() {
 /// The disk is full in the middle of it: of building, of trying, of writing down.
 #[test]
 fn a_disk_that_fills_up_on_the_way_changes_nothing() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     for (size, is_enough_to_begin) in [("330m", false), ("420m", true)] {
         let mut node = Node::new(&etcd);
@@ -167,7 +163,6 @@ fn a_disk_that_fills_up_on_the_way_changes_nothing() {
 #[test]
 fn a_snapshot_that_may_not_be_read_changes_nothing() {
     use std::os::unix::process::CommandExt as _;
-    let _timed = Timed::start();
     if !nix::unistd::geteuid().is_root() {
         return crate::kit::skip("only root can be another user");
     }
@@ -190,7 +185,6 @@ fn a_snapshot_that_may_not_be_read_changes_nothing() {
 /// Data on which no etcd runs, for whatever reason, do not stay.
 #[test]
 fn data_that_no_etcd_runs_on_go_back() {
-    let _timed = Timed::start();
     let mut prepared = prepared();
     let real = prepared.node.etcd.clone();
     let version = Etcd::usual().version();
@@ -222,7 +216,6 @@ fn flags_that_contradict_each_other_are_usage_errors() {
 /// A snapshot of a new cluster is good, and over data in use it is most likely a mistake.
 #[test]
 fn an_empty_snapshot_is_restored_only_when_that_is_asked_for() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let empty = snapshot_dir(&node).join(save(&node));

@@ -5,7 +5,7 @@ use quorate_base::error::ErrorCode;
 
 use super::steps::Template;
 use super::{everything, keys, left_nothing, restored};
-use crate::kit::{FaultHold, Node, Timed};
+use crate::kit::{FaultHold, Node};
 
 fn is_cancelled_while_checking(node: &mut Node, args: &[&str], signal: Signal) {
     let before = everything(&node.server_dir().join("db"));
@@ -27,7 +27,6 @@ fn is_cancelled_while_checking(node: &mut Node, args: &[&str], signal: Signal) {
 
 #[test]
 fn a_signal_ends_a_dry_run_and_the_check_of_earlier_data() {
-    let _timed = Timed::start();
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
     let mut node = template.copy();

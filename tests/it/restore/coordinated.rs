@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::steps::Template;
 use super::{keys, restore};
-use crate::kit::{Node, Timed, eventually};
+use crate::kit::{Node, eventually};
 
 const ID: &str = "operation-1";
 
@@ -38,7 +38,6 @@ pub fn leave_undecided(node: &mut Node, snapshot: &str, has_stopped: bool) {
 
 #[test]
 fn without_a_majority_clients_are_kept_out_until_a_reset_is_forced() {
-    let _timed = Timed::start();
     let template = Template::new();
     let mut node = undecided(&template, true);
     for _ in 0..2 {
@@ -65,7 +64,6 @@ fn without_a_majority_clients_are_kept_out_until_a_reset_is_forced() {
 /// Also if the server is started first.
 #[test]
 fn what_was_only_prepared_is_removed() {
-    let _timed = Timed::start();
     let template = Template::new();
     let staged = "db/restore/etcd/member/snap/db";
     let mut node = undecided(&template, false);

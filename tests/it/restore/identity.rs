@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::{keys, left_nothing, restored, snapshot_dir};
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 const PASSWORD: &str = "k7Kp2mQ9vT4bN8sLw3";
 
@@ -24,7 +24,6 @@ fn retired(node: &Node) -> Vec<PathBuf> {
 /// or nothing is.
 #[test]
 fn older_cas_are_replaced_together_with_the_data_or_not_at_all() {
-    let _timed = Timed::start();
     let mut template = Node::new(&Etcd::usual());
     template.start_ready();
     template.etcdctl(&["put", "old", "1"]);

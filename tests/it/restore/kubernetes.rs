@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{restore, restored, said, save};
 use crate::kit::database::{Database, Kind};
 use crate::kit::kubernetes::ControlPlane;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 const PODS: &str = "-n shop get pods --no-headers -o custom-columns=:metadata.name,:metadata.uid";
 const OBJECTS: &str = "-n shop get deployments,replicasets,pods,services,serviceaccounts,widgets --no-headers \
@@ -18,7 +18,6 @@ const WARNING: &str = "kube-controller-manager";
 
 #[test]
 fn kubernetes_survives_restores_on_etcd() {
-    let _timed = Timed::start();
     restores(Node::new(&Etcd::usual()), GarbageCollector::Restarted);
 }
 

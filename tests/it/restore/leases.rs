@@ -5,7 +5,7 @@ use etcd_client::{EventType, WatchOptions};
 use super::{keys, restore, restored, save};
 use crate::kit::{DEADLINE, Etcd, Node};
 
-crate::matrix!(a_lock_of_the_past_ends_with_the_restore);
+crate::matrix!(a_lock_of_the_past_ends_with_the_restore: v3_5);
 
 mod cases {
     use super::*;

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
 use super::{keys, left_nothing, restore, restored, save};
-use crate::kit::{Etcd, Mount, Node, Timed, skip};
+use crate::kit::{Etcd, Mount, Node, skip};
 
 fn go_through(node: &mut Node, old: &Path) {
     node.start_ready();
@@ -38,7 +38,6 @@ fn go_through(node: &mut Node, old: &Path) {
 /// What was being built on another disk goes, too.
 #[test]
 fn what_was_killed_on_another_disk_leaves_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let elsewhere = node.dir.path().join("disk/etcd");
     fs::create_dir_all(&elsewhere).unwrap();
@@ -63,7 +62,6 @@ fn what_was_killed_on_another_disk_leaves_nothing() {
 
 #[test]
 fn a_directory_that_is_a_link_stays_one() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let elsewhere = node.dir.path().join("disk/etcd");
     fs::create_dir_all(&elsewhere).unwrap();
@@ -75,7 +73,6 @@ fn a_directory_that_is_a_link_stays_one() {
 
 #[test]
 fn a_directory_that_is_a_mount_point_stays_one() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let Some(mount) = Mount::tmpfs(&node.etcd_dir(), "size=1500m,mode=700") else { return };
     let dir = node.etcd_dir();
@@ -86,7 +83,6 @@ fn a_directory_that_is_a_mount_point_stays_one() {
 /// Of the same file system, as a volume of a container often is.
 #[test]
 fn a_directory_that_is_bound_there_stays_so() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let (volume, dir) = (node.dir.path().join("volume"), node.etcd_dir());
     fs::create_dir_all(&volume).unwrap();
@@ -101,7 +97,6 @@ fn a_directory_that_is_bound_there_stays_so() {
 
 #[test]
 fn data_of_etcds_own_user_stay_that_users() {
-    let _timed = Timed::start();
     if !nix::unistd::geteuid().is_root() {
         return skip("only root can run etcd as another user");
     }

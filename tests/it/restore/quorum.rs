@@ -6,14 +6,14 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use super::{PHRASE, epoch, left_nothing, restored, said};
-use crate::kit::{BareEtcd, Etcd, Node, Timed, Writer, eventually, is_running};
+use crate::kit::{BareEtcd, Etcd, Node, Writer, eventually, is_running};
 
 fn three(node: &mut Node, etcd: &Etcd) -> (BareEtcd, BareEtcd) {
     node.start_ready();
     (BareEtcd::join(node, etcd, "second"), BareEtcd::join(node, etcd, "third"))
 }
 
-fn lose_quorum(etcd: &Etcd) {
+fn a_lost_quorum_is_reset_without_losing_a_write(etcd: &Etcd) {
     let mut node = Node::new(etcd);
     let (second, third) = three(&mut node, etcd);
     eventually("all three to be known", || (node.status_json()["member"]["members"] == 3).then_some(()));
@@ -42,19 +42,10 @@ fn lose_quorum(etcd: &Etcd) {
     node.stop();
 }
 
-#[test]
-fn a_lost_quorum_is_reset_without_losing_a_write() {
-    let _timed = Timed::start();
-    for minor in ["3.4", "3.5", "3.6", "3.7"] {
-        if let Some(etcd) = Etcd::find(minor) {
-            lose_quorum(&etcd);
-        }
-    }
-}
+crate::on_every_etcd!(a_lost_quorum_is_reset_without_losing_a_write);
 
 #[test]
 fn members_that_are_alive_do_not_notice_the_reset_of_another() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     let (second, third) = three(&mut node, &etcd);
@@ -81,7 +72,6 @@ fn members_that_are_alive_do_not_notice_the_reset_of_another() {
 
 #[test]
 fn a_reset_of_a_server_that_runs_or_has_no_data_is_refused() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::NoEtcdData, &["quorate restore", " PATH"]);
     node.start_ready();
@@ -101,32 +91,30 @@ fn a_reset_of_a_server_that_runs_or_has_no_data_is_refused() {
     node.run_server().fails(ErrorCode::ResetFlag, &["reset-flag"]);
 }
 
+crate::on_every_etcd!(a_torn_log_is_read_as_far_as_it_goes);
+
 /// What is not in the database yet is in the log, torn at its end by the crash.
-#[test]
-fn a_torn_log_is_read_as_far_as_it_goes() {
-    let _timed = Timed::start();
-    for minor in ["3.4", "3.5", "3.6", "3.7"] {
-        let Some(etcd) = Etcd::find(minor) else { continue };
-        let mut node = Node::new(&etcd);
-        node.start_ready();
-        for number in 0..20 {
-            node.etcdctl(&["put", &format!("k{number}"), "v"]);
-        }
-        let child = node.signal_child(Signal::SIGKILL);
-        node.kill_launcher();
-        eventually("etcd to be gone", || (!is_running(child)).then_some(()));
-        let wal = fs::read_dir(node.etcd_dir().join("member/wal")).unwrap().flatten().map(|entry| entry.path());
-        let last = wal.filter(|path| path.extension().is_some_and(|ending| ending == "wal")).max().unwrap();
-        let mut bytes = fs::read(&last).unwrap();
-        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        // A length, and the first bytes of a record that was never written to its end.
-        let at = end.next_multiple_of(8);
-        bytes[at..at + 8].copy_from_slice(&2000u64.to_le_bytes());
-        bytes[at + 8..at + 12].copy_from_slice(&[8, 2, 16, 1]);
-        fs::write(&last, bytes).unwrap();
-        restored(&node.run_server_with(&["--cluster-reset"]));
-        node.start_ready();
-        assert_eq!(crate::restore::keys(&node).split(' ').count(), 20, "{minor}");
-        node.stop();
+fn a_torn_log_is_read_as_far_as_it_goes(etcd: &Etcd) {
+    let minor = etcd.minor;
+    let mut node = Node::new(etcd);
+    node.start_ready();
+    for number in 0..20 {
+        node.etcdctl(&["put", &format!("k{number}"), "v"]);
     }
+    let child = node.signal_child(Signal::SIGKILL);
+    node.kill_launcher();
+    eventually("etcd to be gone", || (!is_running(child)).then_some(()));
+    let wal = fs::read_dir(node.etcd_dir().join("member/wal")).unwrap().flatten().map(|entry| entry.path());
+    let last = wal.filter(|path| path.extension().is_some_and(|ending| ending == "wal")).max().unwrap();
+    let mut bytes = fs::read(&last).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    // A length, and the first bytes of a record that was never written to its end.
+    let at = end.next_multiple_of(8);
+    bytes[at..at + 8].copy_from_slice(&2000u64.to_le_bytes());
+    bytes[at + 8..at + 12].copy_from_slice(&[8, 2, 16, 1]);
+    fs::write(&last, bytes).unwrap();
+    restored(&node.run_server_with(&["--cluster-reset"]));
+    node.start_ready();
+    assert_eq!(crate::restore::keys(&node).split(' ').count(), 20, "{minor}");
+    node.stop();
 }

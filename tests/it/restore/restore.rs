@@ -6,14 +6,14 @@ use quorate_base::error::ErrorCode;
 
 use super::{epoch, keys, left_nothing, restore, restored, said, save, snapshot_dir};
 use crate::kit::events::lines_of;
-use crate::kit::{BareEtcd, Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{BareEtcd, Etcd, Node, Ran, eventually};
 use crate::matrix;
 
 matrix!(
-    a_snapshot_is_restored,
-    without_a_raise_everything_is_as_it_was,
-    watchers_and_caches_list_again,
-    leases_and_logins_are_kept
+    a_snapshot_is_restored: v3_6,
+    without_a_raise_everything_is_as_it_was: v3_5,
+    watchers_and_caches_list_again: v3_7,
+    leases_and_logins_are_kept: v3_4,
 );
 
 mod cases {
@@ -166,7 +166,6 @@ mod cases {
 /// Every pair of versions that is allowed, and one that is not.
 #[test]
 fn snapshots_are_restored_by_other_versions() {
-    let _timed = Timed::start();
     let minors = ["3.4", "3.5", "3.6", "3.7"];
     let etcds: Vec<Option<Etcd>> = minors.iter().map(|minor| Etcd::find(minor)).collect();
     for (from, etcd) in etcds.iter().enumerate() {
@@ -202,36 +201,32 @@ fn snapshots_are_restored_by_other_versions() {
     }
 }
 
+crate::on_every_etcd!(a_member_that_joins_afterwards_gets_everything);
+
 /// A client that joins afterwards gets all keys, not only what the young log holds.
-#[test]
-fn a_member_that_joins_afterwards_gets_everything() {
-    let _timed = Timed::start();
-    for minor in ["3.4", "3.5", "3.6", "3.7"] {
-        let Some(etcd) = Etcd::find(minor) else { continue };
-        let mut node = Node::new(&etcd);
-        node.start_ready();
-        for number in 0..50 {
-            node.etcdctl(&["put", &format!("k{number}"), "v"]);
-        }
-        let name = save(&node);
-        node.stop();
-        restored(&restore(&node, &name, &[]));
-        node.start_ready();
-        let second = BareEtcd::join(&node, &etcd, "second");
-        eventually("the second member to have all keys", || {
-            let (ours, theirs) = (node.access().hash_kv(), second.access.hash_kv());
-            (ours.is_some() && ours == theirs).then_some(())
-        });
-        drop(second);
-        // Alone again it has no majority any more.
-        node.signal(nix::sys::signal::Signal::SIGTERM);
-        node.wait_end();
+fn a_member_that_joins_afterwards_gets_everything(etcd: &Etcd) {
+    let mut node = Node::new(etcd);
+    node.start_ready();
+    for number in 0..50 {
+        node.etcdctl(&["put", &format!("k{number}"), "v"]);
     }
+    let name = save(&node);
+    node.stop();
+    restored(&restore(&node, &name, &[]));
+    node.start_ready();
+    let second = BareEtcd::join(&node, etcd, "second");
+    eventually("the second member to have all keys", || {
+        let (ours, theirs) = (node.access().hash_kv(), second.access.hash_kv());
+        (ours.is_some() && ours == theirs).then_some(())
+    });
+    drop(second);
+    // Alone again it has no majority any more.
+    node.signal(nix::sys::signal::Signal::SIGTERM);
+    node.wait_end();
 }
 
 #[test]
 fn what_is_packed_or_made_elsewhere_is_restored() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     node.start_ready();
@@ -264,7 +259,6 @@ fn what_is_packed_or_made_elsewhere_is_restored() {
 
 #[test]
 fn a_node_with_nothing_and_another_address_gets_the_data() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd).config("token: the-old-one\n");
     node.start_settled();
@@ -296,7 +290,6 @@ fn a_node_with_nothing_and_another_address_gets_the_data() {
 
 #[test]
 fn alarms_are_taken_out_and_a_full_database_is_restored() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 2MiB\netcd-auto-defrag: false\n");
     node.start_ready();
     let value = "x".repeat(100_000);
@@ -315,7 +308,6 @@ fn alarms_are_taken_out_and_a_full_database_is_restored() {
 
 #[test]
 fn a_dry_run_says_it_all_and_touches_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let first = node.start_settled();
     node.etcdctl(&["put", "a", "1"]);
@@ -348,7 +340,6 @@ fn a_dry_run_says_it_all_and_touches_nothing() {
 
 #[test]
 fn the_pre_restore_snapshot_is_omitted_on_request_and_reported_if_missing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("server: https://10.0.0.5:9345\n");
     node.run_server().fails(ErrorCode::InvalidConfiguration, &["token-file"]);
     assert!(!node.etcd_dir().exists());

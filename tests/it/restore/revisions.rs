@@ -3,7 +3,7 @@
 use etcd_client::WatchOptions;
 
 use super::{keys, restore, restored, said, save, snapshot_dir};
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 /// Asserts that the revision is above `seen`, and that a watcher which has seen it must list its keys again.
 #[track_caller]
@@ -30,7 +30,6 @@ pub fn write(node: &Node, key: &str) -> i64 {
 
 #[test]
 fn three_restores_in_a_row_raise_the_revision_even_on_an_empty_machine() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     write(&node, "a");
@@ -54,7 +53,6 @@ fn three_restores_in_a_row_raise_the_revision_even_on_an_empty_machine() {
 
 #[test]
 fn undo_raises_the_revision_on_etcd_and_on_sqlite() {
-    let _timed = Timed::start();
     for endpoint in ["", "sqlite://"] {
         let mut node = Node::new(&Etcd::usual()).arg(&format!("--datastore-endpoint={endpoint}"));
         node.start_ready();

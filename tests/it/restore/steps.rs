@@ -4,7 +4,7 @@
 use quorate_base::error::ErrorCode;
 
 use super::{keys, left_nothing, restored, save, snapshot_dir};
-use crate::kit::{Etcd, FaultHold, Node, Ran, Timed, etcds_on};
+use crate::kit::{Etcd, FaultHold, Node, Ran, etcds_on};
 
 /// A server that was stopped, with a snapshot in which `b` is not.
 pub struct Template {
@@ -100,44 +100,37 @@ pub const FINISHING: [&str; 8] = ["committed", "label", "name", "remember", "ide
 
 #[test]
 fn building_fails() {
-    let _timed = Timed::start();
     sweep(&BUILDING, "eio");
 }
 
 #[test]
 fn building_is_killed() {
-    let _timed = Timed::start();
     sweep(&BUILDING, "kill");
 }
 
 #[test]
 fn exchanging_fails() {
-    let _timed = Timed::start();
     sweep(&EXCHANGING, "eio");
 }
 
 #[test]
 fn exchanging_is_killed() {
-    let _timed = Timed::start();
     sweep(&EXCHANGING, "kill");
 }
 
 #[test]
 fn finishing_fails() {
-    let _timed = Timed::start();
     sweep(&FINISHING, "eio");
 }
 
 #[test]
 fn finishing_is_killed() {
-    let _timed = Timed::start();
     sweep(&FINISHING, "kill");
 }
 
 /// What does not pass the gate goes back; killed on the way back, the next start goes on with that.
 #[test]
 fn the_way_back_fails_or_is_killed() {
-    let _timed = Timed::start();
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
     for step in GOING_BACK {
@@ -159,7 +152,6 @@ fn the_way_back_fails_or_is_killed() {
 /// Stopped in the middle of it, it goes back and says so.
 #[test]
 fn a_signal_rolls_it_back() {
-    let _timed = Timed::start();
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
     // Before anything was changed, while etcd is tried, and after it passed.
@@ -192,7 +184,6 @@ fn a_signal_rolls_it_back() {
 
 #[test]
 fn a_reset_fails_or_is_killed() {
-    let _timed = Timed::start();
     let template = Template::new();
     for step in ["edited", "exchanged", "gate", "remember"] {
         for fault in ["eio", "kill"] {
@@ -203,7 +194,6 @@ fn a_reset_fails_or_is_killed() {
 
 #[test]
 fn an_undoing_fails_or_is_killed() {
-    let _timed = Timed::start();
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
     // In use is what was restored, without b; back goes what has it.

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use quorate_base::error::ErrorCode;
 
 use super::{keys, restored, save};
-use crate::kit::{Etcd, Mount, Node, Ran, Timed, delete_dir, eventually, files_under, skip};
+use crate::kit::{Etcd, Mount, Node, Ran, delete_dir, eventually, files_under, skip};
 
 const USER: &str = "nobody";
 
@@ -202,7 +202,6 @@ fn survives(template: &Template, point: &str, act: &[&str]) {
 
 #[test]
 fn a_restore_is_not_led_out_of_the_data() {
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }
@@ -228,7 +227,6 @@ fn a_restore_is_not_led_out_of_the_data() {
 
 #[test]
 fn a_reset_is_not_led_out_of_the_data() {
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }
@@ -240,7 +238,6 @@ fn a_reset_is_not_led_out_of_the_data() {
 
 #[test]
 fn an_undoing_and_a_rotation_are_not_led_out_of_the_data() {
-    let _timed = Timed::start();
     if ids().is_none() {
         return;
     }
@@ -286,7 +283,6 @@ fn rotates(node: &mut Node) {
 /// Where the data directory is a mount point, its root, and so all names in it, are etcd's user's.
 #[test]
 fn nor_where_the_data_are_a_mount_point_or_a_link() {
-    let _timed = Timed::start();
     let Some((uid, gid)) = ids() else { return };
     let mut node = node();
     let at = node.etcd_dir();
@@ -337,7 +333,6 @@ fn nor_where_the_data_are_a_mount_point_or_a_link() {
 /// A link of root's that leads through a directory of etcd's user, who then leads it elsewhere.
 #[test]
 fn a_link_is_not_followed_through_a_directory_of_another_user() {
-    let _timed = Timed::start();
     let Some((uid, gid)) = ids() else { return };
     let mut node = node();
     let victim = Victim::new(&node);
@@ -386,7 +381,6 @@ impl Put {
 /// At every name that quorate reads there: whatever it makes of it, it ends.
 #[test]
 fn pipes_devices_links_and_huge_files_are_refused_in_time() {
-    let _timed = Timed::start();
     let Some(owner) = ids() else { return };
     let template = Template::new();
     restored(&crate::restore::restore(&template.0, &template.1, &[]));

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use quorate_base::error::ErrorCode;
 
 use super::{keys, left_nothing};
-use crate::kit::{Node, Ran, Timed, skip};
+use crate::kit::{Node, Ran, skip};
 use crate::restore::steps::Template;
 
 fn restore_command(node: &Node, name: &str) -> Vec<String> {
@@ -59,19 +59,16 @@ fn sweep(call: &str, errno: &str, occurrences: impl Iterator<Item = usize>) {
 
 #[test]
 fn a_failing_fsync_is_never_success() {
-    let _timed = Timed::start();
     sweep("fsync", "EIO", (1..40).step_by(3));
 }
 
 #[test]
 fn a_failing_rename_is_never_success() {
-    let _timed = Timed::start();
     sweep("rename", "EIO", 1..14);
 }
 
 #[test]
 fn a_full_disk_at_any_write_is_never_success() {
-    let _timed = Timed::start();
     sweep("pwrite64,copy_file_range,fallocate,ftruncate", "ENOSPC", 1..10);
 }
 
@@ -79,7 +76,6 @@ fn a_full_disk_at_any_write_is_never_success() {
 /// and every directory after its last name.
 #[test]
 fn what_is_done_was_synced() {
-    let _timed = Timed::start();
     let Template { node, name } = Template::new();
     let trace = node.dir.path().join("trace");
     let options =

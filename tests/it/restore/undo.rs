@@ -7,10 +7,10 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use super::{epoch, keys, left_nothing, restore, restored, said, save};
-use crate::kit::{Etcd, FaultHold, Node, Timed, delete_dir, eventually};
+use crate::kit::{Etcd, FaultHold, Node, delete_dir, eventually};
 use crate::matrix;
 
-matrix!(a_restore_is_undone_later_on);
+matrix!(a_restore_is_undone_later_on: v3_4);
 
 mod cases {
     use super::*;
@@ -49,7 +49,6 @@ mod cases {
 
 #[test]
 fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healthy() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-old-retention: 2\n");
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -96,7 +95,6 @@ fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healt
 /// lacks of it depends on the data in use.
 #[test]
 fn each_old_data_can_be_returned_to() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -140,7 +138,6 @@ fn each_old_data_can_be_returned_to() {
 /// A disk that hangs: a second signal ends the operation, and the next start rolls it back.
 #[test]
 fn a_second_signal_ends_a_reset_that_hangs() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -165,7 +162,6 @@ fn a_second_signal_ends_a_reset_that_hangs() {
 /// Data that are damaged are not gone back to.
 #[test]
 fn damaged_old_data_stay_where_they_are() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -186,7 +182,6 @@ fn damaged_old_data_stay_where_they_are() {
 /// Over lost data, the newest snapshot is named with the command that restores it, and no way back is promised.
 #[test]
 fn a_restore_over_lost_data_promises_nothing_that_it_does_not_have() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let first = node.start_settled();
     let revision = format!("revision {}", first + 1);

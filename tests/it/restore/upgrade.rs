@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::steps::Template;
 use super::{epoch, keys, left_nothing, restored, save};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 /// `cluster.json`, as 1b4c942 wrote it after a start (it had no lineage yet then).
 const RECORD: &str = include_str!("upgrade/cluster.json");
@@ -136,7 +136,6 @@ fn all_of(previous: Option<&Path>) {
 
 #[test]
 fn the_data_and_half_finished_resets_of_the_previous_version_are_taken_over() {
-    let _timed = Timed::start();
     all_of(None);
     if let Some(previous) = previous() {
         all_of(Some(&previous));

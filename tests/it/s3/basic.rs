@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::kit::s3::{BUCKET, Fault, Seen, Store};
-use crate::kit::{Etcd, Node, Ran, Timed, delete_dir, eventually};
+use crate::kit::{Etcd, Node, Ran, delete_dir, eventually};
 
 pub fn save(node: &Node, args: &[&str]) -> Value {
     let ran = node.quorate(&[&["etcd-snapshot", "save", "-o", "json"], args].concat());
@@ -71,7 +71,6 @@ pub fn restore(node: &Node, snapshot: &str, more: &[&str]) -> Ran {
 
 #[test]
 fn a_node_that_is_lost_comes_back_from_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();

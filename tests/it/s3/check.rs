@@ -4,7 +4,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use crate::kit::s3::{BUCKET, Fault, Store};
-use crate::kit::{Etcd, Node, Ports, Ran, Timed};
+use crate::kit::{Etcd, Node, Ports, Ran};
 
 fn check(node: &Node, more: &[&str]) -> (Ran, Value) {
     let ran = node.quorate(&[&["etcd-snapshot", "s3-check", "-o", "json"], more].concat());
@@ -19,7 +19,6 @@ fn result<'j>(json: &'j Value, name: &str) -> &'j Value {
 
 #[test]
 fn a_good_store_passes_and_nothing_stays_there() {
-    let _timed = Timed::start();
     let store = Store::start_tls();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     let (ran, json) = check(&node, &[]);
@@ -41,7 +40,6 @@ fn a_good_store_passes_and_nothing_stays_there() {
 
 #[test]
 fn several_at_a_time_do_not_disturb_each_other() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     std::thread::scope(|scope| {
@@ -54,7 +52,6 @@ fn several_at_a_time_do_not_disturb_each_other() {
 
 #[test]
 fn each_thing_that_may_be_wrong_is_one_clear_message_with_the_fix() {
-    let _timed = Timed::start();
     let store = Store::start();
     let tls = Store::start_tls();
     let node = Node::new(&Etcd::usual()).config(&store.config());
@@ -106,7 +103,6 @@ fn each_thing_that_may_be_wrong_is_one_clear_message_with_the_fix() {
 
 #[test]
 fn what_a_store_says_is_understood() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     for (fault, code, fact) in [

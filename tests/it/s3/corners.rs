@@ -7,12 +7,11 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::s3::{ACCESS_KEY, Fault, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Etcd, Node, delete_dir, eventually};
 use crate::s3::basic::{fill, is_upload, killed_in_an_upload, list, name_of, plain, restore, save, started};
 
 #[test]
 fn a_count_for_this_node_is_none_for_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-s3-retention: 3\n");
     for _ in 0..4 {
@@ -33,7 +32,6 @@ fn a_count_for_this_node_is_none_for_the_bucket() {
 
 #[test]
 fn a_bucket_that_keeps_all_is_not_pruned_with_the_node() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-s3-retention: 0\netcd-snapshot-retention-policy: daily=1\n");
     for _ in 0..3 {
@@ -48,7 +46,6 @@ fn a_bucket_that_keeps_all_is_not_pruned_with_the_node() {
 
 #[test]
 fn a_verification_that_cannot_be_made_is_none() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let name = name_of(&save(&node, &[]));
@@ -70,7 +67,6 @@ fn a_verification_that_cannot_be_made_is_none() {
 
 #[test]
 fn one_manifest_that_cannot_be_read_hides_no_other() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let [first, second] = [(); 2].map(|()| name_of(&save(&node, &[])));
@@ -97,7 +93,6 @@ fn one_manifest_that_cannot_be_read_hides_no_other() {
 
 #[test]
 fn keys_that_were_replaced_are_found_without_a_restart() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let path = dir.path().join("credentials");
@@ -118,7 +113,6 @@ fn keys_that_were_replaced_are_found_without_a_restart() {
 
 #[test]
 fn a_multipart_upload_is_not_forgotten_while_it_cannot_be_aborted() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     killed_in_an_upload(&store, &mut node);
@@ -141,7 +135,6 @@ fn is_clean(store: &Store) -> Option<()> {
 
 #[test]
 fn a_multipart_upload_is_aborted_even_if_its_snapshot_is_gone() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     killed_in_an_upload(&store, &mut node);
@@ -167,7 +160,6 @@ fn damage(path: &std::path::Path) {
 
 #[test]
 fn what_is_damaged_while_it_waits_is_not_uploaded_and_not_removed() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-s3-only: true\n");
     for keys in [0, 200] {
@@ -196,7 +188,6 @@ fn what_is_damaged_while_it_waits_is_not_uploaded_and_not_removed() {
 
 #[test]
 fn a_damaged_snapshot_here_is_not_taken_for_the_good_one_there() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let name = name_of(&save(&node, &[]));
@@ -213,7 +204,6 @@ fn a_damaged_snapshot_here_is_not_taken_for_the_good_one_there() {
 
 #[test]
 fn another_snapshot_of_the_same_name_is_not_written_over() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     // Names of the same second are those of the next ones, which are free here again when they were deleted.
@@ -250,7 +240,6 @@ fn another_snapshot_of_the_same_name_is_not_written_over() {
 
 #[test]
 fn an_object_without_a_manifest_is_compared_by_its_content() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     fs::create_dir_all(store.path("prod")).unwrap();
@@ -281,7 +270,6 @@ fn an_object_without_a_manifest_is_compared_by_its_content() {
 
 #[test]
 fn with_s3_only_what_is_held_stays_here() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-s3-only: true\n");
     store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, is_upload);
@@ -299,7 +287,6 @@ fn with_s3_only_what_is_held_stays_here() {
 
 #[test]
 fn a_cancelled_download_leaves_nothing() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let name = name_of(&save(&node, &[]));
@@ -338,7 +325,6 @@ fn a_cancelled_download_leaves_nothing() {
 
 #[test]
 fn disabled_uploads_do_not_block_a_client() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, is_upload);
@@ -358,7 +344,6 @@ fn disabled_uploads_do_not_block_a_client() {
 
 #[test]
 fn what_cannot_be_deleted_keeps_its_manifest_and_the_rest_is_said() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let names: Vec<String> = (0..3).map(|_| name_of(&save(&node, &[]))).collect();
@@ -371,7 +356,6 @@ fn what_cannot_be_deleted_keeps_its_manifest_and_the_rest_is_said() {
 
 #[test]
 fn a_bucket_that_is_not_there_and_an_object_that_was_replaced_are_told_apart() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let [first, second] = [(); 2].map(|()| {
@@ -405,7 +389,6 @@ fn planted(name: &str, version: &str) -> String {
 
 #[test]
 fn what_several_servers_find_is_not_lost_and_a_lost_index_is_rebuilt() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     let [first, second] = [(); 2].map(|()| name_of(&save(&node, &[])));
@@ -464,7 +447,6 @@ fn what_several_servers_find_is_not_lost_and_a_lost_index_is_rebuilt() {
 
 #[test]
 fn with_s3_only_a_launcher_that_is_killed_leaves_nothing_here_after_the_next_start() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&format!("{}etcd-s3-only: true\n", store.config()));
     node.env = vec![("FAILPOINTS".into(), "snapshot::remove-uploaded=return(kill)".into())];
@@ -485,7 +467,6 @@ fn with_s3_only_a_launcher_that_is_killed_leaves_nothing_here_after_the_next_sta
 
 #[test]
 fn what_a_wrong_clock_dated_ahead_is_not_the_newest_in_the_bucket() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     // Its certificates are from before.
@@ -508,7 +489,6 @@ fn what_a_wrong_clock_dated_ahead_is_not_the_newest_in_the_bucket() {
 
 #[test]
 fn a_directory_that_is_away_for_a_while_costs_no_upload() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     // Writing these files would create the directory again.

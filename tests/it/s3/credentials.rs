@@ -11,7 +11,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::json;
 
 use crate::kit::s3::{ACCESS_KEY, Fault, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{Etcd, Node, Ran, eventually};
 
 /// A page that answers by method and path, over plain HTTP, and remembers what it was asked.
 struct Page {
@@ -89,7 +89,6 @@ fn works(store: &Store, env: &[(&str, &str)], called: &str) {
 
 #[test]
 fn each_way_of_the_chain_is_found() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let file = |name: &str, text: &str| {
@@ -154,7 +153,6 @@ fn each_way_of_the_chain_is_found() {
 
 #[test]
 fn a_command_uses_what_the_running_server_finds() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = keyless(&store);
     let found = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
@@ -194,7 +192,6 @@ fn a_command_uses_what_the_running_server_finds() {
 
 #[test]
 fn a_silent_credential_provider_is_not_the_store() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = keyless(&store);
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
@@ -215,7 +212,6 @@ fn a_silent_credential_provider_is_not_the_store() {
 
 #[test]
 fn a_role_is_asked_again_before_its_credentials_expire() {
-    let _timed = Timed::start();
     let store = Store::start();
     let asked = Arc::new(AtomicUsize::new(0));
     let counted = asked.clone();
@@ -244,7 +240,6 @@ fn a_role_is_asked_again_before_its_credentials_expire() {
 
 #[test]
 fn a_file_with_secrets_is_read_again_and_must_be_private() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let path = dir.path().join("s3.yaml");

@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Ran, Timed, delete_dir, eventually, files_under};
+use crate::kit::{Etcd, Node, Ran, delete_dir, eventually, files_under};
 use crate::s3::basic::{fill, is_upload, killed_in_an_upload, list, name_of, plain, restore, save, started};
 
 fn try_to_save(node: &Node, args: &[&str]) -> Ran {
@@ -32,7 +32,6 @@ fn settled(store: &Store, node: &Node, count: usize) {
 /// The same page again and again, pages with nothing on them, new ones for ever.
 #[test]
 fn a_listing_without_end_ends() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     for fault in [Fault::Page(1, Some("again")), Fault::Page(0, None), Fault::Page(1, None)] {
@@ -45,7 +44,6 @@ fn a_listing_without_end_ends() {
 /// What a store says of its region is advice that is typed into a shell.
 #[test]
 fn a_region_that_cannot_be_one_is_not_advised() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     for (region, is_advised) in [("eu-west-1", true), ("x; rm -rf /", false), ("$(id)", false)] {
@@ -60,7 +58,6 @@ fn a_region_that_cannot_be_one_is_not_advised() {
 
 #[test]
 fn a_burst_of_errors_is_waited_out() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     fill(&node, 200, plain);
@@ -75,7 +72,6 @@ fn a_burst_of_errors_is_waited_out() {
 
 #[test]
 fn a_refused_upload_is_said_queued_and_done_later_also_across_a_restart() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, is_upload);
@@ -108,7 +104,6 @@ fn a_refused_upload_is_said_queued_and_done_later_also_across_a_restart() {
 
 #[test]
 fn what_waits_for_its_upload_is_not_pruned_and_what_is_deleted_is_not_waited_for() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-snapshot-retention: 1\n");
     store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, is_upload);
@@ -129,7 +124,6 @@ fn what_waits_for_its_upload_is_not_pruned_and_what_is_deleted_is_not_waited_for
 
 #[test]
 fn a_store_that_keeps_less_than_it_says_is_not_believed() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::KeepLess, 0, 1, is_upload);
@@ -141,7 +135,6 @@ fn a_store_that_keeps_less_than_it_says_is_not_believed() {
 
 #[test]
 fn an_object_without_a_checksum_is_read_back() {
-    let _timed = Timed::start();
     let store = Store::start();
     // Encrypted with the store's key, its ETags are no MD5s: as if it was, here.
     let mut node = started(&store, "etcd-snapshot-compress: zstd\n");
@@ -159,7 +152,6 @@ fn an_object_without_a_checksum_is_read_back() {
 
 #[test]
 fn a_stalled_transfer_times_out() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::Silence, 0, 4, is_upload);
@@ -188,7 +180,6 @@ fn a_stalled_transfer_times_out() {
 /// The request is repeated, and the store does not know the upload any more.
 #[test]
 fn a_lost_answer_to_the_end_of_an_upload_in_parts_is_no_failure() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     fill(&node, 200, plain);
@@ -206,7 +197,6 @@ fn a_lost_answer_to_the_end_of_an_upload_in_parts_is_no_failure() {
 
 #[test]
 fn a_killed_upload_is_aborted_and_repeated() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     killed_in_an_upload(&store, &mut node);
@@ -223,7 +213,6 @@ fn a_killed_upload_is_aborted_and_repeated() {
 
 #[test]
 fn credentials_that_expire_in_an_upload_are_said() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     fill(&node, 200, plain);
@@ -238,7 +227,6 @@ fn credentials_that_expire_in_an_upload_are_said() {
 
 #[test]
 fn a_scheduled_upload_that_fails_runs_the_command() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node_dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let said = node_dir.path().join("said");
@@ -252,7 +240,6 @@ fn a_scheduled_upload_that_fails_runs_the_command() {
 
 #[test]
 fn encryption_class_and_session_are_sent_to_the_store() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let key = dir.path().join("key");
@@ -290,7 +277,6 @@ fn encryption_class_and_session_are_sent_to_the_store() {
 
 #[test]
 fn what_is_encrypted_with_a_key_of_ours_comes_back_with_it_and_without_it_not() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let [key, other] = [7, 8].map(|byte| {
@@ -323,7 +309,6 @@ fn what_is_encrypted_with_a_key_of_ours_comes_back_with_it_and_without_it_not() 
 
 #[test]
 fn an_upload_interrupted_by_a_stop_continues_at_the_next_start() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::Silence, 0, usize::MAX, is_upload);
@@ -347,7 +332,6 @@ fn an_upload_interrupted_by_a_stop_continues_at_the_next_start() {
 
 #[test]
 fn an_invalid_s3_configuration_does_not_prevent_a_local_snapshot() {
-    let _timed = Timed::start();
     let store = Store::start();
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
     let path = dir.path().join("s3.yaml");

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 use crate::s3::basic::{list, restore, save};
 
 /// A zip as Go writes it: sizes and CRC follow the data.
@@ -51,7 +51,6 @@ fn zip_of(name: &str, content: &[u8], also: &[(&str, &[u8])]) -> Vec<u8> {
 
 #[test]
 fn those_of_k3s_rke2_and_rke1_are_listed_verified_and_restored() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_base::error::ErrorCode;
 
 use crate::kit::s3::{DOMAIN, Fault, Store};
-use crate::kit::{Etcd, Mount, Node, Ports, Timed, delete_dir, eventually, skip_without};
+use crate::kit::{Etcd, Mount, Node, Ports, delete_dir, eventually, skip};
 use crate::s3::basic::{fill, list, name_of, plain, restore, save, started};
 
 /// A moto that ends with this.
@@ -25,7 +25,7 @@ impl Moto {
     pub(super) fn start() -> Option<Self> {
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/pypi/bin/moto_server");
         if !program.exists() {
-            skip_without("pypi", "moto is not in target/tools (make pypi installs it)");
+            skip("moto is not in target/tools (make pypi installs it)");
             return None;
         }
         let ports = Ports::claim();
@@ -67,7 +67,6 @@ impl Drop for Moto {
 
 #[test]
 fn moto_is_served_as_well() {
-    let _timed = Timed::start();
     let Some(moto) = Moto::start() else { return };
     let mut node = Node::new(&Etcd::usual()).config(&moto.config("backups"));
     node.quorate(&["etcd-snapshot", "s3-check"]).succeeds();
@@ -93,7 +92,6 @@ fn moto_is_served_as_well() {
 
 #[test]
 fn older_versions_and_locks_of_a_bucket_are_said() {
-    let _timed = Timed::start();
     let Some(moto) = Moto::start() else { return };
     moto.make("locked", "x-amz-bucket-object-lock-enabled: true\r\n");
     let mut node = Node::new(&Etcd::usual()).config(&moto.config("locked"));
@@ -117,7 +115,6 @@ fn older_versions_and_locks_of_a_bucket_are_said() {
 
 #[test]
 fn a_bucket_may_be_part_of_the_hosts_name() {
-    let _timed = Timed::start();
     let store = Store::start();
     // The name is unknown here; a proxy does.
     let (url, count) = proxy(Some(store.address));
@@ -182,7 +179,6 @@ fn proxy(all: Option<SocketAddr>) -> (String, Arc<AtomicUsize>) {
 
 #[test]
 fn a_proxy_is_used_as_configured_or_as_the_environment_says() {
-    let _timed = Timed::start();
     let store = Store::start_tls();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     let (url, count) = proxy(None);
@@ -222,7 +218,6 @@ fn a_proxy_is_used_as_configured_or_as_the_environment_says() {
 
 #[test]
 fn a_disk_that_is_full_is_said_before_and_in_the_middle_of_a_download() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
@@ -243,7 +238,6 @@ fn a_disk_that_is_full_is_said_before_and_in_the_middle_of_a_download() {
 
 #[test]
 fn secrets_on_the_command_line_are_not_seen_by_others() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = store.config_without("secret-key");
     let secret = crate::kit::s3::SECRET_KEY;
@@ -268,7 +262,6 @@ fn secrets_on_the_command_line_are_not_seen_by_others() {
 /// An entry with a port was ignored, and the proxy's 403 was reported as a missing permission of the key.
 #[test]
 fn no_proxy_matches_ports_and_a_refusing_proxy_is_named() {
-    let _timed = Timed::start();
     let (store, refusing) = (Store::start(), Store::start());
     refusing.inject(Fault::Answer(403, "", "", vec![]), 0, usize::MAX, |_| true);
     let node = Node::new(&Etcd::usual()).config(&store.config());
@@ -286,7 +279,6 @@ fn no_proxy_matches_ports_and_a_refusing_proxy_is_named() {
 /// `SeaweedFS` repeats this header, which made every request with an SSE-C key fail.
 #[test]
 fn repeated_response_header_is_accepted() {
-    let _timed = Timed::start();
     let store = Store::start();
     store.inject(Fault::RepeatedHeader("x-amz-server-side-encryption-customer-key-md5"), 0, usize::MAX, |_| true);
     let mut node = started(&store, "etcd-s3-only: true\n");

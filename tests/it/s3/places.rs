@@ -6,7 +6,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 use crate::s3::basic::{list, name_of, save};
 
 /// A snapshot and its manifest as this quorate uploads them, without taking one.
@@ -26,7 +26,6 @@ fn plant(store: &Store, folder: &str, base: &str, node: &str, at: u64) -> String
 
 #[test]
 fn verbs_work_on_both_places_and_on_each() {
-    let _timed = Timed::start();
     let store = Store::start_tls();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
@@ -77,7 +76,6 @@ fn verbs_work_on_both_places_and_on_each() {
 
 #[test]
 fn what_is_inside_is_shown_of_those_in_the_bucket_too() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
@@ -123,7 +121,6 @@ fn what_is_inside_is_shown_of_those_in_the_bucket_too() {
 
 #[test]
 fn each_server_prunes_its_own_in_batches_and_a_folder_ends_at_its_name() {
-    let _timed = Timed::start();
     let store = Store::start();
     // This store goes through all files for a list, and deletes one after the other before it answers.
     let config = store.config().replace("etcd-s3-timeout: 2s", "etcd-s3-timeout: 5m\nnode-name: node");
@@ -160,7 +157,6 @@ fn each_server_prunes_its_own_in_batches_and_a_folder_ends_at_its_name() {
 
 #[test]
 fn the_scheduled_ones_are_uploaded_and_retained_there_by_a_count_of_their_own() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!(
         "{}etcd-snapshot-schedule-cron: '@every 1h'\netcd-snapshot-retention: 1\netcd-s3-retention: 2\n",
@@ -184,7 +180,6 @@ fn the_scheduled_ones_are_uploaded_and_retained_there_by_a_count_of_their_own() 
 
 #[test]
 fn with_s3_only_nothing_stays_here_and_a_restart_misses_no_slot() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!("{}etcd-s3-only: true\netcd-snapshot-schedule-cron: '@every 1h'\n", store.config());
     let mut node = Node::new(&Etcd::usual()).config(&config);
@@ -207,7 +202,6 @@ fn with_s3_only_nothing_stays_here_and_a_restart_misses_no_slot() {
 
 #[test]
 fn a_lock_keeps_what_retention_would_delete_and_that_is_no_error() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&format!("{}node-name: node\n", store.config()));
     let names = [0, 1, 2].map(|at| plant(&store, "prod", "on-demand", "node", 1_700_000_000 + at));
@@ -222,7 +216,6 @@ fn a_lock_keeps_what_retention_would_delete_and_that_is_no_error() {
 
 #[test]
 fn what_the_command_line_says_goes_before_the_servers_own_settings() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
@@ -257,7 +250,6 @@ fn what_the_command_line_says_goes_before_the_servers_own_settings() {
 /// `latest` and base names are those of both places, and the copy on this node is used if there is one.
 #[test]
 fn the_newest_good_one_is_found_wherever_it_is() {
-    let _timed = Timed::start();
     let store = Store::start();
     let config = format!("{}etcd-disable-snapshots: true\n", store.config());
     let mut node = Node::new(&Etcd::usual()).config(&config);

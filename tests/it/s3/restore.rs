@@ -5,7 +5,7 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::s3::{Fault, Seen, Store};
-use crate::kit::{Etcd, Node, Timed, delete_dir, eventually};
+use crate::kit::{Etcd, Node, delete_dir, eventually};
 use crate::s3::basic::{fill, name_of, restore, save};
 
 /// A request for some of the snapshot itself.
@@ -33,7 +33,6 @@ fn saved(store: &Store, more: &str) -> (Node, String) {
 
 #[test]
 fn a_name_in_two_places_is_one_snapshot_or_a_question() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (node, name) = saved(&store, "");
     store.seen();
@@ -71,7 +70,6 @@ fn a_name_in_two_places_is_one_snapshot_or_a_question() {
 
 #[test]
 fn an_interrupted_download_resumes() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     let url = format!("s3://backups/prod/{name}");
@@ -108,7 +106,6 @@ fn an_interrupted_download_resumes() {
 
 #[test]
 fn what_came_whole_need_not_come_again_when_the_next_step_fails() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     let url = format!("s3://backups/prod/{name}");
@@ -150,7 +147,6 @@ fn what_came_whole_need_not_come_again_when_the_next_step_fails() {
 
 #[test]
 fn a_launcher_that_is_killed_in_a_download_leaves_nothing_after_the_next_start() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     store.inject(Fault::Silence, 1, usize::MAX, is_part);
@@ -172,7 +168,6 @@ fn a_launcher_that_is_killed_in_a_download_leaves_nothing_after_the_next_start()
 
 #[test]
 fn what_is_not_what_was_uploaded_is_not_restored() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     let url = format!("s3://backups/prod/{name}");
@@ -215,7 +210,6 @@ fn what_is_not_what_was_uploaded_is_not_restored() {
 /// The whole data directory was lost, and a start silently began an empty cluster next to six snapshots of this server.
 #[test]
 fn a_server_without_data_refuses_to_start_if_the_bucket_has_its_snapshots() {
-    let _timed = Timed::start();
     let store = Store::start();
     let (mut node, name) = saved(&store, "");
     delete_dir(&node.data_dir);

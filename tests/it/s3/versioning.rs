@@ -12,7 +12,7 @@ use crate::archive::bucket::wait_uploaded;
 use crate::archive::{archiving, put, start_archiving};
 use crate::encryption::TOKEN_MODE;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Ran, TOKEN, Timed, delete_dir, eventually, skip};
+use crate::kit::{Etcd, Node, Ran, TOKEN, delete_dir, eventually, skip};
 
 const PAGE: &str = include_str!("../../../docs/backup/s3.md");
 
@@ -56,7 +56,6 @@ fn features(node: &Node) -> [Value; 2] {
 
 #[test]
 fn check_reports_each_state_of_versioning() {
-    let _timed = Timed::start();
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
     for (body, state, result) in [
@@ -84,7 +83,6 @@ fn check_reports_each_state_of_versioning() {
 #[test]
 fn documented_commands_recover_hidden_backups_from_a_locked_bucket() {
     const BUCKET: &str = "etcd-snapshots";
-    let _timed = Timed::start();
     let Some(moto) = moto_with_tools() else { return };
     for bucket in [BUCKET, "no-retention"] {
         moto.make(bucket, "x-amz-bucket-object-lock-enabled: true\r\n");

@@ -6,7 +6,7 @@ use quorate_base::shell::quote;
 use quorate_base::text::is_control;
 use quorate_boltdb::protobuf::MessageBuilder;
 
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 
 /// Returns the `ConfigMap` `shop/settings` as kube-apiserver stores it, with one entry that has this value.
 pub fn config_map(data: &[u8]) -> Vec<u8> {
@@ -38,7 +38,6 @@ fn on_terminal(node: &Node, args: &[&str]) -> String {
 
 #[test]
 fn terminal_gets_a_description_and_pipe_gets_the_exact_bytes() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.access().put("/other").unwrap();

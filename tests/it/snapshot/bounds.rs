@@ -13,7 +13,7 @@ use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::page;
 use quorate_boltdb::page::{LeafPair, MetaPage};
 
-use crate::kit::{Ran, Timed, executable};
+use crate::kit::{Ran, executable};
 
 /// What `docs/internals/backup-formats.md` says that a snapshot takes at most, whatever it holds.
 const BOUND_KIB: usize = 320 << 10;
@@ -71,7 +71,6 @@ fn root(bytes: &[u8]) -> usize {
 
 #[test]
 fn a_page_that_claims_terabytes_is_refused_at_once_and_hides_no_other() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("server/db/snapshots");
     fs::create_dir_all(&snapshots).unwrap();
@@ -149,7 +148,6 @@ fn with_large_values(path: &Path, count: usize, length: usize) -> PathBuf {
 
 #[test]
 fn a_bomb_takes_no_more_memory_than_is_said() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     // 540 MiB in some kilobytes, and all of it is read: what is good may be large.
     let good = with_large_values(&dir.path().join("good"), 9, 60 << 20);

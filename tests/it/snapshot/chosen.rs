@@ -5,14 +5,13 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 use crate::snapshot::save::save;
 
 /// `etcd snapshot-restore --s3` took a newer snapshot of the node; and a new machine found only what it had taken
 /// itself, which is nothing.
 #[test]
 fn the_one_in_the_bucket_is_restored_also_by_a_new_server() {
-    let _timed = Timed::start();
     let store = Store::start();
     let of_bucket = store.config_without("etcd-s3: true");
     let config = |node: &str| format!("{of_bucket}token: a-token-of-this-test\nnode-name: {node}\n");

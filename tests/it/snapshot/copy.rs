@@ -19,10 +19,10 @@ use quorate_snapshot::save::space::SpaceCheckedWriter;
 use quorate_snapshot::verify;
 use quorate_snapshot::verify::{VerifiedSnapshot, VerifyOptions};
 
-use crate::kit::{Etcd, FaultHold, Node, Timed, eventually, number};
+use crate::kit::{Etcd, FaultHold, Node, eventually, number};
 use crate::snapshot::save::{begin, fill, list, path_of, save};
 
-crate::matrix!(a_copy_is_what_etcd_would_have_sent);
+crate::matrix!(a_copy_is_what_etcd_would_have_sent: v3_5);
 
 const COPY: &str = "etcd-snapshot-copy: true\nnode-name: node\n";
 /// What must not be found in a copy once it was deleted.
@@ -78,7 +78,6 @@ fn list_revision(node: &Node) -> String {
 
 #[test]
 fn a_failed_copy_falls_back_to_the_stream_and_a_cancelled_copy_leaves_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config(COPY).env("FAILPOINTS", "snapshot::copy=return");
     node.start_ready();
     fill(&node, 200);

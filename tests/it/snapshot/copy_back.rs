@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Access, Etcd, FaultHold, Node, Ran, Timed, eventually};
+use crate::kit::{Access, Etcd, FaultHold, Node, Ran, eventually};
 
 const KEYS: usize = 300;
 
@@ -59,7 +59,6 @@ fn numbers(ran: &Ran) -> [i64; 4] {
 
 #[test]
 fn a_deleted_prefix_comes_back_with_one_command() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let access = node.access();
@@ -117,7 +116,6 @@ fn a_deleted_prefix_comes_back_with_one_command() {
 /// etcd writes its log before its database: the last writes of data that was replaced are in its log alone.
 #[test]
 fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "first", "1"]);
@@ -145,7 +143,6 @@ fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
 
 #[test]
 fn several_prefixes_exclusions_and_namespaces_select_the_keys() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let terminating = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;

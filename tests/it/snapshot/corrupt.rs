@@ -11,7 +11,7 @@ use quorate_base::error::ErrorCode;
 
 use super::save::path_of;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{Etcd, Node, Ran, eventually};
 use crate::s3::basic::{is_upload, list, name_of, restore, save, started};
 
 /// Overwrites eight bytes in the middle of a file and keeps its modification time, as a bad disk does.
@@ -57,7 +57,6 @@ const BROWSERS: [Reader; 4] = [
 
 #[test]
 fn every_reader_records_a_corrupt_local_snapshot() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
@@ -90,7 +89,6 @@ fn every_reader_records_a_corrupt_local_snapshot() {
 /// The dashboard browses and compares snapshots through this route.
 #[test]
 fn comparison_by_the_server_records_only_the_corrupt_snapshot() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let intact = name_of(&save(&node, &["--name", "intact"]));
@@ -109,7 +107,6 @@ fn comparison_by_the_server_records_only_the_corrupt_snapshot() {
 
 #[test]
 fn files_that_are_not_corrupt_or_not_ours_are_left_alone() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let bytes = fs::read(path_of(&save(&node, &[]))).unwrap();
@@ -127,7 +124,6 @@ fn files_that_are_not_corrupt_or_not_ours_are_left_alone() {
 
 #[test]
 fn downloads_record_a_corrupt_object_but_not_a_transfer_error() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "etcd-s3-only: true\n");
     let intact = name_of(&save(&node, &["--name", "intact"]));
@@ -155,7 +151,6 @@ fn downloads_record_a_corrupt_object_but_not_a_transfer_error() {
 
 #[test]
 fn an_upload_records_a_snapshot_that_was_damaged_while_it_waited() {
-    let _timed = Timed::start();
     let store = Store::start();
     let mut node = started(&store, "");
     store.inject(Fault::Answer(403, "AccessDenied", "no", vec![]), 0, usize::MAX, is_upload);

@@ -5,10 +5,10 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Etcd, FaultHold, Node, Timed, etcds_on, eventually, fake_etcd, files_under, http_get};
+use crate::kit::{Etcd, FaultHold, Node, etcds_on, eventually, fake_etcd, files_under, http_get};
 use crate::snapshot::save::{path_of, save};
 
-crate::matrix!(a_snapshot_is_restored_without_touching_the_data);
+crate::matrix!(a_snapshot_is_restored_without_touching_the_data: v3_4);
 
 /// Nothing of a drill is left under the data directory or in `dir`.
 fn is_tidy(node: &Node) -> bool {
@@ -58,7 +58,6 @@ mod cases {
 
 #[test]
 fn a_snapshot_that_cannot_be_restored_fails_the_drill() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let with = |binary: &std::path::Path| format!("etcd-binary: {}\nnode-name: node\n", binary.display());
     let mut node = Node::new(&etcd).config(&with(&etcd.binary()));
@@ -104,7 +103,6 @@ fn a_snapshot_that_cannot_be_restored_fails_the_drill() {
 /// another one.
 #[test]
 fn a_lease_that_ends_during_a_drill_is_no_difference() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let granted = node.etcdctl(&["lease", "grant", "2"]);
@@ -117,7 +115,6 @@ fn a_lease_that_ends_during_a_drill_is_no_difference() {
 
 #[test]
 fn the_newest_good_snapshot_is_drilled_on_schedule() {
-    let _timed = Timed::start();
     let report = tempfile::NamedTempFile::new().unwrap();
     let failed = format!("etcd-snapshot-on-failure: 'echo \"$QUORATE_SNAPSHOT_ERROR\" >{}'\n", report.path().display());
     let mut node = Node::new(&Etcd::usual()).config(&format!(
@@ -165,7 +162,6 @@ fn the_newest_good_snapshot_is_drilled_on_schedule() {
 
 #[test]
 fn a_stopping_server_leaves_no_files_of_a_drill() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual())
         .config("node-name: node\netcd-disable-snapshots: true\netcd-snapshot-drill-cron: '@every 1h'\n");
     node.start_ready();

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::save::{everything, list, path_of, save};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 pub const TOKEN_MODE: &str = "etcd-snapshot-encryption: token\n";
 
@@ -67,7 +67,6 @@ fn reconfigure(node: &Node, yaml: &str, mode: &str) {
 
 #[test]
 fn keys_and_ls_show_which_key_opens_which_snapshot() {
-    let _timed = Timed::start();
     let (store, key) = (Store::start(), OperatorKey::generate());
     let node = Node::new(&Etcd::usual()).config(&store.config()).arg("--etcd-disable-snapshots");
     let mut node = node.without_archive("automatic backups would add a snapshot after the rotation to the counts");
@@ -110,7 +109,6 @@ fn keys_and_ls_show_which_key_opens_which_snapshot() {
 #[test]
 fn status_warns_until_the_operator_has_the_current_token() {
     const WARNING: ErrorCode = ErrorCode::BackupKeyOnlyHere;
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-snapshot-encryption=token");
     node.args.push("--token=5f1d0c7a9b3e48d2a6c4e8f0b1d3a579".into());
     node.start_ready();
@@ -147,7 +145,6 @@ fn status_warns_until_the_operator_has_the_current_token() {
 
 #[test]
 fn status_reports_a_key_file_that_cannot_be_stored() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config(TOKEN_MODE).env("QUORATE_TEST_LOOK_MS", "100");
     node.start_ready();
     let in_the_way = node.server_dir().join("db/snapshots/.keys");
@@ -163,7 +160,6 @@ fn status_reports_a_key_file_that_cannot_be_stored() {
 
 #[test]
 fn a_server_of_an_external_etcd_reports_encryption_and_drills_encrypted_snapshots() {
-    let _timed = Timed::start();
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
     let config = cluster.config() + TOKEN_MODE;
     let mut node = Node::new(&Etcd::usual()).config(&config).env("QUORATE_TEST_LOOK_MS", "100").with_clock(0);
@@ -182,7 +178,6 @@ fn a_server_of_an_external_etcd_reports_encryption_and_drills_encrypted_snapshot
 
 #[test]
 fn commands_that_open_a_snapshot_need_the_key_and_leave_the_directory_unchanged() {
-    let _timed = Timed::start();
     let key = OperatorKey::generate();
     let mut node = Node::new(&Etcd::usual()).config(&key.config());
     node.start_ready();

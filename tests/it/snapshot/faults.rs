@@ -11,10 +11,10 @@ use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, Timed, eventually, executable, skip};
+use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, eventually, executable, skip};
 use crate::snapshot::save::{begin, everything, fill, list, path_of, save};
 
-crate::matrix!(a_corrupt_member_is_saved_and_the_manifest_says_so);
+crate::matrix!(a_corrupt_member_is_saved_and_the_manifest_says_so: v3_5);
 
 mod cases {
     use super::*;
@@ -46,7 +46,6 @@ mod cases {
 #[test]
 fn a_directory_that_others_could_change_is_closed_or_refused() {
     use std::os::unix::fs::{PermissionsExt as _, chown};
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(&Etcd::usual()).config(&format!("etcd-snapshot-dir: {}\n", dir.path().display()));
     let mode = || fs::metadata(dir.path()).unwrap().permissions().mode() & 0o7777;
@@ -78,7 +77,6 @@ fn a_directory_that_others_could_change_is_closed_or_refused() {
 /// The disk is filled by another user while the snapshot is written, and while it is packed.
 #[test]
 fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let Some(mount) = Mount::tmpfs(dir.path(), "size=300m") else { return };
     let (written, received) = (FaultHold::new(), FaultHold::new());
@@ -130,7 +128,6 @@ fn a_disk_that_fills_up_meanwhile_leaves_nothing() {
 
 #[test]
 fn archives_that_unfold_without_end_are_bounded() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let Some(_mount) = Mount::tmpfs(dir.path(), "size=1g") else { return };
     let mut node = Node::new(&Etcd::usual());
@@ -170,7 +167,6 @@ fn verify(path: &Path) -> Ran {
 
 #[test]
 fn a_disk_that_cannot_be_read_is_no_corrupt_snapshot() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let path = path_of(&save(&node, &[]));
@@ -189,7 +185,6 @@ fn a_disk_that_cannot_be_read_is_no_corrupt_snapshot() {
 
 #[test]
 fn hostile_names_in_the_directory_harm_neither_terminal_nor_files() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let good = path_of(&save(&node, &[]));
@@ -225,7 +220,6 @@ fn hostile_names_in_the_directory_harm_neither_terminal_nor_files() {
 
 #[test]
 fn snapshots_of_a_wrong_clock_are_neither_overwritten_nor_pruned_nor_taken_for_the_newest() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\netcd-disable-snapshots: true\n");
     // Right, three months ahead, and right again.
     for days in [0, 90, 0] {
@@ -250,7 +244,6 @@ fn snapshots_of_a_wrong_clock_are_neither_overwritten_nor_pruned_nor_taken_for_t
 /// While it is packed, which takes longest: the client disconnects, then the server is stopped.
 #[test]
 fn a_cancelled_snapshot_has_ended_and_left_nothing() {
-    let _timed = Timed::start();
     let hold = FaultHold::new();
     let mut node = Node::new(&Etcd::usual())
         .without_archive("a base snapshot would be held instead of the save")
@@ -278,7 +271,6 @@ fn a_cancelled_snapshot_has_ended_and_left_nothing() {
 
 #[test]
 fn a_manifest_that_cannot_be_read_may_hold_and_what_is_not_whole_does_not_count() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let held = save(&node, &[]);
@@ -308,7 +300,6 @@ fn a_manifest_that_cannot_be_read_may_hold_and_what_is_not_whole_does_not_count(
 
 #[test]
 fn a_replaced_file_is_detected() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let first = save(&node, &["--label", "a=b"]);
@@ -337,7 +328,6 @@ fn a_replaced_file_is_detected() {
 
 #[test]
 fn commands_look_where_the_running_server_keeps_its_snapshots() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let elsewhere = node.dir.path().join("elsewhere");
     node = node.arg(&format!("--etcd-snapshot-dir={}", elsewhere.display())).arg("--node-name=other");

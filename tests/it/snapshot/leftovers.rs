@@ -8,13 +8,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Ran, Timed, assert_no_drafts, drafts_under, eventually};
+use crate::kit::{Etcd, Node, Ran, assert_no_drafts, drafts_under, eventually};
 use crate::snapshot::save::{begin, list, save};
 
 /// Two servers keep their snapshots in one directory. Where it is shared between containers, both may be process 1.
 #[test]
 fn files_of_another_writing_server_are_never_removed() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let config = format!("etcd-snapshot-dir: {}\n", dir.path().display());
     let mut one = Node::new(&Etcd::usual())
@@ -60,7 +59,6 @@ fn files_of_another_writing_server_are_never_removed() {
 /// In every directory that quorate writes to, regardless of the process id is in the name.
 #[test]
 fn a_start_removes_what_was_left_everywhere() {
-    let _timed = Timed::start();
     let elsewhere = tempfile::tempdir().unwrap();
     let mut node = Node::new(&Etcd::usual()).config(&format!("etcd-snapshot-dir: {}\n", elsewhere.path().display()));
     node.start_ready();
@@ -95,7 +93,6 @@ fn a_start_removes_what_was_left_everywhere() {
 /// The fsync of the directory fails after the rename: then the snapshot is not there, or it is said that it is.
 #[test]
 fn a_name_that_cannot_be_made_durable_is_removed_or_named() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     for packing in ["", "zstd", "zip"] {
         node.env = vec![("FAILPOINTS".into(), "durable::fsync_name=return(eio)".into())];
@@ -126,7 +123,6 @@ fn a_name_that_cannot_be_made_durable_is_removed_or_named() {
 /// One that cannot be deleted does not keep the others, and what is gone is reported.
 #[test]
 fn deletions_are_reported_although_something_else_failed() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let names: Vec<String> = (0..4).map(|_| save(&node, &[])["name"].as_str().unwrap().to_owned()).collect();
@@ -147,7 +143,6 @@ fn deletions_are_reported_although_something_else_failed() {
 /// What was known is not forgotten because it cannot be seen for a while.
 #[test]
 fn a_directory_that_cannot_be_listed_keeps_what_was_known() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("QUORATE_TEST_LOOK_MS", "200");
     node.start_ready();
     let name = save(&node, &[])["name"].clone();

@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 use crate::snapshot::save::{list, path_of, save};
 
 fn name_of(item: &serde_json::Value) -> String {
@@ -20,7 +20,6 @@ fn damage(path: &std::path::Path) {
 
 #[test]
 fn a_snapshot_is_found_by_every_name_that_people_type() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     let start = node.start_settled();
     node.etcdctl(&["put", "a", "1"]);
@@ -90,7 +89,6 @@ fn a_snapshot_is_found_by_every_name_that_people_type() {
 /// README's `$(ls -t …)` is not needed, and nothing that names no snapshot becomes a reset.
 #[test]
 fn the_newest_good_one_is_restored_by_its_base_name() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     let start = node.start_settled();
     node.etcdctl(&["put", "a", "1"]);
@@ -124,7 +122,6 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
 /// What this data directory took is its own under every name, and no other snapshot is.
 #[test]
 fn retention_follows_the_data_and_not_the_name_of_the_node() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).arg("--node-name=old-host");
     let shared = node.dir.path().join("shared");
     fs::create_dir(&shared).unwrap();
@@ -176,7 +173,6 @@ fn retention_follows_the_data_and_not_the_name_of_the_node() {
 
 #[test]
 fn every_verb_works_on_another_directory() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);

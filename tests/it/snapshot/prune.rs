@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed};
+use crate::kit::{Etcd, Node};
 use crate::snapshot::save::{list, path_of, save};
 
 fn names(node: &Node) -> Vec<String> {
@@ -33,7 +33,6 @@ fn age(dir: &Path, name: &str, base: &str, node: &str, created: &str, unix: u64)
 
 #[test]
 fn prune_and_delete_take_exactly_what_they_say() {
-    let _timed = Timed::start();
     // The commands do not have this variable; the rules are those of the server.
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n").env("QUORATE_ETCD_SNAPSHOT_RETENTION", "30");
     node.start_ready();
@@ -95,7 +94,6 @@ fn prune_and_delete_take_exactly_what_they_say() {
 
 #[test]
 fn what_verify_found_is_shown_and_counts() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let dir = node.server_dir().join("db/snapshots");

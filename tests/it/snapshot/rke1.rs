@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Node, Timed, eventually};
+use crate::kit::{Etcd, Node, eventually};
 use crate::snapshot::save::list;
 
 /// The Rancher page's example, with what stands around it in such a file.
@@ -37,7 +37,6 @@ services:
 
 #[test]
 fn the_pages_examples_are_understood_and_what_retention_means_is_said() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config(BACKUP_CONFIG);
     // The page's certificate is none.
     node.run_server().fails(ErrorCode::InvalidConfiguration, &["config.yaml:23", "`etcd-s3-endpoint-ca`", "PEM"]);
@@ -77,7 +76,6 @@ fn the_pages_examples_are_understood_and_what_retention_means_is_said() {
 
 #[test]
 fn rolling_backups_are_made_at_an_interval_that_is_counted_across_restarts() {
-    let _timed = Timed::start();
     let yaml = "services:\n    etcd:\n      snapshot: true\n      creation: 1h0m0s\n      retention: 24h\n";
     let mut node = Node::new(&Etcd::usual()).config(yaml).arg("--node-name=node");
     node.start_ready();
@@ -165,7 +163,6 @@ dns: null
 
 #[test]
 fn what_rke_generates_takes_snapshots() {
-    let _timed = Timed::start();
     let node = Node::new(&Etcd::usual()).config(GENERATED);
     let printed = node.quorate(&["server", "--print-config"]);
     let text = printed.succeeds();

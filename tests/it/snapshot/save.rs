@@ -9,9 +9,9 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{self, Etcd, FaultHold, Mount, Node, Timed, eventually, fake_etcd, is_draft};
+use crate::kit::{self, Etcd, FaultHold, Mount, Node, eventually, fake_etcd, is_draft};
 
-crate::matrix!(what_is_saved_is_accepted_by_etcd);
+crate::matrix!(what_is_saved_is_accepted_by_etcd: v3_6);
 
 pub fn save(node: &Node, args: &[&str]) -> Value {
     let ran = node.quorate(&[&["etcd-snapshot", "save", "-o", "json"], args].concat());
@@ -101,7 +101,6 @@ mod cases {
 
 #[test]
 fn the_table_fits_and_knows_what_changed_since() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     // A directory that is not there is not an empty one: a typing error must not look like it.
     node.quorate(&["etcd-snapshot", "ls"]).fails(ErrorCode::DirectoryNotFound, &[]);
@@ -149,7 +148,6 @@ fn the_table_fits_and_knows_what_changed_since() {
 
 #[test]
 fn bad_names_and_places_are_refused_and_leave_nothing() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let dir = node.dir.path().join("snaps");
@@ -186,7 +184,6 @@ fn bad_names_and_places_are_refused_and_leave_nothing() {
 
 #[test]
 fn a_full_or_read_only_disk_gives_no_snapshot_and_leaves_the_older_ones() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let dir = node.dir.path().join("small");
     let Some(mount) = Mount::tmpfs(&dir, "size=130m") else { return };
@@ -214,7 +211,6 @@ pub const STEPS: [&str; 7] = ["received", "synced", "verified", "packed", "packe
 /// Each step of a save, failing: nothing that looks good, nothing left.
 #[test]
 fn a_save_that_fails_at_any_step_leaves_nothing() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     for step in STEPS {
         for fault in ["enospc", "kill"] {
@@ -250,7 +246,6 @@ fn a_save_that_fails_at_any_step_leaves_nothing() {
 
 #[test]
 fn a_snapshot_that_exceeds_its_timeout_is_cancelled() {
-    let _timed = Timed::start();
     // 100 messages of 32 KiB, 20 ms each.
     let mut node = Node::new(&Etcd::usual())
         .env("FAILPOINTS", "snapshot::write=sleep(20)")
@@ -277,7 +272,6 @@ pub fn begin(node: &Node, args: &[&str]) -> Child {
 
 #[test]
 fn only_one_runs_at_a_time_and_a_disconnected_client_leaves_nothing() {
-    let _timed = Timed::start();
     let (received, writing) = (FaultHold::new(), FaultHold::new());
     writing.release();
     let holds = [received.at("snapshot::received"), writing.at("snapshot::write")].join(";");
@@ -337,7 +331,6 @@ fn only_one_runs_at_a_time_and_a_disconnected_client_leaves_nothing() {
 
 #[test]
 fn without_a_healthy_etcd_there_is_no_snapshot() {
-    let _timed = Timed::start();
     let mut node = Node::with_binary(None);
     node.etcd = Some(fake_etcd(node.dir.path(), "3.5.30", "exec sleep 1000"));
     node.start();

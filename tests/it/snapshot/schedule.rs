@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, Mount, Node, Timed, eventually, http_get};
+use crate::kit::{Etcd, Mount, Node, eventually, http_get};
 use crate::snapshot::save::{list, save};
 
 const HOUR: i64 = 3600;
@@ -23,7 +23,6 @@ fn scheduled(node: &Node) -> usize {
 
 #[test]
 fn a_slot_is_taken_once_and_retention_follows() {
-    let _timed = Timed::start();
     let cron = hourly_in_half_an_hour();
     let mut node = Node::new(&Etcd::usual())
         .config(&format!("etcd-snapshot-schedule-cron: '{cron}'\netcd-snapshot-retention: 1\nnode-name: node\n"))
@@ -75,7 +74,6 @@ fn a_slot_is_taken_once_and_retention_follows() {
 
 #[test]
 fn a_snapshot_of_the_future_neither_silences_nor_maddens_the_schedule() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\netcd-snapshot-schedule-cron: '@every 1h'\n");
     node.start_ready();
     let item = save(&node, &["--name=etcd-snapshot"]);
@@ -103,7 +101,6 @@ fn a_snapshot_of_the_future_neither_silences_nor_maddens_the_schedule() {
 
 #[test]
 fn a_missed_slot_is_made_up_for_once_and_a_young_server_has_missed_none() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     eventually("the next slot in the status", || node.status_json()["snapshots"]["next"].as_str().map(str::to_owned));
@@ -122,7 +119,6 @@ fn a_missed_slot_is_made_up_for_once_and_a_young_server_has_missed_none() {
 
 #[test]
 fn bad_settings_stop_the_start_and_a_reload_changes_the_schedule() {
-    let _timed = Timed::start();
     for (yaml, fact) in [
         ("etcd-snapshot-schedule-cron: '0 0 * *'\n", "`0 */12 * * *`"),
         ("etcd-snapshot-schedule-cron: '@every 5'\n", "`@every 5`"),
@@ -160,7 +156,6 @@ fn bad_settings_stop_the_start_and_a_reload_changes_the_schedule() {
 
 #[test]
 fn a_failure_is_counted_reported_and_acted_upon() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     let dir = node.dir.path().join("small");
     let report = node.dir.path().join("report");

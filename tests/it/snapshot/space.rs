@@ -6,10 +6,13 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, Timed, eventually};
+use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, eventually};
 use crate::snapshot::save::{begin, fill, interruptible};
 
-crate::matrix!(a_database_that_history_has_filled_is_emptied, near_the_quota_it_is_defragmented_automatically);
+crate::matrix!(
+    a_database_that_history_has_filled_is_emptied: v3_6,
+    near_the_quota_it_is_defragmented_automatically: v3_5,
+);
 
 /// Writes `times` values of 100 kB under one key; false if etcd refused one.
 pub fn write_history(node: &Node, key: &str, times: usize) -> bool {
@@ -107,7 +110,6 @@ mod cases {
 
 #[test]
 fn keys_that_fill_the_quota_are_named_and_nothing_is_said_to_be_well() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 8MiB\n");
     node.start_ready();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -134,7 +136,6 @@ fn keys_that_fill_the_quota_are_named_and_nothing_is_said_to_be_well() {
 
 #[test]
 fn it_is_defragmented_automatically_where_it_is_worth_it() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).env("QUORATE_TEST_MAINTENANCE_MS", "100");
     node.start_ready();
     assert!(write_history(&node, "one", 100));
@@ -151,7 +152,6 @@ fn it_is_defragmented_automatically_where_it_is_worth_it() {
 
 #[test]
 fn without_room_for_a_copy_it_is_not_begun() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual());
     fs::create_dir_all(node.etcd_dir()).unwrap();
     // Two segments of etcd's log (128 MiB), and 40 MiB of database, of which a copy would have to fit.
@@ -166,7 +166,6 @@ fn without_room_for_a_copy_it_is_not_begun() {
 
 #[test]
 fn nothing_is_defragmented_while_a_snapshot_is_taken() {
-    let _timed = Timed::start();
     let hold = FaultHold::new();
     let node = Node::new(&Etcd::usual()).without_archive("a base snapshot would be held instead of the save");
     let mut node = node.env("FAILPOINTS", &hold.at("snapshot::received")).arg("--debug");

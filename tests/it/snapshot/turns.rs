@@ -10,7 +10,7 @@ use quorate_plan::stagger::VoterRanking;
 use serde_json::{Value, json};
 
 use crate::kit::s3::Store;
-use crate::kit::{BareEtcd, Etcd, Node, Timed, eventually, http_get_over, member_command, start_joining};
+use crate::kit::{BareEtcd, Etcd, Node, eventually, http_get_over, member_command, start_joining};
 use crate::snapshot::save::{list, path_of, save};
 
 /// Seconds between two turns of a slot of an hour.
@@ -53,7 +53,6 @@ fn scheduled(node: &Node) -> Vec<Value> {
 
 #[test]
 fn a_server_takes_its_turn_among_the_voters_and_each_slot_once() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     let slot = (now() / 60 + 30) * 60;
     let mut node = Node::new(&etcd)
@@ -99,7 +98,6 @@ fn a_server_takes_its_turn_among_the_voters_and_each_slot_once() {
 
 #[test]
 fn a_server_lists_its_snapshots_for_others() {
-    let _timed = Timed::start();
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let item = save(&node, &["--label", "why=test"]);
@@ -165,7 +163,6 @@ fn taken(node: &Node, slot: i64, turn: i64) -> Value {
 
 #[test]
 fn one_server_uploads_a_slot_another_one_if_it_does_not_and_the_bucket_keeps_points_in_time() {
-    let _timed = Timed::start();
     let (etcd, store) = (Etcd::usual(), Store::start());
     let first = (now() / 60 + 30) * 60;
     let cron = format!("etcd-snapshot-schedule-cron: '{} * * * *'\nnode-name: node\n", first / 60 % 60);
@@ -267,7 +264,6 @@ fn begin_as_learner(node: &Node, etcd: &Etcd, learner: &Node) {
 
 #[test]
 fn a_learner_takes_no_snapshot_and_no_turn() {
-    let _timed = Timed::start();
     let etcd = Etcd::usual();
     // Otherwise the learner votes at once.
     let mut node = Node::new(&etcd).env("FAILPOINTS", "join::promote=return(eio)");

@@ -7,9 +7,9 @@ use std::process::Command;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use crate::kit::{Etcd, Node, Ran, Timed, executable};
+use crate::kit::{Etcd, Node, Ran, executable};
 
-crate::matrix!(agrees_with_etcd);
+crate::matrix!(agrees_with_etcd: v3_5);
 
 /// `verify` of a path, without any server.
 fn verify(path: &Path, more: &[&str]) -> Ran {
@@ -155,7 +155,6 @@ fn good(dir: &Path) -> PathBuf {
 
 #[test]
 fn every_kind_of_damage_is_found() {
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let good = good(dir.path());
     let bytes = fs::read(&good).unwrap();
@@ -229,7 +228,6 @@ fn sha256(bytes: &[u8]) -> Vec<u8> {
 #[test]
 fn archives_are_read_by_content_and_bounded() {
     use std::io::Write as _;
-    let _timed = Timed::start();
     let dir = tempfile::tempdir().unwrap();
     let good = good(dir.path());
     let bytes = fs::read(&good).unwrap();

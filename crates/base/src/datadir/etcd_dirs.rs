@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn a_link_at_member_is_followed_to_data_of_etcds_user_only() {
         if !nix::unistd::geteuid().is_root() {
-            return;
+            return println!("\nSKIPPED: giving files away needs root");
         }
         let dir = tempfile::tempdir().unwrap();
         let user = SystemUser { name: "someone".into(), uid: 12345, gid: 23456 };

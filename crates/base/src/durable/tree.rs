@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn what_is_handed_over_is_all_of_it_and_no_more() {
         if !nix::unistd::geteuid().is_root() {
-            return;
+            return println!("\nSKIPPED: giving files away needs root");
         }
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/member/wal")).unwrap();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_base::error::ErrorCode;
 use wire::{Raw, connect_from, impostor, relay_to};
 
-use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, Timed, Writer, eventually, executable};
+use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, Writer, eventually, executable};
 
 const HOSTILE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
 const HONEST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 8);
@@ -72,7 +72,6 @@ fn drip(bytes: &[u8], mut write: impl FnMut(&[u8]) -> io::Result<()>, mut is_end
 
 #[test]
 fn slow_clients_are_cut_off_and_hold_nothing_up() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let server = address(&cluster[0]);
     let writer = Writer::start(vec![cluster[0].access()], 65);
@@ -119,7 +118,6 @@ fn slow_clients_are_cut_off_and_hold_nothing_up() {
 
 #[test]
 fn ten_thousand_connections_cost_little_and_stop_nothing() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let server = address(&cluster[0]);
     serves(&cluster[0]);
@@ -180,7 +178,6 @@ fn routes() -> Vec<(String, String, String)> {
 
 #[test]
 fn every_route_refuses_strangers_and_what_it_cannot_read() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let server = address(&cluster[0]);
     let mut operator = Raw::open(HONEST, server).unwrap();
@@ -239,7 +236,6 @@ fn every_route_refuses_strangers_and_what_it_cannot_read() {
 
 #[test]
 fn large_and_odd_requests_are_refused() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let server = address(&cluster[0]);
     let ask = |text: &str| Raw::open(HOSTILE, server).and_then(|mut raw| raw.send(text.as_bytes()));
@@ -292,7 +288,6 @@ fn large_and_odd_requests_are_refused() {
 
 #[test]
 fn names_of_snapshots_lead_nowhere_else() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let mut operator = Raw::open(HONEST, address(&cluster[0])).unwrap();
     assert_eq!(operator.prove(Some(TOKEN)).unwrap(), 200);
@@ -320,7 +315,6 @@ fn names_of_snapshots_lead_nowhere_else() {
 
 #[test]
 fn a_flood_of_wrong_passwords_is_stopped_and_others_are_served() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let server = address(&cluster[0]);
     let prove = |source: Ipv4Addr, password: Option<&str>| {
@@ -340,7 +334,6 @@ fn a_flood_of_wrong_passwords_is_stopped_and_others_are_served() {
 
 #[test]
 fn a_man_in_the_middle_impersonates_neither_side() {
-    let _timed = Timed::start();
     let mut cluster = one();
     let (url, seen) = relay_to(address(&cluster[0]));
     let full = cluster[0].quorate(&["token", "show"]).succeeds().trim().to_owned();

@@ -17,7 +17,7 @@ use rusqlite::Connection;
 use self::fixture::{LAST_ID, LATE_WRITE, StoredKey, expected_keys, keys_in};
 use super::{SQLITE, save};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{self, Etcd, Node, Ran, Timed, eventually};
+use crate::kit::{self, Etcd, Node, Ran, eventually};
 
 const PASSWORD: &str = "hunter2";
 
@@ -84,7 +84,6 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn sqlite_with_a_log_is_imported_into_etcd_and_left_unchanged() {
-    let _timed = Timed::start();
     let (mut node, k3s) = (Node::new(&Etcd::usual()), tempfile::tempdir().unwrap());
     let file = fixture::stopped_sqlite(&k3s.path().join("server/db"));
     let (before, keys) = (contents_of(k3s.path()), expected_keys(None).len());
@@ -112,7 +111,6 @@ fn sqlite_with_a_log_is_imported_into_etcd_and_left_unchanged() {
 
 #[test]
 fn existing_keys_are_replaced_only_on_request_and_can_be_brought_back() {
-    let _timed = Timed::start();
     let (mut node, k3s) = (super::node(), tempfile::tempdir().unwrap());
     // Closing the connection checkpoints the log, so this file is read in place.
     drop(fixture::open_sqlite(k3s.path()));
@@ -140,7 +138,6 @@ fn existing_keys_are_replaced_only_on_request_and_can_be_brought_back() {
 
 #[test]
 fn missing_log_is_noted_and_a_cancelled_import_changes_nothing() {
-    let _timed = Timed::start();
     let (node, k3s) = (super::node(), tempfile::tempdir().unwrap());
     drop(fixture::open_sqlite(k3s.path()));
     let source = text(k3s.path());
@@ -161,7 +158,6 @@ fn missing_log_is_noted_and_a_cancelled_import_changes_nothing() {
 
 #[test]
 fn files_without_kine_keys_are_refused() {
-    let _timed = Timed::start();
     let (node, dir) = (super::node(), tempfile::tempdir().unwrap());
     let sqlite = |name: &str, sql: &str| {
         Connection::open(dir.path().join(name)).unwrap().execute_batch(sql).unwrap();
@@ -194,7 +190,6 @@ fn files_without_kine_keys_are_refused() {
 
 #[test]
 fn sqlite_that_is_open_or_written_to_is_refused() {
-    let _timed = Timed::start();
     let (mut node, k3s) = (Node::new(&Etcd::usual()).arg(SQLITE), tempfile::tempdir().unwrap());
     let (connection, source) = (fixture::open_sqlite(k3s.path()), text(k3s.path()));
     let holder = format!("pid {}", std::process::id());
@@ -215,7 +210,6 @@ fn sqlite_that_is_open_or_written_to_is_refused() {
 
 /// Imports from a database server as a user who may only read. The target is another database on the same server.
 fn import_from_server(kind: Kind) {
-    let _timed = Timed::start();
     let Some(database) = Database::start(kind) else { return };
     fixture::load_into(&database, kind);
     let reader = if kind.is_postgres() {
@@ -267,7 +261,6 @@ fn import_from_server(kind: Kind) {
 #[test]
 fn mysql_session_is_noticed_while_it_writes_binary_data() {
     use std::os::unix::ffi::OsStrExt as _;
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mysql) else { return };
     fixture::load_into(&database, Kind::Mysql);
     let statement = std::ffi::OsStr::from_bytes(b"SELECT _binary'\xc7\xff', sleep(60)");

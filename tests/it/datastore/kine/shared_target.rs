@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 use super::{all_keys, expected_keys, fixture, import, text};
 use crate::datastore::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
-use crate::kit::{self, Etcd, Node, Timed, eventually};
+use crate::kit::{self, Etcd, Node, eventually};
 
 fn server_ca(node: &Node) -> String {
     fs::read_to_string(node.server_dir().join("tls/etcd/server-ca.crt")).unwrap()
@@ -35,7 +35,6 @@ fn check_waits_for_cas(first: &mut Node, second: &mut Node) {
 
 #[test]
 fn new_servers_wait_for_the_cas_of_an_import_and_keep_them_in_the_next_import() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let [mut first, mut second, mut late] = ["n1", "n2", "n3"].map(|name| server(&database, name, TOKEN));
     let k3s = tempfile::tempdir().unwrap();
@@ -70,7 +69,6 @@ fn new_servers_wait_for_the_cas_of_an_import_and_keep_them_in_the_next_import() 
 
 #[test]
 fn new_servers_wait_for_the_cas_of_a_plain_snapshot_and_keep_them_in_the_next_restore() {
-    let _timed = Timed::start();
     let Some(database) = Database::start(Kind::Mariadb) else { return };
     let [mut first, mut second, late] = ["n1", "n2", "n3"].map(|name| server(&database, name, TOKEN));
     // A server stores its CAs when it starts, so the imported data of a server that never started has none.

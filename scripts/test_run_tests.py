@@ -1,0 +1,71 @@
+"""Tests the runner on shell scripts that behave like test executables."""
+
+from __future__ import annotations
+
+import tempfile
+import unittest
+from pathlib import Path
+
+from run_tests import Outcome, Result, Test, parse_options, read_filters, run, select
+
+PASS = "echo 'test result: ok. 1 passed; 0 failed'"
+
+
+class RunnerTest(unittest.TestCase):
+    def setUp(self) -> None:
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.directory = Path(directory.name)
+
+    def run_script(self, script: str, *args: str, names: tuple[str, ...] = ("a",)) -> list[Result]:
+        executable = self.directory / "suite"
+        executable.write_text(f"#!/bin/sh\n{script}\n")
+        executable.chmod(0o755)
+        return list(run([Test("it", name, str(executable), self.directory) for name in names], parse_options(args)))
+
+    def test_only_a_test_that_ran_to_its_end_passes(self) -> None:
+        required, optional = "echo 'SKIPPED: no moto'", "echo 'SKIPPED (optional): no netem'"
+        for script, usual, strict in [
+            (PASS, Outcome.PASSED, Outcome.PASSED),
+            (f"{required}; {PASS}", Outcome.SKIPPED, Outcome.FAILED),
+            (f"{optional}; {PASS}", Outcome.SKIPPED, Outcome.SKIPPED),
+            (f"{optional}; {required}; {PASS}", Outcome.SKIPPED, Outcome.FAILED),
+            (f"{optional}; exit 101", Outcome.FAILED, Outcome.FAILED),
+            (f"{PASS}; kill -9 $$", Outcome.FAILED, Outcome.FAILED),
+            ("echo 'test result: ok. 0 passed; 0 failed'", Outcome.FAILED, Outcome.FAILED),
+        ]:
+            with self.subTest(script):
+                self.assertEqual(self.run_script(script)[0].outcome, usual)
+                self.assertEqual(self.run_script(script, "--forbid-skips")[0].outcome, strict)
+
+    def test_hanging_test_is_killed_with_its_children(self) -> None:
+        [result] = self.run_script(f"trap wait TERM; sleep 600 & echo $!; {PASS}; wait", "--time-limit=2")
+        self.assertEqual(result.outcome, Outcome.FAILED)
+        self.assertFalse(Path("/proc", result.output.split()[0]).exists())
+
+    def test_serial_tests_wait_in_the_queue_and_not_on_their_own_time(self) -> None:
+        script = f"mkdir lock && sleep 0.2 && rmdir lock && {PASS}"
+        first, second = self.run_script(script, names=("install::a", "install::b"))
+        self.assertEqual([first.outcome, second.outcome], [Outcome.PASSED] * 2)
+        self.assertGreaterEqual(second.started, first.started + first.seconds)
+
+    def test_filters_select_tests_and_must_match(self) -> None:
+        tests = [
+            Test("it", "save::v3_4", "", self.directory, is_ignored=True),
+            Test("it", "save::v3_5", "", self.directory),
+            Test("plan", "retention", "", self.directory, is_unit=True),
+        ]
+        for args, names in [
+            ("", "save::v3_5 retention"),
+            ("save::", "save::v3_5"),
+            ("save::v3_4 --unit", "save::v3_4 retention"),
+            ("--ignored", "save::v3_4"),
+            ("--include-ignored --skip v3_5", "save::v3_4 retention"),
+        ]:
+            self.assertEqual([test.name for test in select(tests, parse_options(args.split()))], names.split())
+        self.assertRaises(SystemExit, select, tests, parse_options(["save::", "renamed"]))
+
+    def test_filter_file_may_have_crlf_and_a_bom(self) -> None:
+        path = self.directory / "filters"
+        path.write_bytes(b"\xef\xbb\xbf# comment\r\n\r\n save:: \r\n")
+        self.assertEqual(read_filters(path), ["save::"])
