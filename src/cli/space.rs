@@ -17,8 +17,8 @@ use quorate_config::{Config, RawOptions};
 use quorate_plan::defrag;
 use quorate_recovery::offline::is_restore_unfinished;
 use quorate_recovery::retired;
-use quorate_server::services::space;
-use quorate_server::services::space::SpaceLimits;
+use quorate_services::space;
+use quorate_services::space::SpaceLimits;
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
 use crate::cli::defrag::format_summary;

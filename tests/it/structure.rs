@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use crate::kit::files_under;
 
 /// The modules of `quorate-server`, from the top down. A module may import itself and the modules after it.
-const SERVER_LAYERS: &[&str] = &["launcher", "http", "services", "logging"];
+const SERVER_LAYERS: &[&str] = &["launcher", "http", "logging"];
 /// The size above which a crate is too slow to compile and too large to take in. It includes comments and unit tests.
 const MAX_CRATE_LINES: usize = 35_000;
 

@@ -5,7 +5,7 @@
 //! the decisions.
 //!
 //! [`offline::run`] is the entry point for every operation on a server whose etcd is stopped. A restore of all servers
-//! is coordinated by `quorate-server`, and uses the same steps together with the [`vote`] record.
+//! is coordinated by `quorate-services`, and uses the same steps together with the [`vote`] record.
 //!
 //! `operation` runs these steps, and records each of them in the `journal`:
 //!

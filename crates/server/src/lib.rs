@@ -2,9 +2,8 @@
 //!
 //! Start with [`launcher::run`]. Each module only imports the modules after it in this list:
 //!
-//! - [`launcher`] prepares the data directory, creates the services, and runs until the server stops.
+//! - [`launcher`] prepares the data directory, creates the [`quorate_services`], and runs until the server stops.
 //! - [`http`] serves the control API and the dashboard, and relays clients that have no certificate.
-//! - [`services`] do the work of a running server, such as joins, snapshots, health checks and cluster-wide restores.
 //! - [`logging`] writes log lines without ever blocking the server.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
@@ -12,4 +11,3 @@
 pub mod http;
 pub mod launcher;
 pub mod logging;
-pub mod services;

@@ -25,7 +25,7 @@ use quorate_config::{Config, OptionOrigin, RawOptions, options, s3};
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_recovery::isolated_etcd::IsolatedProgram;
 use quorate_recovery::{export, retired};
-use quorate_server::services::snapshots::archive::moments::FLUSH_TIMEOUT;
+use quorate_services::snapshots::archive::moments::FLUSH_TIMEOUT;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::external::ONE_SHOT_NODE;

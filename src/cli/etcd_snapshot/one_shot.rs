@@ -23,7 +23,7 @@ use quorate_plan::external::problems::Rollback;
 use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::snapshot_name::{NamePrefix, ON_DEMAND, taken_at};
 use quorate_plan::snapshot_owner::SnapshotOwner;
-use quorate_server::services::snapshots::save::ServerSnapshotError;
+use quorate_services::snapshots::save::ServerSnapshotError;
 use quorate_snapshot::external::{ExternalHistory, hold_before_rollback};
 use quorate_snapshot::list::ListedSnapshot;
 use quorate_snapshot::manage::prune::{self, PruneAction, PruneCommand};

@@ -15,7 +15,7 @@ use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::escape_control;
 use quorate_config::RawOptions;
 use quorate_plan::condition::HealthCondition;
-use quorate_server::services::auth_bypass;
+use quorate_services::auth_bypass;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::options::ClientOptions;

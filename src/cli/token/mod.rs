@@ -13,7 +13,7 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic, with_given_flags};
 use quorate_base::secret::Secret;
 use quorate_base::text::escape_control;
 use quorate_config::{RawOptions, TokenFileError};
-use quorate_server::services::token_copy::CopiedTokens;
+use quorate_services::token_copy::CopiedTokens;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::output::OutputFormat;

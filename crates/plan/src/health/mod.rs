@@ -5,7 +5,7 @@
 //! and never queries anything itself.
 //!
 //! To trace a code in `quorate status` to its cause, find the function that reports it in this table. The last column
-//! shows where `quorate_server::services::condition` gets the facts.
+//! shows where `quorate_services::condition` gets the facts.
 //!
 //! | Codes | Reported by | Facts come from |
 //! |---|---|---|

@@ -18,12 +18,12 @@ use quorate_base::log_failure;
 use quorate_config::{DashboardCertificate, DashboardConfig};
 use quorate_dashboard::{ActionRunner, DashboardContext, SessionManager, SessionStore, SignIn, router, starting_page};
 use quorate_pki::SERVER_CA;
+use quorate_services::context::ServerContext;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::http::remote;
 use crate::http::remote::{ListenerState, ServerTls};
-use crate::services::context::ServerContext;
 
 /// The URL prefix of the pages.
 const BASE_PATH: &str = "/ui";

@@ -5,7 +5,7 @@
 //! in `remote`.
 //!
 //! Start at `rights`, which lists every route and the access that it requires. The handlers in `routes` only translate
-//! between HTTP and the services in `crate::services`, which make the decisions.
+//! between HTTP and the `quorate_services`, which make the decisions.
 
 mod accept;
 pub mod dashboard;
@@ -31,11 +31,10 @@ use hyper_util::service::TowerToHyperService;
 use quorate_api::client::socket;
 use quorate_api::client::socket::SocketError;
 use quorate_base::datadir::{DataDir, startup_status};
+use quorate_services::state::ServerState;
 use rights::ListenerKind;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::{AbortHandle, JoinSet};
-
-use crate::services::state::ServerState;
 
 /// The maximum lifetime of a connection to the monitoring port.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,7 +89,7 @@ pub async fn serve_starting(listener: TcpListener) {
 }
 
 /// Serves the recovery socket. Never returns.
-pub async fn serve_recovery(listener: UnixListener, service: Arc<crate::services::recovery::RecoveryService>) {
+pub async fn serve_recovery(listener: UnixListener, service: Arc<quorate_services::recovery::RecoveryService>) {
     serve_connections(listener, rights::recovery_router(service), STREAM_TIMEOUT).await;
 }
 

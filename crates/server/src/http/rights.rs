@@ -15,13 +15,13 @@ use quorate_api::endpoint::AccessRight;
 use quorate_api::endpoints;
 use quorate_api::session::{ClientIdentity, RemoteAccess, RemoteSession};
 use quorate_base::error::{ErrorReport, diagnostic};
+use quorate_services::cluster::founders::FounderService;
+use quorate_services::cluster::survey::StartingServer;
+use quorate_services::recovery::RecoveryService;
+use quorate_services::state::ServerState;
 
 use crate::http::route::{Route, route};
 use crate::http::{dashboard, external_routes, routes};
-use crate::services::cluster::founders::FounderService;
-use crate::services::cluster::survey::StartingServer;
-use crate::services::recovery::RecoveryService;
-use crate::services::state::ServerState;
 
 /// The listeners on which the control API is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,6 +19,41 @@ use quorate_pki::CertificateExpiry;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::health::{RescueSnapshot, StorageFacts};
+use quorate_services::client_certs::ClientCertService;
+use quorate_services::client_urls::ClientUrlService;
+use quorate_services::cluster::directory::ServerDirectory;
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::cluster::service::ClusterService;
+use quorate_services::cluster::timing::TimingRestart;
+use quorate_services::cluster::view::ViewService;
+use quorate_services::cluster::{inactive_peers, moved, promotion, publish, reset_watch, timing, view};
+use quorate_services::condition::LoggedProblems;
+use quorate_services::context::ServerContext;
+use quorate_services::database_lock::DatabaseLock;
+use quorate_services::disk_sample::DiskSampler;
+use quorate_services::disruption::DisruptionService;
+use quorate_services::etcd_health::{HealthMonitor, MonitorSignals};
+use quorate_services::history::HistoryService;
+use quorate_services::keys::service::KeyService;
+use quorate_services::maintenance::MaintenanceService;
+use quorate_services::maintenance_mode::MaintenanceModeService;
+use quorate_services::members::MembersService;
+use quorate_services::on_event::EventHook;
+use quorate_services::restore_all::decide;
+use quorate_services::restore_all::service::RestoreService;
+use quorate_services::rolling::{LauncherControls, RollingService};
+use quorate_services::scheduler::Scheduler;
+use quorate_services::settings::SettingsService;
+use quorate_services::snapshots::service::SnapshotService;
+use quorate_services::snapshots::uploads::queue::UploadQueue;
+use quorate_services::snapshots::{archive, drill, schedule, uploads as upload_queue};
+use quorate_services::state::ServerState;
+use quorate_services::storage::StorageMonitor;
+use quorate_services::token::TokenService;
+use quorate_services::token_copy::CopiedTokens;
+use quorate_services::{
+    client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, token as service_token,
+};
 use quorate_sql::flags;
 use tokio::sync::{mpsc, watch};
 
@@ -32,41 +67,6 @@ use crate::launcher::start::remote_listener::RemoteListener;
 use crate::launcher::start::{PreparedStart, ports, remote_listener};
 use crate::launcher::tasks::BackgroundTasks;
 use crate::launcher::{signals, start, startup_log};
-use crate::services::client_certs::ClientCertService;
-use crate::services::client_urls::ClientUrlService;
-use crate::services::cluster::directory::ServerDirectory;
-use crate::services::cluster::reset_watch::IncarnationState;
-use crate::services::cluster::service::ClusterService;
-use crate::services::cluster::timing::TimingRestart;
-use crate::services::cluster::view::ViewService;
-use crate::services::cluster::{inactive_peers, moved, promotion, publish, reset_watch, timing, view};
-use crate::services::condition::LoggedProblems;
-use crate::services::context::ServerContext;
-use crate::services::database_lock::DatabaseLock;
-use crate::services::disk_sample::DiskSampler;
-use crate::services::disruption::DisruptionService;
-use crate::services::etcd_health::{HealthMonitor, MonitorSignals};
-use crate::services::history::HistoryService;
-use crate::services::keys::service::KeyService;
-use crate::services::maintenance::MaintenanceService;
-use crate::services::maintenance_mode::MaintenanceModeService;
-use crate::services::members::MembersService;
-use crate::services::on_event::EventHook;
-use crate::services::restore_all::decide;
-use crate::services::restore_all::service::RestoreService;
-use crate::services::rolling::{LauncherControls, RollingService};
-use crate::services::scheduler::Scheduler;
-use crate::services::settings::SettingsService;
-use crate::services::snapshots::service::SnapshotService;
-use crate::services::snapshots::uploads::queue::UploadQueue;
-use crate::services::snapshots::{archive, drill, schedule, uploads as upload_queue};
-use crate::services::state::ServerState;
-use crate::services::storage::StorageMonitor;
-use crate::services::token::TokenService;
-use crate::services::token_copy::CopiedTokens;
-use crate::services::{
-    client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, token as service_token,
-};
 
 /// The data directory, the etcd binary and the results of the startup steps, from which the services are created.
 pub(super) struct StartupResult {
@@ -325,25 +325,25 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     }
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", upload_queue::run(state.snapshots.clone()));
-    tasks.spawn("key-files", crate::services::snapshots::key_files::run(state.snapshots.clone()));
+    tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
     let restore = state.restore.clone();
     tasks.spawn("archive", archive::run(state.snapshots.clone(), async move { restore.wait_until_decided().await }));
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
     let after_rotation =
-        crate::services::snapshots::after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided);
+        quorate_services::snapshots::after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided);
     tasks.spawn("after-rotation", after_rotation);
-    tasks.spawn("after-restore", crate::services::snapshots::after_restore::run(state.snapshots.clone()));
+    tasks.spawn("after-restore", quorate_services::snapshots::after_restore::run(state.snapshots.clone()));
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("after-upgrade", crate::services::snapshots::after_upgrade::run(state.snapshots.clone(), decided));
+    tasks.spawn("after-upgrade", quorate_services::snapshots::after_upgrade::run(state.snapshots.clone(), decided));
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("timelines", crate::services::snapshots::timelines::run(state.snapshots.clone(), decided));
+    tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), decided));
     let restore = state.restore.clone();
     let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("root-user", crate::services::root_user::run(state.context.clone(), decided));
+    tasks.spawn("root-user", quorate_services::root_user::run(state.context.clone(), decided));
     tasks.spawn("maintenance", service_maintenance::run(state.maintenance.clone()));
     tasks.spawn("rolling", rolling::worker::run(state.rolling.clone()));
     tasks.spawn("bootstrap", service_token::run(state.tokens.clone()));

@@ -33,6 +33,8 @@ use quorate_plan::health::{ServerFacts, StorageFacts, WatchedDisk};
 use quorate_plan::start::DataState;
 use quorate_plan::{check_row, command, health, start};
 use quorate_recovery::known_backups;
+use quorate_services::disk_sample::DiskBreakdown;
+use quorate_services::{auth_bypass, disk_sample};
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::{data_checks, list};
 
@@ -41,8 +43,6 @@ use crate::launcher::doctor_external::check_external;
 use crate::launcher::start::empty_start::NewClusterSource;
 use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::{clone_detection, empty_start, fsync_probe, host_checks, ports};
-use crate::services::disk_sample::DiskBreakdown;
-use crate::services::{auth_bypass, disk_sample};
 
 /// Runs all checks in the same order as a startup, and returns their results. `running` is the server's status if it is
 /// running.

@@ -5,10 +5,9 @@ use quorate_base::datadir::DataDir;
 use quorate_config::Config;
 use quorate_plan::check_row::CheckRow;
 use quorate_plan::health::{self, ServerFacts};
+use quorate_services::token_copy::CopiedTokens;
 use quorate_snapshot::list;
 use quorate_snapshot::list_protection::appears_encrypted;
-
-use crate::services::token_copy::CopiedTokens;
 
 const CHECK: &str = "encryption";
 

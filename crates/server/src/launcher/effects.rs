@@ -19,6 +19,10 @@ use quorate_etcd::cluster::record_file::{RecordInput, RecordOutcome, WrongCluste
 use quorate_etcd::log_line;
 use quorate_pki::{CaSource, CertificateStatus, EtcdState};
 use quorate_plan::cluster_record::DistrustCause;
+use quorate_services::cluster::reset_watch;
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::members::leader;
+use quorate_services::state::ServerState;
 use tokio::task::JoinSet;
 
 use crate::launcher::cleanup::clean_up;
@@ -26,10 +30,6 @@ use crate::launcher::damage_check::find_damage;
 use crate::launcher::reload::ReloadedConfig;
 use crate::launcher::start::removed;
 use crate::launcher::start::removed::RemovedFromCluster;
-use crate::services::cluster::reset_watch;
-use crate::services::cluster::reset_watch::IncarnationState;
-use crate::services::members::leader;
-use crate::services::state::ServerState;
 
 /// How long cancelled snapshots and drills may take to remove their files.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);

@@ -18,6 +18,20 @@ use quorate_etcd::child::process;
 use quorate_etcd::cluster::external_record::ExternalRecord;
 use quorate_pki::CertificateExpiry;
 use quorate_recovery::data_lock::lock_data;
+use quorate_services::cluster::directory::ServerDirectory;
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::condition::LoggedProblems;
+use quorate_services::context::{LauncherCommand, ServerContext};
+use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::external::{ExternalService, monitor};
+use quorate_services::on_event::EventHook;
+use quorate_services::rolling::LauncherControls;
+use quorate_services::scheduler::Scheduler;
+use quorate_services::snapshots::{archive, drill, schedule, uploads};
+use quorate_services::state::ServerState;
+use quorate_services::storage::StorageMonitor;
+use quorate_services::token_copy::CopiedTokens;
+use quorate_services::{condition, history, on_event};
 use tokio::sync::{mpsc, watch};
 
 use crate::http;
@@ -31,20 +45,6 @@ use crate::launcher::start::ports;
 use crate::launcher::start::remote_listener::{self, OpenedPort, RemoteListener, RemotePort};
 use crate::launcher::start::start_mode::establish_trust;
 use crate::launcher::tasks::BackgroundTasks;
-use crate::services::cluster::directory::ServerDirectory;
-use crate::services::cluster::reset_watch::IncarnationState;
-use crate::services::condition::LoggedProblems;
-use crate::services::context::{LauncherCommand, ServerContext};
-use crate::services::etcd_health::EtcdHealth;
-use crate::services::external::{ExternalService, monitor};
-use crate::services::on_event::EventHook;
-use crate::services::rolling::LauncherControls;
-use crate::services::scheduler::Scheduler;
-use crate::services::snapshots::{archive, drill, schedule, uploads};
-use crate::services::state::ServerState;
-use crate::services::storage::StorageMonitor;
-use crate::services::token_copy::CopiedTokens;
-use crate::services::{condition, history, on_event};
 
 /// The result of the startup steps.
 struct PreparedWatcher {
@@ -180,10 +180,10 @@ fn start_tasks(
     tasks.spawn("control", http::serve(listeners, state.clone()));
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", uploads::run(state.snapshots.clone()));
-    tasks.spawn("key-files", crate::services::snapshots::key_files::run(state.snapshots.clone()));
+    tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
     tasks.spawn("archive", archive::run(state.snapshots.clone(), async {}));
-    tasks.spawn("timelines", crate::services::snapshots::timelines::run(state.snapshots.clone(), async {}));
+    tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
     if remote.is_some() {

@@ -17,13 +17,13 @@ use quorate_plan::initial_backup::InitialBackup;
 use quorate_recovery::offline;
 use quorate_recovery::options::RecoveryProcess;
 use quorate_recovery::report::ProgressReporter;
+use quorate_services::recovery::{PendingRecovery, RecoveryService};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::http;
 use crate::launcher::signals::{SignalAction, SignalListener};
 use crate::launcher::start::ports;
-use crate::services::recovery::{PendingRecovery, RecoveryService};
 
 /// How long a server with `wait-on-refusal` waits before it tries to start again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -15,6 +15,13 @@ use quorate_etcd::cluster::record_file::RecordOutcome;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::CertificateStatus;
 use quorate_plan::health::StorageFacts;
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::condition;
+use quorate_services::condition::LoggedProblems;
+use quorate_services::context::{LauncherCommand, ServerContext};
+use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::recovery::PendingRecovery;
+use quorate_services::state::ServerState;
 use quorate_sql::remote::error::recovery_options;
 use tokio::sync::{mpsc, watch};
 
@@ -24,13 +31,6 @@ use crate::launcher::reload::ConfigReloader;
 use crate::launcher::shutdown::{ShutdownAction, ShutdownEvent, ShutdownState};
 use crate::launcher::signals::{SignalAction, SignalListener};
 use crate::launcher::tasks::BackgroundTasks;
-use crate::services::cluster::reset_watch::IncarnationState;
-use crate::services::condition;
-use crate::services::condition::LoggedProblems;
-use crate::services::context::{LauncherCommand, ServerContext};
-use crate::services::etcd_health::EtcdHealth;
-use crate::services::recovery::PendingRecovery;
-use crate::services::state::ServerState;
 
 pub(super) const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long clients have to finish reading their responses before the launcher exits.

@@ -49,6 +49,8 @@ use quorate_etcd::binary::{InstalledEtcd, stop_timeout};
 use quorate_etcd::data_state::data_state;
 use quorate_plan::start::DataState;
 use quorate_recovery::vote;
+use quorate_services::context::LauncherCommand;
+use quorate_services::recovery::PendingRecovery;
 use quorate_snapshot::save;
 use quorate_snapshot::save::SaveError;
 use reload::ConfigReloader;
@@ -60,8 +62,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::http;
-use crate::services::context::LauncherCommand;
-use crate::services::recovery::PendingRecovery;
 
 /// How long to wait for the file system that holds the snapshot directory.
 const SNAPSHOT_DIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

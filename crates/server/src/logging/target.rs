@@ -12,9 +12,10 @@ pub fn displayed(module_path: &str) -> &str {
     if crate_name.starts_with("quorate_") { PROGRAM } else { crate_name }
 }
 
-/// The modules that were part of the `quorate` crate in 0.3.0 and have another name now, with their current paths.
-const MOVED_MODULES: [(&str, &str); 16] = [
-    ("quorate::server", "quorate_server::services"),
+/// The modules that had another name in 0.3.0 or 0.4.0, with their current paths.
+const MOVED_MODULES: [(&str, &str); 17] = [
+    ("quorate_server::services", "quorate_services"),
+    ("quorate::server", "quorate_services"),
     ("quorate::server::cluster::survey_client", "quorate_recovery::survey"),
     ("quorate::server::restore_all::vote", "quorate_recovery::vote"),
     ("quorate::server::snapshots::known", "quorate_recovery::known_backups"),
@@ -47,12 +48,15 @@ pub fn with_workspace_crates(filter: Targets) -> Targets {
 
 /// Returns the module paths that a directive for `target` must also cover.
 fn current_targets(target: &str) -> Vec<String> {
-    let Some(module) = target.strip_prefix("quorate::") else { return Vec::new() };
+    if !target.starts_with("quorate::") && !target.starts_with("quorate_server") {
+        return Vec::new();
+    }
     let crates = ["quorate_", "quorate_base::", "quorate_etcd::", "quorate_server::", "quorate_sql::"];
     let moved = MOVED_MODULES.iter().filter_map(|(old, new)| match target.strip_prefix(old) {
         Some(rest) => Some(format!("{new}{rest}")),
         None => old.starts_with(target).then(|| (*new).to_owned()),
     });
+    let Some(module) = target.strip_prefix("quorate::") else { return moved.collect() };
     // `quorate::server` only covers the services, and not the whole crate of that name.
     let in_crates = crates.iter().map(|prefix| format!("{prefix}{module}")).filter(|path| path != "quorate_server");
     in_crates.chain(moved).collect()
@@ -67,7 +71,7 @@ mod tests {
     #[test]
     fn workspace_crates_log_as_quorate() {
         for (module_path, target) in [
-            ("quorate_server::services::storage", "quorate"),
+            ("quorate_services::storage", "quorate"),
             ("quorate_snapshot::store::s3", "quorate"),
             ("etcd", "etcd"),
             ("aws_config::imds", "aws_config"),
@@ -87,11 +91,20 @@ mod tests {
     }
 
     #[test]
+    fn filters_for_the_server_crate_reach_the_services() {
+        for target in ["quorate_server", "quorate_server::services::storage", "quorate::services"] {
+            let filter = with_workspace_crates(format!("quorate=info,{target}=debug").parse().unwrap());
+            assert!(filter.would_enable("quorate_services::storage", &Level::DEBUG), "{target}");
+            assert!(!filter.would_enable("quorate_snapshot::save", &Level::DEBUG), "{target}");
+        }
+    }
+
+    #[test]
     fn filters_of_a_release_reach_the_modules_that_have_moved() {
         let directives = "quorate=info,quorate::server=debug,quorate::http=off,quorate::http::dashboard=warn";
         let filter = with_workspace_crates(directives.parse().unwrap());
         for (module_path, level, is_enabled) in [
-            ("quorate_server::services::storage", Level::DEBUG, true),
+            ("quorate_services::storage", Level::DEBUG, true),
             ("quorate_recovery::vote", Level::DEBUG, true),
             ("quorate_server::launcher::start", Level::DEBUG, false),
             ("quorate_recovery::swap", Level::DEBUG, false),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use quorate_etcd::client_socket::ClientSocket;
 use quorate_plan::client_access::ClientRefusal;
+use quorate_services::client_urls::UrlAdmission;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -18,7 +19,6 @@ use tokio_rustls::TlsAcceptor;
 use crate::http::relay::discovery::MemberListRewriter;
 use crate::http::relay::frames::{FrameScanner, ResponseEditor, WindowEditor, WindowOffset};
 use crate::http::relay::gateway;
-use crate::services::client_urls::UrlAdmission;
 
 /// How long a client may take for the TLS handshake, and again for sending its first bytes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

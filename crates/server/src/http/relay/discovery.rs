@@ -6,10 +6,9 @@ use std::sync::Arc;
 use prost::Message as _;
 use quorate_config::ClientUrl;
 use quorate_config::server_url::ServerUrl;
+use quorate_services::context::ServerContext;
 use quorate_sql::api::proto::MemberListResponse;
 use serde_json::Value;
-
-use crate::services::context::ServerContext;
 
 /// Returns a member's URLs of the listener's kind, or `None` if its server has not published them.
 type PublishedUrls = dyn Fn(u64) -> Option<Vec<String>> + Send + Sync;

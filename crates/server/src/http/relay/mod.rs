@@ -25,6 +25,7 @@ use quorate_config::{ClientUrl, Config};
 use quorate_etcd::client_socket::ClientSocket;
 use quorate_pki::tls::{TlsIdentity, invalid, provider};
 use quorate_pki::{PkiError, SERVER_LEAF};
+use quorate_services::state::ServerState;
 use rustls::{ServerConfig, version};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -35,7 +36,6 @@ use crate::http::accept::accept_or_pause;
 use crate::http::relay::discovery::MemberListRewriter;
 use crate::http::relay::limits::ConnectionLimits;
 use crate::http::remote::into_tokio_listener;
-use crate::services::state::ServerState;
 
 const MAX_THREADS: usize = 4;
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use quorate_api::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse};
+use quorate_services::snapshots::archive;
+use quorate_services::snapshots::save::ServerSnapshotError;
+use quorate_services::state::ServerState;
 
 use crate::http::route::StreamResponse;
 use crate::http::routes::stream::{JsonBody, OnDisconnect, stream_response};
-use crate::services::snapshots::archive;
-use crate::services::snapshots::save::ServerSnapshotError;
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect = OnDisconnect {
     gone: "the search of the archive is cancelled",

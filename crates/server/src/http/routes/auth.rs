@@ -17,14 +17,14 @@ use quorate_base::random;
 use quorate_base::secret::Secret;
 use quorate_pki::proof::ProverRole;
 use quorate_pki::{PkiError, proof};
+use quorate_services::snapshots::key_files;
+use quorate_services::state::ServerState;
+use quorate_services::token;
+use quorate_services::token::TokenError;
 
 use crate::http::route::{JsonResponse, Reply, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, LenientBody, OnDisconnect};
-use crate::services::snapshots::key_files;
-use crate::services::state::ServerState;
-use crate::services::token;
-use crate::services::token::TokenError;
 
 #[derive(Debug, thiserror::Error)]
 enum AuthError {

@@ -16,14 +16,14 @@ use quorate_plan::cluster_health::ObservedServer;
 use quorate_plan::founding::{GrantAnswer, GrantRequest};
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check::AnnounceRequest;
+use quorate_services::cluster::founders::FounderService;
+use quorate_services::cluster::survey::StartingServer;
+use quorate_services::cluster::{join, join_check, survey};
+use quorate_services::state::ServerState;
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, LenientBody, OnDisconnect, ProgressUpdate};
-use crate::services::cluster::founders::FounderService;
-use crate::services::cluster::survey::StartingServer;
-use crate::services::cluster::{join, join_check, survey};
-use crate::services::state::ServerState;
 
 /// A learner that was already added is removed when its server joins again, or after a few minutes.
 const ON_DISCONNECT: OnDisconnect =
@@ -40,7 +40,7 @@ pub async fn info(State(state): State<Arc<ServerState>>) -> JsonResponse<Cluster
     if let Ok(info) = &mut info
         && state.view.latest().is_some_and(|view| view.servers.iter().any(is_older))
     {
-        info.etcd_version = crate::services::upgrade::oldest_running_version(&state.cluster).await;
+        info.etcd_version = quorate_services::upgrade::oldest_running_version(&state.cluster).await;
     }
     stream::respond(info.map_err(AppError::from))
 }

@@ -14,10 +14,9 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::cluster_health;
 use quorate_plan::cluster_health::{LauncherReachability, ObservedServer};
 use quorate_plan::membership::{ClusterSize, ListedMember, Member};
-
-use crate::services::cluster::poll::ServersView;
-use crate::services::state::ServerState;
-use crate::services::{condition, members};
+use quorate_services::cluster::poll::ServersView;
+use quorate_services::state::ServerState;
+use quorate_services::{condition, members};
 
 /// Adds the list of servers, the cluster size and the number of tolerated failures to `status`.
 pub(super) fn add_to_status(status: &mut ServerStatus, state: &ServerState, view: Option<&ServersView>) {

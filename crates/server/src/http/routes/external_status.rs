@@ -6,10 +6,10 @@ use quorate_base::clock;
 use quorate_plan::cluster_health::ObservedServer;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::membership::ClusterSize;
+use quorate_services::external::ExternalService;
+use quorate_services::members::quorum_summary;
 
 use crate::http::routes::cluster_status::server_view;
-use crate::services::external::ExternalService;
-use crate::services::members::quorum_summary;
 
 /// Replaces everything in `status` that would describe a local etcd process.
 pub(super) fn describe_external(status: &mut ServerStatus, service: &ExternalService) {

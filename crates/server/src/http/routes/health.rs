@@ -9,10 +9,10 @@ use axum::http::StatusCode;
 use quorate_api::endpoint::TextReply;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::HealthAssessment;
+use quorate_services::condition;
+use quorate_services::state::ServerState;
 
 use crate::http::route::Reply;
-use crate::services::condition;
-use crate::services::state::ServerState;
 
 /// `GET /livez`: always returns 200.
 pub async fn live() -> Reply<TextReply> {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use quorate_api::history::MetricsHistory;
+use quorate_services::state::ServerState;
 
 use crate::http::route::JsonResponse;
 use crate::http::routes::stream;
-use crate::services::state::ServerState;
 
 /// `GET /v1/history`: returns the samples of the last seven days.
 pub async fn show(State(state): State<Arc<ServerState>>) -> JsonResponse<MetricsHistory> {

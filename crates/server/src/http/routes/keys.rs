@@ -6,12 +6,12 @@ use axum::extract::State;
 use quorate_api::keys::{
     CopyKeysRequest, CopyKeysResponse, KeyHistoryRequest, KeyHistoryResponse, ListKeysRequest, ListKeysResponse,
 };
+use quorate_services::keys::{browse, copy};
+use quorate_services::state::ServerState;
 
 use crate::http::route::StreamResponse;
 use crate::http::routes::manage_snapshots::run_detached;
 use crate::http::routes::stream::JsonBody;
-use crate::services::keys::{browse, copy};
-use crate::services::state::ServerState;
 
 /// `POST /v1/keys`: lists one page of the keys in the live data or in a snapshot.
 pub async fn list(

@@ -11,14 +11,14 @@ use quorate_api::maintenance::{
 use quorate_api::space::{SpaceReport, SpaceRequest};
 use quorate_base::error::ErrorReport;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_services::maintenance::MaintenanceError;
+use quorate_services::space::SpaceLimits;
+use quorate_services::state::ServerState;
+use quorate_services::{maintenance, space, upgrade};
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::maintenance::MaintenanceError;
-use crate::services::space::SpaceLimits;
-use crate::services::state::ServerState;
-use crate::services::{maintenance, space, upgrade};
 
 const ON_DISCONNECT: OnDisconnect =
     OnDisconnect { gone: "the etcd operation continues", stopping: Some(|| MaintenanceError::Stopping.into()) };

@@ -15,6 +15,10 @@ use quorate_api::snapshots::{
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_plan::retention::RetentionPolicy;
+use quorate_services::snapshots::archive::moments;
+use quorate_services::snapshots::save::ServerSnapshotError;
+use quorate_services::snapshots::{contents, manage};
+use quorate_services::state::ServerState;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::manage::prune::PruneCommand;
 use quorate_snapshot::manage::stores::StoreListing;
@@ -25,10 +29,6 @@ use crate::http::route::{Reply, StreamResponse};
 use crate::http::routes::snapshots::{SnapshotRequestError, parse_base_name, reject_remote_paths, to_list_entries};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::snapshots::archive::moments;
-use crate::services::snapshots::save::ServerSnapshotError;
-use crate::services::snapshots::{contents, manage};
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect = OnDisconnect {
     gone: "the snapshot operation runs to completion",

@@ -8,14 +8,14 @@ use quorate_api::members::{
     PromoteResponse, RemoveMemberRequest, RemoveMemberResponse,
 };
 use quorate_base::error::AppError;
+use quorate_services::members;
+use quorate_services::members::remove::RemovalTarget;
+use quorate_services::members::{MembersError, leader, remove};
+use quorate_services::state::ServerState;
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::members;
-use crate::services::members::remove::RemovalTarget;
-use crate::services::members::{MembersError, leader, remove};
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect = OnDisconnect {
     gone: "the membership change is cancelled, unless it has already been sent to etcd",

@@ -20,13 +20,13 @@ use quorate_etcd::log_line;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
+use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::state::ServerState;
+use quorate_services::{condition, etcd_metrics};
 
 use crate::http::route::Reply;
 use crate::http::routes::{cluster_status, status};
 use crate::logging::backlog;
-use crate::services::etcd_health::EtcdHealth;
-use crate::services::state::ServerState;
-use crate::services::{condition, etcd_metrics};
 
 type Labels = [(&'static str, String); 1];
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use quorate_api::recovery::{AssessRequest, RecoverRequest, RecoveryAssessment, RecoveryReport};
+use quorate_services::recovery::RecoveryService;
 
 use crate::http::route::StreamResponse;
 use crate::http::routes::stream::{JsonBody, progress_callback, stream_across_restarts};
-use crate::services::recovery::RecoveryService;
 
 pub(in crate::http) async fn assess(
     State(service): State<Arc<RecoveryService>>,

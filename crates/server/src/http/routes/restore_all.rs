@@ -15,14 +15,14 @@ use quorate_base::error::{AppError, system_error};
 use quorate_base::job::{blocking, blocking_future};
 use quorate_pki::backup::stream::FileKey;
 use quorate_plan::restore_vote::RestoreDecision;
+use quorate_services::restore_all;
+use quorate_services::restore_all::{fetch, file_key, prepare, shared_database, undo};
+use quorate_services::state::ServerState;
 
 use crate::http::route::{JsonResponse, Reply, StreamResponse};
 use crate::http::routes::snapshots::{SnapshotRequestError, reject_remote_paths};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::restore_all;
-use crate::services::restore_all::{fetch, file_key, prepare, shared_database, undo};
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect =
     OnDisconnect { gone: "the restore is cancelled, unless it has already started", stopping: None };

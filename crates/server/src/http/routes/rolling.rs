@@ -9,12 +9,12 @@ use quorate_api::rolling::{
 };
 use quorate_api::token::{PrepareCaRequest, PreparedCa};
 use quorate_plan::rolling::DisruptionAnswer;
+use quorate_services::rolling::{certificates, coordinator};
+use quorate_services::state::ServerState;
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::rolling::{certificates, coordinator};
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect =
     OnDisconnect { gone: "the operation continues if all servers have accepted it", stopping: None };

@@ -9,14 +9,14 @@ use quorate_api::settings::{
     BackupSettings, S3CheckRequest, S3CheckResponse, SettingsChanges, SettingsCommand, SettingsResponse,
 };
 use quorate_base::error::AppError;
+use quorate_services::snapshots::manage;
+use quorate_services::state::ServerState;
 use quorate_snapshot::store::s3::check;
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::snapshots::reject_remote_paths;
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
-use crate::services::snapshots::manage;
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect = OnDisconnect { gone: "the settings request runs to completion", stopping: None };
 const ON_DISCONNECT_OF_CHECK: OnDisconnect = OnDisconnect { gone: "the bucket check is cancelled", stopping: None };

@@ -23,6 +23,9 @@ use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
 use quorate_config::s3::{S3Config, S3ConfigError};
 use quorate_plan::snapshot_name::{InvalidPrefix, NamePrefix};
+use quorate_services::snapshots::save::SaveCommand;
+use quorate_services::snapshots::{save, service};
+use quorate_services::state::ServerState;
 use quorate_snapshot::list::ListedSnapshot;
 use quorate_snapshot::list_protection::ListedProtection;
 use quorate_snapshot::manage::stores::FoundSnapshot;
@@ -37,9 +40,6 @@ use quorate_snapshot::store::s3::{credentials, proxy};
 use crate::http::route::{JsonResponse, Reply, StreamResponse};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, LenientBody, OnDisconnect, ProgressSender, ProgressUpdate};
-use crate::services::snapshots::save::SaveCommand;
-use crate::services::snapshots::{save, service};
-use crate::services::state::ServerState;
 
 const ON_DISCONNECT: OnDisconnect =
     OnDisconnect { gone: "any unfinished snapshot is cancelled, but uploads continue", stopping: None };

@@ -22,16 +22,15 @@ use quorate_plan::cluster_health::QuorumStatus;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::HealthAssessment;
 use quorate_recovery::drill::record::DrillRecord;
+use quorate_services::client_certs::ClientCertStatus;
+use quorate_services::cluster::poll::ServersView;
+use quorate_services::disk_sample::DiskSample;
+use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::state::ServerState;
+use quorate_services::{auth_bypass, condition, token_copy};
 
 use crate::http::route::JsonResponse;
 use crate::http::routes::{cluster_status, external_status, stream};
-use crate::services;
-use crate::services::client_certs::ClientCertStatus;
-use crate::services::cluster::poll::ServersView;
-use crate::services::disk_sample::DiskSample;
-use crate::services::etcd_health::EtcdHealth;
-use crate::services::state::ServerState;
-use crate::services::{auth_bypass, condition, token_copy};
 
 /// How long a status request waits for a new poll of an external etcd.
 const EXTERNAL_POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
@@ -81,10 +80,10 @@ async fn build_own_status(state: &ServerState) -> ServerStatus {
 }
 
 async fn sample_disk(state: &ServerState) -> Arc<DiskSample> {
-    services::snapshots::service::check_history(&state.snapshots).await;
+    quorate_services::snapshots::service::check_history(&state.snapshots).await;
     // The snapshot service only lists the directory once etcd has served. Until then, read the snapshots from disk.
     let is_listed = state.snapshots.history().last_good.is_some();
-    let snapshots = (!is_listed).then(|| services::snapshots::service::dir(&state.snapshots));
+    let snapshots = (!is_listed).then(|| quorate_services::snapshots::service::dir(&state.snapshots));
     let s3 = state.snapshots.settings.borrow().s3.clone();
     state.disk_sampler.sample(&state.context, snapshots, s3).await
 }
@@ -209,7 +208,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
     let history = state.snapshots.history();
     SnapshotsStatus {
         other_timelines: state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect(),
-        dir: services::snapshots::service::dir(&state.snapshots).display().to_string(),
+        dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {
             name: manifest.name,
             created: manifest.created,

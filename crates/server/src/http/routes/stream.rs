@@ -20,12 +20,12 @@ use quorate_api::StreamEvent;
 use quorate_api::endpoint::FileReply;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
+use quorate_services::state::ServerState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::http::route::{JsonResponse, Reads, Reply, StreamResponse};
-use crate::services::state::ServerState;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 

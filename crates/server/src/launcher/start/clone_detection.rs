@@ -35,11 +35,10 @@ use quorate_plan::start::DataState;
 use quorate_recovery::survey::ClusterSurvey;
 use quorate_recovery::workspace::RecoveryDirs;
 use quorate_recovery::{retired, survey};
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::context::ServerContext;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-
-use crate::services::cluster::reset_watch::IncarnationState;
-use crate::services::context::ServerContext;
 
 /// How long a host may take to accept a connection. A host that no longer exists delays the start by this much.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -23,9 +23,9 @@ use quorate_pki::token;
 use quorate_plan::founding;
 use quorate_plan::founding::{FoundingRole, GrantAnswer, GrantRequest, ProbedUrl, UrlResponder};
 use quorate_plan::join::final_obstacle;
+use quorate_services::cluster::founders::FounderService;
 
 use crate::launcher::start::join::classify_obstacle;
-use crate::services::cluster::founders::FounderService;
 
 /// The delay between two rounds of requests.
 const ROUND_INTERVAL: Duration = Duration::from_millis(150);

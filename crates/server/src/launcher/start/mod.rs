@@ -68,6 +68,7 @@ use quorate_recovery::offline_snapshot::DataChange;
 use quorate_recovery::shared_database::CopyState;
 use quorate_recovery::workspace::RecoveryDirs;
 use quorate_recovery::{ca_recovery, known_backups, offline_snapshot, set_aside, shared_database, swap, vote};
+use quorate_services::restore_all::service;
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
 
@@ -78,7 +79,6 @@ use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::rejoin::RejoinOutcome;
 use crate::launcher::start::remote_listener::{RemoteListener, RemotePort};
 use crate::launcher::start::start_mode::StartContext;
-use crate::services::restore_all::service;
 
 /// The result of the startup steps, with everything that is needed to create the services and start etcd.
 pub(crate) struct PreparedStart {

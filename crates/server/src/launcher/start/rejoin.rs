@@ -29,11 +29,11 @@ use quorate_recovery::rejoin::{ClusterConflict, JoinTarget, count_writes_after, 
 use quorate_recovery::retired::MissingWrites;
 use quorate_recovery::survey;
 use quorate_recovery::survey::ClusterSurvey;
+use quorate_services::cluster::survey::StartingServer;
 
 use crate::http::remote::ServerTls;
 use crate::launcher::start::remote_listener::RemoteListener;
 use crate::launcher::start::{ports, removed};
-use crate::services::cluster::survey::StartingServer;
 
 /// The delay between two surveys while this server is waiting for a quorum.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,6 +17,10 @@ use quorate_base::secret::Secret;
 use quorate_etcd::cluster::record_file;
 use quorate_pki::token_holder::TokenHolder;
 use quorate_pki::{PkiError, SERVER_CA};
+use quorate_services::cluster::founders::FounderService;
+use quorate_services::cluster::survey::StartingServer;
+use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::state::ServerState;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -24,10 +28,6 @@ use crate::http::remote::{ListenerState, ServerTls};
 use crate::http::rights::ServedRoutes;
 use crate::http::{remote, rights};
 use crate::launcher::start::ports;
-use crate::services::cluster::founders::FounderService;
-use crate::services::cluster::survey::StartingServer;
-use crate::services::etcd_health::EtcdHealth;
-use crate::services::state::ServerState;
 
 /// How often to try to bind the port while another program is using it.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);

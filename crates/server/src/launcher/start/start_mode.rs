@@ -21,6 +21,7 @@ use quorate_recovery::ca_recovery::JoinError;
 use quorate_recovery::data_lock::log_fixes;
 use quorate_recovery::shared_database::FirstStart;
 use quorate_recovery::{shared_database, survey};
+use quorate_services::cluster::founders::FounderService;
 use quorate_snapshot::catalog::served;
 
 use crate::http::remote::ServerTls;
@@ -29,7 +30,6 @@ use crate::launcher::start::founders::FoundingOutcome;
 use crate::launcher::start::join::Joiner;
 use crate::launcher::start::remote_listener::{OpenedPort, RemoteListener, RemotePort};
 use crate::launcher::start::{empty_start, founders, join, token_file};
-use crate::services::cluster::founders::FounderService;
 
 /// The identity that etcd will start with, and the credentials that this server presents to other servers.
 pub(crate) struct ResolvedStart {

@@ -1,0 +1,205 @@
+//! Tracks whether the URLs for clients without a certificate may be served. `http::relay` asks before it accepts a
+//! connection and before it forwards any data, and `quorate_plan::client_access` contains the rules.
+//!
+//! etcd does not announce that authentication has been disabled, so this service has to keep asking. On a password URL,
+//! a connection is admitted only by a check that began after the connection arrived, and data is forwarded only if a
+//! check began at most `MAX_CHECK_AGE` before the data arrived. A slow check therefore delays clients instead of
+//! letting them through.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_base::clock;
+use quorate_config::ClientUrl;
+use quorate_etcd::child::handle::ChildState;
+use quorate_etcd::client_socket::{AuthProbe, ClientSocket};
+use quorate_plan::client_access::{
+    AdmissionFacts, ClientAccess, ClientRefusal, check_authentication, check_seals, check_server,
+};
+use tokio::sync::{Notify, watch};
+
+use crate::context::ServerContext;
+use crate::restore_all::service::RestoreService;
+use crate::seal_history::SealHistory;
+
+/// The time between checks while no client is sending anything.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the result of a check allows data to be forwarded on a password URL.
+const MAX_CHECK_AGE: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+struct Check {
+    started: Instant,
+    refusal: Option<ClientRefusal>,
+}
+
+/// The current decision for all URLs of one kind.
+#[derive(Debug)]
+pub struct UrlAdmission {
+    access: ClientAccess,
+    latest: watch::Sender<Check>,
+    /// Changes only when a check fails, so that successful checks do not wake every open connection.
+    refusals: watch::Sender<()>,
+    check_now: Notify,
+}
+
+impl UrlAdmission {
+    fn new(access: ClientAccess) -> Self {
+        let latest = Check { started: clock::monotonic(), refusal: Some(ClientRefusal::EtcdNotReady) };
+        Self { access, latest: watch::Sender::new(latest), refusals: watch::Sender::new(()), check_now: Notify::new() }
+    }
+
+    #[must_use]
+    pub const fn access(&self) -> ClientAccess {
+        self.access
+    }
+
+    /// Returns the reason why the URLs are not being served, or `None` if they are.
+    #[must_use]
+    pub fn refusal(&self) -> Option<ClientRefusal> {
+        self.latest.borrow().refusal.clone()
+    }
+
+    /// Waits for a new check, and returns whether it passed. Concurrent callers share a check.
+    pub async fn passes_new_check(&self) -> bool {
+        let (now, mut latest) = (clock::monotonic(), self.latest.subscribe());
+        self.check_now.notify_one();
+        latest.wait_for(|check| check.started >= now).await.is_ok_and(|check| check.refusal.is_none())
+    }
+
+    /// Returns whether data that has just arrived from a client may be forwarded to etcd.
+    pub async fn admits_data(&self) -> bool {
+        let (age, has_passed) = {
+            let check = self.latest.borrow();
+            (check.started.elapsed(), check.refusal.is_none())
+        };
+        if !has_passed || self.access == ClientAccess::Open {
+            return has_passed;
+        }
+        if age > MAX_CHECK_AGE {
+            return self.passes_new_check().await;
+        }
+        // Start the next check early, so that busy clients do not have to wait for it.
+        if age > MAX_CHECK_AGE / 2 {
+            self.check_now.notify_one();
+        }
+        true
+    }
+
+    /// Waits until a check fails.
+    pub async fn wait_for_refusal(&self) {
+        let _ = self.refusals.subscribe().changed().await;
+    }
+
+    /// Publishes the result of a check. Returns true if the URLs were not being served before, but are now.
+    fn publish(&self, check: Check) -> bool {
+        let has_passed = check.refusal.is_none();
+        let previous = self.latest.send_replace(check);
+        if !has_passed {
+            self.refusals.send_replace(());
+        }
+        has_passed && previous.refusal.is_some()
+    }
+}
+
+/// Decides whether the URLs in `client-urls-password` and `client-urls-open` are served.
+#[derive(Debug)]
+pub struct ClientUrlService {
+    context: Arc<ServerContext>,
+    restore: Arc<RestoreService>,
+    password: UrlAdmission,
+    open: UrlAdmission,
+}
+
+impl ClientUrlService {
+    /// Creates the service. It refuses all clients until [`Self::run_checks`] is running.
+    #[must_use]
+    pub fn new(context: Arc<ServerContext>, restore: Arc<RestoreService>) -> Self {
+        let (password, open) = (UrlAdmission::new(ClientAccess::Password), UrlAdmission::new(ClientAccess::Open));
+        Self { context, restore, password, open }
+    }
+
+    #[must_use]
+    pub const fn admission(&self, access: ClientAccess) -> &UrlAdmission {
+        match access {
+            ClientAccess::Password => &self.password,
+            ClientAccess::Open => &self.open,
+        }
+    }
+
+    /// Returns the kinds for which at least one URL is configured.
+    pub fn configured_kinds(&self) -> impl Iterator<Item = ClientAccess> {
+        ClientAccess::ALL.into_iter().filter(|access| self.urls(*access).next().is_some())
+    }
+
+    /// Returns each kind of URL that is configured but not being served, with the reason.
+    #[must_use]
+    pub fn refusals(&self) -> Vec<(ClientAccess, ClientRefusal)> {
+        self.configured_kinds().filter_map(|access| Some((access, self.admission(access).refusal()?))).collect()
+    }
+
+    fn urls(&self, access: ClientAccess) -> impl Iterator<Item = &ClientUrl> {
+        self.context.config.client_urls.iter().filter(move |url| url.access == access)
+    }
+
+    /// Keeps the decision for one kind of URL up to date. Never returns.
+    pub async fn run_checks(&self, access: ClientAccess, socket: &ClientSocket) {
+        let (admission, context) = (self.admission(access), &self.context);
+        let mut child = context.child.clone();
+        let (mut probe, mut seals) = (AuthProbe::default(), SealHistory::default());
+        loop {
+            let started = clock::monotonic();
+            let facts = AdmissionFacts {
+                is_restore_undecided: self.restore.is_undecided(),
+                is_etcd_ready: matches!(child.borrow_and_update().state, ChildState::Running(_)),
+                etcd_version: context.binary.datastore.is_etcd().then_some(context.binary.version),
+            };
+            let mut decision = check_server(access, facts);
+            if decision.is_ok() {
+                decision = match access {
+                    ClientAccess::Password => check_authentication(probe.is_auth_enabled(socket).await),
+                    ClientAccess::Open => check_seals(seals.check(context).await),
+                };
+            }
+            if admission.publish(Check { started, refusal: decision.err() }) {
+                let urls = self.urls(access).map(ToString::to_string).collect::<Vec<_>>().join(",");
+                tracing::info!(
+                    event = "client-urls-served",
+                    option = access.option(),
+                    "clients can connect without a certificate at {urls}"
+                );
+            }
+            tokio::select! {
+                () = admission.check_now.notified() => {}
+                Ok(()) = child.changed() => {}
+                () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn data_waits_for_a_new_check_if_the_last_check_is_old() {
+        let admission = UrlAdmission::new(ClientAccess::Password);
+        let long_ago = clock::monotonic().checked_sub(MAX_CHECK_AGE * 2).unwrap();
+        for refusal in [None, Some(ClientRefusal::AuthDisabled)] {
+            admission.publish(Check { started: long_ago, refusal: None });
+            let mut admitted = pin!(admission.admits_data());
+            assert_eq!(admitted.as_mut().now_or_never(), None);
+            // This check began before the data arrived, so its result may be outdated.
+            admission.publish(Check { started: long_ago, refusal: None });
+            assert_eq!(admitted.as_mut().now_or_never(), None);
+            let expected = refusal.is_none();
+            admission.publish(Check { started: clock::monotonic(), refusal });
+            assert_eq!(admitted.now_or_never(), Some(expected));
+        }
+    }
+}

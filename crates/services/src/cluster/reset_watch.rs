@@ -1,0 +1,329 @@
+//! Detects, while this server runs, that its cluster has been reset or restored on another server.
+//!
+//! A reset can happen at any time and starts a new incarnation of the cluster. Without this check, a server that is
+//! still in the previous incarnation would wait for a quorum forever.
+//!
+//! Conversely, this server may keep its quorum while a partitioned server is reset. It therefore records its quorum
+//! regularly in `cluster.json`, so that this side keeps its data when it next starts (see `quorate_plan::rejoin`).
+//!
+//! The same task compares this member's data with the other voters' data, and handles the CORRUPT alarm. It never
+//! replaces data itself. It publishes an `IncarnationState`, and the launcher acts on that.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_base::error::AppError;
+use quorate_base::job::blocking;
+use quorate_base::random::with_jitter;
+use quorate_base::{clock, faults, log_failure};
+use quorate_etcd::client::{EtcdClient, MemberHealth};
+use quorate_etcd::cluster::record_file;
+use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
+use quorate_plan::membership::ListedMember;
+use quorate_plan::rejoin;
+use quorate_plan::rejoin::{DivergedCluster, RejoinDecision, SurveyRequest};
+use quorate_recovery::survey;
+use quorate_recovery::survey::ClusterSurvey;
+use tokio::sync::watch;
+
+use crate::cluster::corruption;
+use crate::cluster::corruption::{CORRUPT_ALARM, HashComparison, compare_with_others};
+use crate::cluster::service::ClusterService;
+use crate::context::ServerContext;
+use crate::maintenance_mode::MaintenanceModeService;
+
+/// Interval between surveys while this server has a quorum.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between surveys without a quorum, during a CORRUPT alarm, or while another incarnation is being served.
+const URGENT_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between surveys while servers of an earlier incarnation have not rejoined, because they may still be
+/// serving that incarnation.
+const POST_RESET_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the quorum is recorded while clients are writing. Writes that were acknowledged after the last record are
+/// detected from the WAL (see `updated_from_wal` in `quorate_plan::incarnation`).
+const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the quorum is recorded while no client is writing.
+const IDLE_QUORUM_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a shutdown waits to confirm the quorum one last time.
+const LAST_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of attempts to compare the members' data after a start, while the result is inconclusive.
+const MAX_COMPARISONS: u32 = 10;
+
+/// Whether this server belongs to the current incarnation of its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum IncarnationState {
+    /// This server is in the current incarnation, as far as the last survey shows.
+    #[default]
+    Present,
+    /// This server must not continue with its data. Either it has no quorum and a start would reject the data, or the
+    /// data differs from the other voters' data.
+    Outdated,
+    /// This server continues with its data while other servers serve a different incarnation. An operator must choose
+    /// between the two.
+    OtherServes(DivergedCluster),
+}
+
+impl IncarnationState {
+    /// Returns the initial state. `other` is the competing incarnation that the startup survey found, if any.
+    #[must_use]
+    pub fn at_start(other: Option<DivergedCluster>) -> Self {
+        other.map_or(Self::Present, Self::OtherServes)
+    }
+
+    /// Returns the competing incarnation, if other servers are serving one.
+    #[must_use]
+    pub fn competing_cluster(&self) -> Option<&DivergedCluster> {
+        match self {
+            Self::OtherServes(other) => Some(other),
+            Self::Present | Self::Outdated => None,
+        }
+    }
+
+    /// Returns the URLs that clients should use: this server's URL `first`, followed by the URLs of the other voters.
+    /// `own` is this server's member ID. Servers of a competing incarnation are omitted, so that clients do not read or
+    /// write there.
+    #[must_use]
+    pub fn client_urls(
+        &self,
+        context: &ServerContext,
+        first: String,
+        own: &str,
+        members: &[ListedMember],
+    ) -> Vec<String> {
+        let has_left = |member: &ListedMember| {
+            self.competing_cluster().is_some_and(|other| other.nodes.contains(&context.node_of(member)))
+        };
+        let others = members.iter().filter(|member| member.id != own && !member.is_learner && !has_left(member));
+        let mut urls = vec![first];
+        for url in others.flat_map(|member| &member.client_urls) {
+            if !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        }
+        urls
+    }
+}
+
+/// Records the quorum and surveys the other servers until the server stops, and publishes the result to `state`.
+///
+/// If `is_to_compare` is true, this member's data is also compared with the other voters' data after the start.
+/// Maintenance mode postpones that comparison.
+pub async fn run(
+    service: Arc<ClusterService>,
+    maintenance_mode: Arc<MaintenanceModeService>,
+    state: watch::Sender<IncarnationState>,
+    is_to_compare: bool,
+) {
+    tokio::select! {
+        () = Box::pin(record_quorum_periodically(service.clone())) => {}
+        () = Box::pin(watch_incarnations(service, maintenance_mode, state, is_to_compare)) => {}
+    }
+}
+
+/// Regularly records that the cluster has a quorum. This only matters with several members, because one of them may be
+/// reset while it is cut off from the rest.
+async fn record_quorum_periodically(service: Arc<ClusterService>) {
+    if service.context.binary.datastore.is_shared() {
+        // All servers of a shared database see the same state, so there is nothing to record.
+        return std::future::pending().await;
+    }
+    let interval = faults::tunable("QUORATE_TEST_QUORUM_MS", QUORUM_INTERVAL);
+    let mut etcd = None;
+    let mut last = None;
+    loop {
+        tokio::time::sleep(interval).await;
+        let Some(facts) = service.facts().ok().filter(|facts| facts.members > 1) else { continue };
+        // Take the time before the request, because the quorum may be lost while the request is in flight.
+        let (at, asked) = (clock::unix_seconds(clock::now()), clock::monotonic());
+        let Ok((revision, applied)) = read_revision_and_applied_index(&service.context, &mut etcd).await else {
+            etcd = None;
+            continue;
+        };
+        let is_recent = |(before, then): (i64, Instant)| before == revision && then.elapsed() < IDLE_QUORUM_INTERVAL;
+        if last.is_some_and(is_recent) {
+            continue;
+        }
+        match record_quorum(&service.context, facts.cluster_id, (at, applied), Vec::new()).await {
+            Ok(()) => last = Some((revision, asked)),
+            // The task that writes the cluster record already reports problems with that file.
+            Err(failure) => tracing::debug!(error = %failure.to_report(), "cannot record that the cluster has quorum"),
+        }
+    }
+}
+
+/// Records the quorum one last time before etcd is stopped. The next start can then tell how long this server was down,
+/// and that all writes acknowledged here belong to this cluster.
+pub async fn record_quorum_before_stop(context: &ServerContext) {
+    let Some(facts) = context.facts().ok().filter(|facts| facts.members > 1) else { return };
+    if context.binary.datastore.is_shared() {
+        return;
+    }
+    let confirmed = confirm_quorum(context, facts.cluster_id, Vec::new());
+    match tokio::time::timeout(LAST_QUORUM_TIMEOUT, confirmed).await {
+        Ok(Ok(())) => {}
+        // This is expected if the other servers are stopping at the same time.
+        Ok(Err(failure)) => tracing::debug!(error = %failure.to_report(), "cannot record the time of the last quorum"),
+        Err(_) => tracing::debug!("the cluster no longer has quorum"),
+    }
+}
+
+/// Confirms the quorum with a linearizable read, and records the time.
+async fn confirm_quorum(context: &ServerContext, cluster_id: String, later: Vec<String>) -> Result<(), AppError> {
+    let at = clock::unix_seconds(clock::now());
+    let (_, applied) = read_revision_and_applied_index(context, &mut None).await?;
+    record_quorum(context, cluster_id, (at, applied), later).await
+}
+
+/// Returns the revision from a linearizable read, and the index of the last Raft entry that this member has applied.
+async fn read_revision_and_applied_index(
+    context: &ServerContext,
+    etcd: &mut Option<EtcdClient>,
+) -> Result<(i64, u64), AppError> {
+    let client = match etcd {
+        Some(client) => client,
+        None => etcd.insert(context.etcd().await?),
+    };
+    Ok((client.revision().await?, client.report().await?.raft_applied_index))
+}
+
+async fn record_quorum(
+    context: &ServerContext,
+    cluster_id: String,
+    (at, applied): (u64, u64),
+    later: Vec<String>,
+) -> Result<(), AppError> {
+    let data = context.data.clone();
+    Ok(blocking(move || record_file::record_quorum(&data, &cluster_id, at, Some(applied), &later)).await??)
+}
+
+async fn watch_incarnations(
+    service: Arc<ClusterService>,
+    maintenance_mode: Arc<MaintenanceModeService>,
+    state: watch::Sender<IncarnationState>,
+    is_to_compare: bool,
+) {
+    let mut health = service.context.health.clone();
+    let mut comparisons = if is_to_compare { MAX_COMPARISONS } else { 0 };
+    let with_quorum = faults::tunable("QUORATE_TEST_LIVES_MS", SURVEY_INTERVAL);
+    loop {
+        let facts = health.borrow_and_update().facts().ok().cloned();
+        let has_quorum = facts.is_some();
+        let is_corrupt = |facts: &&MemberHealth| facts.alarms.iter().any(|alarm| alarm == CORRUPT_ALARM);
+        let corrupt = facts.as_ref().filter(is_corrupt);
+        let interval = match load_cluster_record(&service).await {
+            _ if !has_quorum || corrupt.is_some() => URGENT_SURVEY_INTERVAL,
+            // An operator is resolving the conflict, so poll often to notice when it ends.
+            _ if state.borrow().competing_cluster().is_some() => URGENT_SURVEY_INTERVAL,
+            Some(record) if !record.former_servers.is_empty() => with_quorum.min(POST_RESET_SURVEY_INTERVAL),
+            _ => with_quorum,
+        };
+        tokio::select! {
+            () = tokio::time::sleep(with_jitter(interval)) => {}
+            changed = health.wait_for(|health| health.facts().is_ok() != has_quorum) => match changed {
+                Ok(_) => continue,
+                Err(_) => return,
+            },
+        }
+        let found = match (corrupt, &facts) {
+            // This also runs in maintenance mode, because the alarm blocks all writes, including the write that ends
+            // the mode.
+            (Some(facts), _) => check_corruption(&service, facts).await,
+            _ if maintenance_mode.current().await.is_some() => survey_once(&service, has_quorum).await,
+            (None, Some(facts)) if comparisons > 0 => {
+                let compared = compare_or_distrust_data(&service, facts, DistrustCause::Comparison).await;
+                comparisons = if matches!(compared, Ok(HashComparison::Same | HashComparison::SameOnAll)) {
+                    0
+                } else {
+                    comparisons - 1
+                };
+                match compared {
+                    Ok(HashComparison::Differs) => IncarnationState::Outdated,
+                    _ => survey_once(&service, has_quorum).await,
+                }
+            }
+            (None, _) => survey_once(&service, has_quorum).await,
+        };
+        state.send_if_modified(|state| {
+            let is_new = *state != found;
+            *state = found;
+            is_new
+        });
+    }
+}
+
+/// Compares the members' data. If this member's data differs, it is marked as distrusted in the cluster record, so that
+/// the next start replaces it.
+async fn compare_or_distrust_data(
+    service: &ClusterService,
+    facts: &MemberHealth,
+    cause: DistrustCause,
+) -> Result<HashComparison, AppError> {
+    let compared = compare_with_others(service, facts).await?;
+    if compared == HashComparison::Differs {
+        let data = service.context.data.clone();
+        let alarm = if cause == DistrustCause::CorruptAlarm { " (etcd's alarm CORRUPT)" } else { "" };
+        let why = format!("the data of this member differs from that of all others{alarm}");
+        blocking(move || record_file::mark_distrusted(&data, cause, &why)).await??;
+    }
+    Ok(compared)
+}
+
+/// Handles an active CORRUPT alarm. If this member's data differs, it is marked for replacement. If no faulty member
+/// remains, the alarm is disarmed.
+async fn check_corruption(service: &ClusterService, facts: &MemberHealth) -> IncarnationState {
+    let checked = async {
+        let compared = compare_or_distrust_data(service, facts, DistrustCause::CorruptAlarm).await?;
+        if compared == HashComparison::Differs {
+            return Ok(IncarnationState::Outdated);
+        }
+        if corruption::disarm_resolved_alarms(service, facts, compared).await? {
+            tracing::warn!(
+                event = "alarm-cleared",
+                "disarmed the CORRUPT alarm, because the affected member was replaced or all voting members have the \
+                 same data"
+            );
+        }
+        Ok::<_, AppError>(IncarnationState::Present)
+    };
+    checked.await.unwrap_or_else(|failure| {
+        log_failure!(warn, failure.to_report(), "cannot compare the members' data");
+        IncarnationState::Present
+    })
+}
+
+/// Loads the cluster record. Read errors are ignored here because they are reported elsewhere.
+async fn load_cluster_record(service: &ClusterService) -> Option<ClusterRecord> {
+    let data = service.context.data.clone();
+    blocking(move || record_file::load(&data)).await.ok()?.ok()?
+}
+
+/// Surveys the other servers once, and returns the resulting state. `has_quorum` is true if this server currently has a
+/// quorum. Returns `Present` if the cluster record or the WAL cannot be read.
+pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> IncarnationState {
+    let (config, data) = (&service.context.config, &service.context.data);
+    let Some(record) = load_cluster_record(service).await else { return IncarnationState::Present };
+    let (servers, former) = (survey::other_servers(config, Some(&record)), survey::former_servers(&record));
+    if servers.is_empty() && former.is_empty() {
+        return IncarnationState::Present;
+    }
+    // The end of the WAL is only compared if there is no quorum.
+    let Ok(own) = survey::own_member(data, &record, !has_quorum).await else { return IncarnationState::Present };
+    let mut survey = ClusterSurvey::default();
+    survey.query(data, &servers, &former, &SurveyRequest::of(&record.member_id, &own), |_| false).await;
+    let answers = survey.answers();
+    let other = DivergedCluster::of(&own, &answers);
+    if has_quorum && !other.later.is_empty() {
+        // The quorum is confirmed after the other servers have answered, so it is later than their reset even if the
+        // clocks disagree.
+        let confirmed = confirm_quorum(&service.context, record.cluster_id.clone(), other.later.clone());
+        if let Err(failure) = confirmed.await {
+            log_failure!(warn, failure.to_report(), "cannot record that this cluster had a quorum after the reset");
+        }
+    }
+    // On a shared database, a restart would not ask the other servers, and the engine itself switches to newer data.
+    let is_shared = service.context.binary.datastore.is_shared();
+    if !has_quorum && !is_shared && rejoin::decide(&own, &answers) != RejoinDecision::Start {
+        return IncarnationState::Outdated;
+    }
+    if other.nodes.is_empty() { IncarnationState::Present } else { IncarnationState::OtherServes(other) }
+}

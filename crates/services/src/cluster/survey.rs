@@ -1,0 +1,188 @@
+//! The server side of a survey, with which another server checks whether its data still belongs to the cluster.
+//!
+//! An answer states which incarnation this server is in and whether it has a quorum. This module also records resets
+//! that other servers announce. `survey_client` is the client side.
+
+use std::time::Duration;
+
+use quorate_base::datadir::DataDir;
+use quorate_base::error::AppError;
+use quorate_base::job::blocking;
+use quorate_base::raft::LogPosition;
+use quorate_base::{clock, faults, host};
+use quorate_etcd::cluster::{record_file, removal};
+use quorate_etcd::data_state::log_end;
+use quorate_plan::cluster_record::{ClusterRecord, MemberRemoval};
+use quorate_plan::incarnation::{AnnouncedReset, Incarnation};
+use quorate_plan::membership::member_number;
+use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
+use quorate_plan::reset_check;
+use quorate_plan::reset_check::AnnounceRequest;
+
+use crate::cluster::view::ViewService;
+use crate::maintenance_mode::MaintenanceModeService;
+
+/// How long to wait for a linearizable read before answering that there is no quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Answers surveys from the data directory while this server's etcd has not been started.
+#[derive(Debug)]
+pub struct StartingServer {
+    /// This server's node name.
+    pub node: String,
+    pub data: DataDir,
+    pub record: ClusterRecord,
+}
+
+impl StartingServer {
+    /// Answers a survey from the cluster record and the WAL. The answer never reports a quorum.
+    pub async fn answer(&self, request: &SurveyRequest) -> Result<SurveyAnswer, AppError> {
+        let known = self.record.servers.iter().find(|server| server.member_id == request.member_id);
+        Ok(SurveyAnswer {
+            node: self.node.clone(),
+            member_name: self.record.member_name.clone(),
+            epoch: self.record.epoch,
+            // A joiner reports the cluster that it is joining. Without a cluster ID, it would look like a later
+            // incarnation of every cluster.
+            cluster_id: self.record.current_cluster_id().to_owned(),
+            lives: earlier_incarnations(&self.record),
+            has_quorum: false,
+            is_member: false,
+            removal: None,
+            applied: known.and_then(|server| server.applied).map(|applied| applied.index),
+            committed: None,
+            last_entry: last_entry(&self.data, request).await?,
+            free: host::free_bytes(&self.data.storage()),
+            maintenance_until: None,
+            clock: Some(clock::unix_seconds(clock::now())),
+            heard: None,
+        })
+    }
+}
+
+/// Returns the cluster's earlier incarnations, with their end times expressed in this server's current clock.
+fn earlier_incarnations(record: &ClusterRecord) -> Vec<Incarnation> {
+    let (now, since_boot) = (clock::unix_seconds(clock::now()), clock::since_boot());
+    record.lives.iter().map(|incarnation| incarnation.clone().ended_by_clock(now, &since_boot)).collect()
+}
+
+/// Returns the position of the last entry in the WAL, if the request asks for it.
+async fn last_entry(data: &DataDir, request: &SurveyRequest) -> Result<Option<LogPosition>, AppError> {
+    let data = data.clone();
+    if !request.with_last_entry {
+        return Ok(None);
+    }
+    Ok(blocking(move || log_end(&data)).await??.map(|end| end.last))
+}
+
+/// Records another server's announcement that it is about to reset or restore the cluster, or the withdrawal of that
+/// announcement. If two servers announce at the same time, only the first succeeds.
+///
+/// # Errors
+/// Fails if a different server has already announced a reset, or if the cluster record cannot be written.
+pub async fn announce(data: &DataDir, request: AnnounceRequest) -> Result<(), AppError> {
+    let data = data.clone();
+    blocking(move || {
+        record_file::change(&data, |record| {
+            let now = clock::unix_seconds(clock::now());
+            let announced = reset_check::announced(record.announced.as_ref(), &request)?
+                .map(|announced| AnnouncedReset { heard: announced.heard.or(Some(now)), ..announced });
+            Ok::<_, AppError>((announced != record.announced).then_some(ClusterRecord { announced, ..record }))
+        })
+    })
+    .await?
+}
+
+/// Facts about the requesting member that a quorum has confirmed.
+struct ConfirmedMembership {
+    is_member: bool,
+    removal: Option<MemberRemoval>,
+    committed: u64,
+}
+
+/// Answers another server's survey while this server is running.
+pub async fn answer(
+    view: &ViewService,
+    maintenance_mode: &MaintenanceModeService,
+    request: &SurveyRequest,
+) -> Result<SurveyAnswer, AppError> {
+    let service = &view.cluster;
+    let (data, member) = (service.context.data.clone(), member_number(&request.member_id));
+    let record = blocking(move || record_file::load(&data)).await??.unwrap_or_default();
+    let facts = service.facts().ok();
+    let listed = async {
+        let mut etcd = service.etcd().await?;
+        let members = etcd.linearizable_member_list().await?;
+        let is_member = members.iter().any(|listed| listed.id == request.member_id);
+        let removal = if is_member { None } else { removal::read(&mut etcd, member).await? };
+        let committed = etcd.report().await?.raft_applied_index;
+        Ok::<_, AppError>(ConfirmedMembership { is_member, removal, committed })
+    };
+    let listed = match &facts {
+        Some(_) => tokio::time::timeout(QUORUM_TIMEOUT, listed).await.ok().and_then(Result::ok),
+        // The local etcd has just started, or is waiting for a quorum.
+        None => None,
+    };
+    // Prefer etcd's cluster ID, because the record is written shortly after the member first becomes healthy.
+    let serves = facts.map_or_else(|| record.current_cluster_id().to_owned(), |facts| facts.cluster_id);
+    Ok(SurveyAnswer {
+        node: service.context.config.node_name.clone(),
+        member_name: view.cluster.context.member_name.clone(),
+        epoch: service.context.epoch,
+        cluster_id: serves,
+        lives: earlier_incarnations(&record),
+        has_quorum: listed.is_some(),
+        is_member: listed.as_ref().is_some_and(|listed| listed.is_member),
+        committed: listed.as_ref().map(|listed| listed.committed),
+        removal: listed.and_then(|listed| listed.removal),
+        applied: view.applied().get(&request.member_id).map(|applied| applied.index),
+        last_entry: last_entry(&service.context.data, request).await?,
+        free: host::free_bytes(&service.context.data.storage()),
+        maintenance_until: maintenance_mode.current().await.map(|mode| mode.until),
+        // The fault point lets a test imitate version 0.1.0, which does not send its clock.
+        clock: faults::point("survey::clock").ok().map(|()| clock::unix_seconds(clock::now())),
+        heard: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn of_two_servers_that_announce_a_reset_at_the_same_time_one_is_first() {
+        for _ in 0..20 {
+            let dir = tempfile::tempdir().unwrap();
+            let data = DataDir::new(dir.path());
+            quorate_base::durable::create_dir_all(&data.server(), 0o700).unwrap();
+            let announcing = ["a", "b", "c", "d"].map(|node| {
+                let (data, at) = (data.clone(), "now".to_owned());
+                let (cluster_id, node_name) = ("c".to_owned(), node.to_owned());
+                let request =
+                    AnnounceRequest { cluster_id, node: node_name, at, is_forced: false, is_withdrawn: false };
+                tokio::spawn(async move { announce(&data, request).await.is_ok().then_some(node) })
+            });
+            let mut first = Vec::new();
+            for one in announcing {
+                first.extend(one.await.unwrap());
+            }
+            let recorded = record_file::load(&data).unwrap().unwrap().announced.unwrap();
+            assert_eq!(first, [recorded.node]);
+        }
+    }
+
+    /// Regression test: a server whose join was interrupted looked like a later incarnation of every cluster, so all
+    /// other servers waited for it.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_that_joins_is_in_the_cluster_that_it_joins() {
+        let dir = tempfile::tempdir().unwrap();
+        let answer_of = async |record: ClusterRecord| {
+            let server = StartingServer { node: "a".into(), data: DataDir::new(dir.path()), record };
+            let request = SurveyRequest { member_id: "1".into(), cluster_id: "c1".into(), with_last_entry: false };
+            server.answer(&request).await.unwrap().cluster_id
+        };
+        let joining = ClusterRecord { joining: Some("c2".into()), ..ClusterRecord::default() };
+        assert_eq!(answer_of(joining).await, "c2");
+        assert_eq!(answer_of(ClusterRecord { cluster_id: "c1".into(), ..ClusterRecord::default() }).await, "c1");
+    }
+}

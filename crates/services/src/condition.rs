@@ -1,0 +1,272 @@
+//! Determines whether this server is healthy, degraded or unhealthy, and logs problems as they begin and end.
+//!
+//! This module collects the observations of the other services and passes them to `quorate_plan::health`, which
+//! contains the rules. It uses their cached results and sends no requests to etcd or to other servers.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
+use std::time::{Duration, Instant, SystemTime};
+
+use chrono::{DateTime, Local};
+use quorate_base::error::{ErrorCode, for_this_host, verbatim};
+use quorate_base::{clock, faults};
+use quorate_config::Config;
+use quorate_config::encryption::EncryptionMode;
+use quorate_etcd::child::handle::ChildState;
+use quorate_etcd::log_line;
+use quorate_plan::cluster_health;
+use quorate_plan::condition::{HealthCondition, HealthProblem};
+use quorate_plan::disk_space::disk_in_last_words;
+use quorate_plan::health::{
+    CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess, is_of_open_files,
+};
+use quorate_snapshot::manifest::Manifest;
+
+use crate::client_certs::ClientCertStatus;
+use crate::etcd_health::EtcdHealth;
+use crate::on_event::{EventHook, EventKind};
+use crate::state::ServerState;
+
+/// If etcd takes longer than this to start, the status also explains what etcd is waiting for.
+const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
+
+/// Assesses this server, including the problems that it observes on the other servers.
+#[must_use]
+pub fn assess_now(state: &ServerState) -> HealthAssessment {
+    let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
+    with_local_commands(assess(&ServerFacts { servers: seen, ..collect_facts(state) }))
+}
+
+/// Assesses this server alone, without its view of the other servers. This is what it reports to them.
+#[must_use]
+pub fn assess_own(state: &ServerState) -> HealthAssessment {
+    with_local_commands(assess(&collect_facts(state)))
+}
+
+fn with_local_commands(mut assessment: HealthAssessment) -> HealthAssessment {
+    for next in assessment.problems.iter_mut().filter_map(|problem| problem.next.as_mut()) {
+        *next = for_this_host(next);
+    }
+    assessment
+}
+
+fn collect_facts(state: &ServerState) -> ServerFacts {
+    let child = state.context.child.borrow().clone();
+    let health = state.context.health.borrow().clone();
+    let history = state.snapshots.history();
+    let (alarms, db_size) = match &health {
+        EtcdHealth::Healthy(facts) => (facts.alarms.clone(), u64::try_from(facts.db_size).unwrap_or(0)),
+        _ => (Vec::new(), 0),
+    };
+    let storage = state.storage.borrow().clone();
+    // etcd's last error message is relevant until etcd serves again, or until the exit is older than
+    // `CRASH_LOOP_WINDOW`.
+    let has_just_ended = child.exits.last().is_some_and(|at| at.elapsed() < CRASH_LOOP_WINDOW);
+    let last_words =
+        child.last_exit.as_deref().filter(|_| has_just_ended && !matches!(child.state, ChildState::Running(_)));
+    let last_words = last_words.and_then(disk_in_last_words);
+    let (mut not_serving, is_settling) = why_not_serving(child.state, child.last_exit.as_deref(), &health);
+    let is_slow =
+        child.started.and_then(|at| clock::now().duration_since(at).ok()).is_some_and(|age| age > SLOW_START_THRESHOLD);
+    if let (ChildState::Starting, EtcdHealth::Unhealthy(why), true) = (child.state, &health, is_slow) {
+        not_serving = Some(format!("etcd is starting, and has not passed a health check yet ({why})"));
+    }
+    if is_settling && state.restore.is_undecided() {
+        not_serving = Some(
+            "a restore of all servers is in progress; the servers are testing the restored data before they decide \
+             whether to keep it"
+                .into(),
+        );
+    }
+    let contents = state.disk_sampler.cached_breakdown(&storage, &state.context.data, &state.snapshots);
+    let (data_contents, snapshot_contents) = contents.map(|found| (found.data, found.snapshots)).unzip();
+    let (uploads, s3) = (&state.snapshots.uploads, state.snapshots.settings.borrow().s3.clone());
+    let wanted = uploads.active().into_iter().filter(|upload| upload.is_enabled(&s3));
+    let upload = wanted.max_by_key(|upload| upload.failures);
+    let is_external = state.context.external.is_some();
+    ServerFacts {
+        external: state.context.external.as_ref().map(|service| service.facts()),
+        archive: state.snapshots.archive.facts(&state.snapshots.settings.borrow()),
+        not_serving,
+        database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },
+        shares_database: state.context.binary.datastore.is_shared(),
+        differing_copies: health.facts().map(|facts| facts.differing_copies.clone()).unwrap_or_default(),
+        clone_url: health.facts().ok().and_then(|facts| facts.clone_url.clone()),
+        is_settling,
+        is_running: child.state.is_alive(),
+        alarms,
+        db_size,
+        db_quota: state.context.config.known_quota(),
+        recent_exits: state.recent_exits.lock().count_unexplained(&child, &storage),
+        last_words,
+        last_exit: child.last_exit,
+        snapshot_failures: history.failures,
+        snapshot_failure: history.last_failure,
+        upload_failures: upload.as_ref().map_or(0, |upload| upload.failures),
+        upload_failure: upload.and_then(|upload| upload.last_failure),
+        abandoned_upload: uploads.abandoned().filter(|_| s3.is_on),
+        failed_s3_check: uploads.failed_check(&s3),
+        s3_unusable: state.disk_sampler.s3_unusable(),
+        snapshots_unusable: history.unusable,
+        key_file_failure: state.snapshots.key_file_failure.lock().clone(),
+        rotation_snapshot_failure: state.snapshots.rotation_snapshot_failure.lock().clone(),
+        is_backup_key_only_here: is_backup_key_only_here(state),
+        encryption_mismatch: encryption_mismatch(state),
+        snapshot_age: snapshot_age(state, history.last_good.as_ref()),
+        snapshot_interval: snapshot_interval(state),
+        certificate: first_expiring_certificate(state).filter(|_| !is_external),
+        programs: failing_client_certs(state),
+        refused_clients: log_line::refused_clients(),
+        unserved_client_urls: state.client_urls.refusals(),
+        data_contents,
+        snapshot_contents,
+        storage,
+        kept: state.disk_sampler.retired_with_missing_writes(),
+        lost_certificate: state.disk_sampler.lost_certificate().filter(|_| !is_external),
+        rescued: state.rescued.borrow().clone(),
+        undecided_without: state.restore.unreachable_nodes(),
+        copied: state.context.copied.lock().clone(),
+        host_not_switched: state.context.host_not_switched.clone(),
+        lost_address: lost_address(&state.context.config),
+        root_setup_failure: state.context.root_setup_failure.lock().clone(),
+        other_life: state.incarnation.borrow().competing_cluster().cloned(),
+        others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
+        servers: Vec::new(),
+        heartbeat: Duration::from_millis(state.context.config.cluster_timing().0.into()),
+        etcd_dir: state.context.data.etcd(),
+        data_dir: state.context.data.root().to_path_buf(),
+        invocation: state.context.config.invocation.clone(),
+    }
+}
+
+/// Returns the address of a server with `advertise-host` if the host no longer has it, for example after a DHCP lease
+/// has ended. Without a name, the other servers already report the address that they cannot reach.
+fn lost_address(config: &Config) -> Option<IpAddr> {
+    let is_gone = |address: &IpAddr| {
+        UdpSocket::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    };
+    config.advertise_host.as_ref().map(|_| config.node_ip()).filter(is_gone)
+}
+
+fn is_backup_key_only_here(state: &ServerState) -> bool {
+    let (settings, context) = (state.snapshots.settings.borrow(), &state.context);
+    settings.encryption.mode == EncryptionMode::Token
+        && settings.encryption.recipients.is_empty()
+        && !context.copied_tokens.contains(&context.token.password())
+}
+
+fn encryption_mismatch(state: &ServerState) -> Option<EncryptionMismatch> {
+    let (own_mode, view) = (state.snapshots.settings.borrow().encryption.mode.word(), state.view.latest()?);
+    view.statuses.values().find_map(|status| {
+        // Earlier versions of quorate report nothing, and never encrypt.
+        let mode = status.encryption.as_ref().map_or(EncryptionMode::Off.word(), |theirs| &theirs.mode);
+        (mode != own_mode).then(|| EncryptionMismatch { node: status.node.clone(), mode: mode.to_owned(), own_mode })
+    })
+}
+
+/// Returns the age of the newest good snapshot in seconds. The age is capped at the server's uptime, because a server
+/// that has just started has had no chance to take a snapshot.
+fn snapshot_age(state: &ServerState, last_good: Option<&Manifest>) -> u64 {
+    let now = clock::now();
+    let since = |at: SystemTime| now.duration_since(at).unwrap_or_default().as_secs();
+    let last = last_good.and_then(|manifest| clock::parse_rfc3339(&manifest.created)).map_or(u64::MAX, since);
+    last.min(since(state.context.started))
+}
+
+fn snapshot_interval(state: &ServerState) -> Option<u64> {
+    let settings = state.snapshots.settings.borrow();
+    settings.schedule.as_ref()?.interval(&DateTime::<Local>::from(clock::now()))
+}
+
+fn first_expiring_certificate(state: &ServerState) -> Option<(String, u64)> {
+    let certificates = state.certificates.borrow();
+    let first = certificates.iter().min_by_key(|expiry| expiry.not_after)?;
+    Some((first.name.to_owned(), first.days_left().unwrap_or(0)))
+}
+
+fn failing_client_certs(state: &ServerState) -> Vec<FailingClientCert> {
+    let failing = |seen: &ClientCertStatus| {
+        let (why, next) = seen.failure.clone()?;
+        let left = seen.not_after.map(|end| clock::days_until(end).unwrap_or(0));
+        Some(FailingClientCert { name: seen.name.clone(), why, next, days_left: left })
+    };
+    state.client_certs.statuses().iter().filter_map(failing).collect()
+}
+
+/// Returns why etcd is not serving, if it is not, and whether that is expected to resolve without an operator.
+fn why_not_serving(state: ChildState, last_exit: Option<&str>, health: &EtcdHealth) -> (Option<String>, bool) {
+    match (state, health) {
+        (ChildState::Backoff | ChildState::Failed, _) => {
+            let exit = last_exit.unwrap_or("an unknown exit status");
+            (Some(format!("etcd exited unexpectedly with {exit}; it will be restarted soon")), false)
+        }
+        (ChildState::Running(_), EtcdHealth::Healthy(_)) => (None, false),
+        (_, EtcdHealth::Learner) => (Some("this member is a learner and does not vote yet".into()), true),
+        (ChildState::Running(_), EtcdHealth::Unhealthy(why))
+        | (ChildState::Starting | ChildState::Running(_), EtcdHealth::NoDatabase { why, .. }) => {
+            (Some(why.clone()), false)
+        }
+        (ChildState::Running(_), EtcdHealth::Unknown) => (Some("etcd has not been checked yet".into()), true),
+        (state, _) => (Some(format!("etcd is {}", state.word())), true),
+    }
+}
+
+/// How long a problem must last before the `on-event` command is run, so that an ordinary restart does not trigger it.
+const EVENT_DELAY: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Debug)]
+struct LoggedProblem {
+    problem: HealthProblem,
+    since: Instant,
+    /// True if the `on-event` command was notified of the problem.
+    is_reported: bool,
+}
+
+/// Tracks the problems that were logged, so that each is logged once when it begins and once when it is resolved.
+#[derive(Debug, Default)]
+pub struct LoggedProblems(Vec<LoggedProblem>);
+
+impl LoggedProblems {
+    /// Logs new and resolved problems, except those that the health monitor already logs. Problems that last long
+    /// enough are also sent to `events`.
+    pub fn update(&mut self, found: &HealthAssessment, events: &EventHook) {
+        let now = clock::monotonic();
+        let (resolved, known): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
+            .into_iter()
+            .partition(|logged| found.problems.iter().all(|problem| !problem.is_same(&logged.problem)));
+        let (hidden, resolved): (Vec<_>, Vec<_>) =
+            resolved.into_iter().partition(|logged| !found.knows_files && is_of_open_files(logged.problem.code));
+        for LoggedProblem { problem, is_reported, .. } in resolved {
+            if is_reported {
+                events.send_problem_event(EventKind::ProblemEnded, &problem);
+            }
+            if problem.code != ErrorCode::EtcdNotServing {
+                tracing::info!(code = problem.code.name(), "problem resolved");
+            }
+        }
+        self.0 = hidden;
+        let event_after = faults::tunable("QUORATE_TEST_EVENT_MS", EVENT_DELAY);
+        for problem in &found.problems {
+            let before = known.iter().find(|logged| logged.problem.is_same(problem));
+            let since = before.map_or(now, |logged| logged.since);
+            let was_reported = before.is_some_and(|logged| logged.is_reported);
+            let is_reported = was_reported || now.duration_since(since) >= event_after;
+            if is_reported && !was_reported {
+                events.send_problem_event(EventKind::ProblemBegan, problem);
+            }
+            self.0.push(LoggedProblem { problem: problem.clone(), since, is_reported });
+            if before.is_some() || problem.code == ErrorCode::EtcdNotServing {
+                continue;
+            }
+            let (code, next, message) = (problem.code.name(), problem.next.as_deref().map(verbatim), &problem.message);
+            if problem.condition == HealthCondition::Unhealthy {
+                tracing::error!(code, next, "{message}");
+            } else {
+                tracing::warn!(code, next, "{message}");
+            }
+        }
+    }
+}
+
+/// How often the launcher assesses the server for the log and the service manager.
+pub const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(3);

@@ -1,0 +1,58 @@
+//! The services of a running server. The launcher creates them and starts their tasks, and the routes of the control
+//! API call them.
+//!
+//! Start with `state`, which holds every service, and `context`, which holds what the services share. Most decisions
+//! are pure functions in `quorate_plan`. The services collect the facts for those decisions and carry out the results.
+//!
+//! | Area | Modules |
+//! |---|---|
+//! | Health | `etcd_health` polls etcd, `storage` watches its files, and `disk_sample` reads facts from the disk |
+//! | Problems | `condition` turns those observations into problems, and `on_event` runs the operator's hook |
+//! | Snapshots | `snapshots` saves, uploads, prunes and drills. `rescue` saves data whose files were deleted |
+//! | Database | `maintenance` compacts and defragments, `space` measures, `database_lock` serializes operations |
+//! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members |
+//! | Token | `token` rotates the token and stores the sealed CAs in etcd |
+//! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
+//! | Safeguards | `disruption` lets one member at a time stop serving. `maintenance_mode` pauses automatic repairs |
+//! | Certificates | `client_certs` renews the client certificates of programs on this host |
+//! | Client URLs | `client_urls` decides whether clients without a certificate are served. `root_user` enables authentication |
+//! | Dashboard | `settings` saves the changed settings, and `history` samples the data for the charts |
+//! | Key browser | `keys` reads the live data and snapshots, and copies keys back |
+//! | Helpers | `scheduler` wakes scheduled tasks, and `etcd_metrics` reads etcd's metrics page |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
+
+pub mod auth_bypass;
+pub mod client_certs;
+pub mod client_urls;
+pub mod cluster;
+pub mod condition;
+pub mod context;
+pub mod database_lock;
+pub mod disk_sample;
+pub mod disruption;
+pub mod etcd_health;
+pub mod etcd_metrics;
+pub mod exit_notes;
+pub mod external;
+pub mod history;
+pub mod keys;
+pub mod maintenance;
+pub mod maintenance_mode;
+pub mod members;
+pub mod on_event;
+pub mod recovery;
+pub mod rescue;
+pub mod restore_all;
+pub mod rolling;
+pub mod root_user;
+pub mod scheduler;
+mod seal_history;
+pub mod settings;
+pub mod snapshots;
+pub mod space;
+pub mod state;
+pub mod storage;
+pub mod token;
+pub mod token_copy;
+pub mod upgrade;

@@ -1,0 +1,335 @@
+//! Restores a snapshot on all servers at once, for `quorate etcd snapshot-restore`.
+//!
+//! Start with [`restore`]. It runs on the coordinator, which is the server that received the request.
+//!
+//! 1. The coordinator checks which servers take part (`participants`) and finds the snapshot (`search`), its key
+//!    (`file_key`) and its file (`source`).
+//! 2. Each participant builds its data from the snapshot, as a member of the same new cluster (`prepare`). etcd keeps
+//!    serving in the meantime.
+//! 3. The coordinator has every participant stop its etcd (`dispatch`).
+//! 4. Each participant starts etcd on the new data with clients locked out, and they vote on whether to keep it
+//!    (`decide`).
+//!
+//! Until the vote is decided, every server can roll back to its previous data. `vote` stores that state on disk, and
+//! `undo` reverts a committed restore.
+
+pub mod decide;
+mod dispatch;
+pub mod error;
+pub mod fetch;
+pub mod file_key;
+mod interrupted;
+mod mixed_versions;
+mod participants;
+pub mod prepare;
+mod preview;
+mod search;
+pub mod service;
+pub mod shared_database;
+mod source;
+pub mod undo;
+
+use std::sync::Arc;
+
+use error::RestoreAllError;
+use participants::RestoreParticipants;
+use quorate_api::restore_all::{
+    PrepareRequest, RestorePlan, RestoreRequest, RestoreRole, RestoreServer, SnapshotHeader,
+};
+use quorate_base::datadir::DataDir;
+use quorate_base::error::{AppError, ErrorReport, system_error};
+use quorate_base::job::{JobControl, blocking, blocking_future};
+use quorate_base::{clock, durable, log_failure, random};
+use quorate_plan::restore::{AuthChange, check_not_empty};
+use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
+use quorate_recovery::build::DroppedLeases;
+use quorate_recovery::drill::{DrillReport, RestoreDrill};
+use quorate_recovery::isolated_etcd::IsolatedEtcdError;
+use quorate_recovery::operation::RESERVED_FREE_BYTES;
+use quorate_recovery::{authentication, identity, revision};
+use quorate_snapshot::kubernetes;
+use quorate_snapshot::manifest::Manifest;
+use source::RestoreSource;
+
+use crate::state::ServerState;
+
+/// The text that replaces the snapshot's name in messages about an undo.
+const UNDO_SOURCE_LABEL: &str = "the data from before the restore";
+
+/// Coordinates a restore of all servers. Returns once every participant has prepared its data and has been told to try
+/// it, which is before the vote. A dry run only checks the snapshot and reports the plan.
+///
+/// If this fails, the data in use is unchanged on all servers.
+pub async fn restore(
+    state: Arc<ServerState>,
+    request: RestoreRequest,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<RestorePlan, AppError> {
+    blocking_future(async move |job| {
+        let plan = coordinate(&state, &request, &job, progress).await;
+        plan.map_err(|failure| file_key::with_restore_hint(failure, &request, &state.context.data))
+    })
+    .await?
+}
+
+/// Returns the encryption header of the snapshot that `request` would restore. A client that has a private key unwraps
+/// the file key from it, so that the private key never reaches a server.
+pub async fn header(state: Arc<ServerState>, request: RestoreRequest) -> Result<SnapshotHeader, AppError> {
+    blocking_future(async move |job| {
+        // The search replaces the files that the other servers offer, so it must not overlap with a restore.
+        let _only = state.restore.begin_coordinating(&job)?;
+        let participants = participants::find(&state, &request).await?;
+        let result = search::find(&state, &request, &participants.servers, &|_, _, _| {}).await?;
+        Ok(SnapshotHeader { header: result.found.header().await? })
+    })
+    .await?
+}
+
+/// Removes the download directory when it is dropped.
+struct DownloadsGuard<'a>(&'a DataDir);
+
+impl Drop for DownloadsGuard<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = durable::remove_dir_all(&self.0.downloads()) {
+            log_failure!(warn, ErrorReport::of(&error), "cannot remove a downloaded snapshot");
+        }
+    }
+}
+
+/// Finds the participants and the data to restore, and then runs the restore.
+async fn coordinate(
+    state: &Arc<ServerState>,
+    request: &RestoreRequest,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<RestorePlan, AppError> {
+    let _only = state.restore.begin_coordinating(job)?;
+    // The snapshot may be downloaded from S3 or from another server.
+    let _downloads = DownloadsGuard(&state.context.data);
+    state.restore.clear_progress();
+    progress("contacting the other servers", 0, 0);
+    if let Some(operation) = &request.undo {
+        shared_database::check_undo(state, operation).await?;
+    }
+    let participants = participants::find(state, request).await?;
+    let request = &RestoreRequest { without_quorum: participants.without_quorum, ..request.clone() };
+    let source = tokio::select! {
+        found = source::resolve(state, request, &participants.servers, job, progress.clone()) => found?,
+        () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
+    };
+    let plan = Box::pin(restore_from(state, request, participants, &source, job, progress)).await;
+    source.record_if_corrupt(&state.context.data, plan).await
+}
+
+/// Previews, rehearses or starts the restore of `source`, depending on the request.
+async fn restore_from(
+    state: &Arc<ServerState>,
+    request: &RestoreRequest,
+    participants: RestoreParticipants,
+    source: &RestoreSource,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<RestorePlan, AppError> {
+    let size = std::fs::metadata(&source.path).map_or(0, |found| found.len());
+    let mut plan = draft_plan(state, request, &participants, source, size).await?;
+    let is_undo = request.undo.is_some();
+    let had_auth = preview::serves_with_auth(state).await;
+    if request.is_preview() {
+        // Unpacking the snapshot takes time, so only do that if the restore could disable authentication.
+        if had_auth == Some(true)
+            && !is_undo
+            && let Some(has_auth) = preview::is_auth_enabled_in(source.path.clone()).await
+        {
+            add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, has_auth));
+        }
+        let is_kubernetes = if is_undo {
+            preview::serves_kubernetes(state).await
+        } else {
+            preview::is_kubernetes_snapshot(source.path.clone(), source.manifest.as_ref()).await?
+        };
+        return Ok(with_kubernetes_warning(plan, is_kubernetes));
+    }
+    if !is_undo {
+        mixed_versions::check(participants.outdated.clone(), request, &source.path, job).await?;
+    }
+    if request.dry_run {
+        return Box::pin(dry_run(state, request, source, plan, had_auth, job, progress)).await;
+    }
+    let preparation = prepare_request(state, request, participants, source, size).await?;
+    let built = dispatch::prepare_and_stop(state, &preparation, &source.path, job, progress).await?;
+    plan.operation = Some(preparation.operation);
+    plan.notes.extend(built.dropped.note());
+    add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, built.is_auth_enabled));
+    let plan = RestorePlan { revision: built.revision, keys: built.keys, dropped: built.dropped, ..plan };
+    Ok(with_kubernetes_warning(plan, built.has_kubernetes_keys))
+}
+
+/// Builds the part of the plan that is known without reading the snapshot, whose file has `size` bytes. Fails if a
+/// server lacks the disk space for the restore.
+async fn draft_plan(
+    state: &ServerState,
+    request: &RestoreRequest,
+    participants: &RestoreParticipants,
+    source: &RestoreSource,
+    size: u64,
+) -> Result<RestorePlan, AppError> {
+    let manifest = source.manifest.as_ref();
+    let (data, seal) = (state.context.data.clone(), manifest.and_then(|manifest| manifest.seal.clone()));
+    let note = blocking(move || identity::different_cas_warning(&data, &seal?)).await?;
+    // A compressed snapshot is smaller than the database that it contains.
+    let db_size = manifest.map_or(size, |manifest| manifest.database_size.max(size));
+    let own = &state.context.config.node_name;
+    let restoring = participants.servers.iter().map(|server| RestoreServer {
+        node: server.node.clone(),
+        role: RestoreRole::Restores,
+        free: participants.free.get(&server.node).copied(),
+        // The other servers also need room to download the snapshot.
+        needed: RESERVED_FREE_BYTES + db_size + if server.node == *own { 0 } else { size },
+    });
+    let excluded = participants.excluded.iter().map(|node| RestoreServer {
+        node: node.clone(),
+        role: RestoreRole::Excluded,
+        free: None,
+        needed: 0,
+    });
+    let roles: Vec<RestoreServer> = restoring.chain(excluded).collect();
+    check_room(&roles)?;
+    let sharing = shared_database::other_sharing_servers(state).await;
+    let for_others =
+        sharing.as_ref().map(|_| "the other servers will load the restored data from the shared database".to_owned());
+    let for_watchers = (state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS_WARNING.to_owned());
+    Ok(RestorePlan {
+        operation: None,
+        snapshot: if request.undo.is_some() { UNDO_SOURCE_LABEL.into() } else { source.location() },
+        exact_name: source.exact_name.clone(),
+        origin: source.describe(),
+        revision: 0,
+        keys: 0,
+        db_size,
+        servers: roles,
+        dropped: DroppedLeases::default(),
+        notes: source.notes.iter().cloned().chain(note).chain(for_others).chain(for_watchers).collect(),
+        source_notes: source.notes.clone(),
+        kubernetes: false,
+        disables_auth: false,
+        sharing,
+    })
+}
+
+/// Rehearses the restore on this server only, and completes `plan` with the result.
+async fn dry_run(
+    state: &Arc<ServerState>,
+    request: &RestoreRequest,
+    source: &RestoreSource,
+    mut plan: RestorePlan,
+    had_auth: Option<bool>,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+) -> Result<RestorePlan, AppError> {
+    let skip_hash = request.undo.is_some() || request.skip_hash_check;
+    let passed = drill(state, source, skip_hash, job, progress).await?;
+    // Apply the same check as a real restore.
+    check_not_empty(passed.keys, request.allow_empty)?;
+    let dropped = prepare::dropped_leases(&source.path, keeps_leases(request), job).await?;
+    let bump = revision_bump(state, source.manifest.as_ref()).await?;
+    if !bump.is_none() {
+        // The real restore computes the bump again, from a later time and revision.
+        let (before, after) = (passed.revision, bump.apply(passed.revision)?);
+        plan.notes.push(format!(
+            "the revision will be bumped from {before} to about {after}, so that clients that watch keys list them \
+             again"
+        ));
+    }
+    plan.notes.extend(dropped.note());
+    add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, passed.is_auth_enabled));
+    let keys = passed.keys.saturating_sub(dropped.keys);
+    let plan = RestorePlan { revision: passed.revision, keys, dropped, ..plan };
+    Ok(with_kubernetes_warning(plan, passed.has_kubernetes_keys))
+}
+
+/// Builds the request from which every participant prepares the same data. `size` is the snapshot's size in bytes.
+async fn prepare_request(
+    state: &ServerState,
+    request: &RestoreRequest,
+    participants: RestoreParticipants,
+    source: &RestoreSource,
+    size: u64,
+) -> Result<PrepareRequest, AppError> {
+    let bump = revision_bump(state, source.manifest.as_ref()).await?;
+    let no_random = || system_error("generate random numbers");
+    Ok(PrepareRequest {
+        operation: random::random_bytes::<16>().map(hex::encode).map_err(no_random())?,
+        coordinator: state.context.config.node_name.clone(),
+        started: clock::rfc3339(clock::now()),
+        snapshot: source.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        is_undo: request.undo.is_some(),
+        skip_hash_check: request.skip_hash_check,
+        drop_leases: !keeps_leases(request),
+        allow_empty: request.allow_empty,
+        size,
+        bump: bump.by,
+        above: bump.above,
+        members: participants.members,
+        servers: participants.servers,
+        cluster_token: random::cluster_token().map_err(no_random())?,
+        file_key: source.file_key.clone(),
+        parent: source.provenance.point.clone(),
+        history_end: source.provenance.history_end.clone(),
+    })
+}
+
+/// Returns true if the restored data keeps its leases, which an undo always does.
+fn keeps_leases(request: &RestoreRequest) -> bool {
+    request.keep_leases || request.undo.is_some()
+}
+
+fn add_auth_note(plan: &mut RestorePlan, change: AuthChange) {
+    plan.disables_auth = change.disables_auth();
+    plan.notes.extend(change.note());
+}
+
+/// Adds the warning to stop the controllers if the data belongs to Kubernetes.
+fn with_kubernetes_warning(mut plan: RestorePlan, is_kubernetes: bool) -> RestorePlan {
+    plan.kubernetes = is_kubernetes;
+    plan.notes.extend(is_kubernetes.then(|| kubernetes::STOP_CONTROLLERS.to_owned()));
+    plan
+}
+
+/// Chooses the revision bump. The coordinator chooses it for all servers, so that differences between their clocks and
+/// versions do not matter.
+async fn revision_bump(state: &ServerState, manifest: Option<&Manifest>) -> Result<RevisionBump, AppError> {
+    let data = state.context.data.clone();
+    let in_use = blocking(move || revision::revision_in_use(&data)).await?;
+    let known = manifest.map_or(in_use, |manifest| manifest.revision.max(in_use));
+    Ok(RevisionBump::choose(state.context.config.revision_bump(), known, clock::now()))
+}
+
+/// Rejects the restore if a server is known to lack the disk space for it.
+fn check_room(servers: &[RestoreServer]) -> Result<(), RestoreAllError> {
+    let Some(full) = servers.iter().find(|server| server.free.is_some_and(|free| free < server.needed)) else {
+        return Ok(());
+    };
+    Err(RestoreAllError::NoRoom {
+        node: full.node.clone(),
+        free: full.free.unwrap_or_default(),
+        needed: full.needed,
+        is_alone: servers.len() == 1,
+    })
+}
+
+/// Checks the snapshot by running an isolated etcd on it.
+async fn drill(
+    state: &Arc<ServerState>,
+    source: &RestoreSource,
+    skip_hash: bool,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+) -> Result<DrillReport, AppError> {
+    let (path, manifest) = (source.path.as_path(), source.manifest.as_ref());
+    let context = &state.context;
+    let program = prepare::isolated_program(context);
+    let near = context.data.db();
+    let drill = RestoreDrill { config: &context.config, program: &program, dir: &near, skip_hash };
+    let trying = move |done, all| progress("testing the snapshot with an isolated etcd", done, all);
+    Ok(drill.run(path, manifest, job, trying).await?)
+}

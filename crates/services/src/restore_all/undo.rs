@@ -1,0 +1,164 @@
+//! Undoes a restore of all servers by running another restore from the previous data.
+//!
+//! Each server has kept its own previous data, and any one copy may lack acknowledged writes. However, within any
+//! majority of the servers, the copy with the newest last log entry contains all of them. The undo therefore compares
+//! the copies and restores that one.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_api::client::{ControlCredentials, RemoteConnection};
+use quorate_api::endpoints;
+use quorate_api::restore_all::{RestoreOperationRequest, RetiredDataResponse, UndoableRestore};
+use quorate_base::datadir::DataDir;
+use quorate_base::durable::{DirError, DirHandle};
+use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::job::{JobControl, blocking};
+use quorate_base::raft::LogPosition;
+use quorate_etcd::data_state;
+use quorate_plan::membership::quorum;
+use quorate_plan::restore_vote::RestoreDecision;
+use quorate_recovery::export;
+use quorate_recovery::vote::VoteRecord;
+
+use crate::restore_all::error::RestoreAllError;
+use crate::restore_all::service::{OfferedSnapshot, RestoreService};
+use crate::restore_all::{fetch, prepare};
+
+/// Timeout for the server with the newest data if it reports no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file name of the exported database in the download directory.
+const EXPORT_FILE: &str = "data-from-before.db";
+
+/// Returns the record of the restore to undo. An empty `operation` means the latest restore, but earlier restores can
+/// also be undone.
+///
+/// # Errors
+/// Fails if the restore is unknown or was not committed.
+pub(super) async fn find_committed(service: &RestoreService, operation: &str) -> Result<VoteRecord, AppError> {
+    let (data, wanted) = (service.context.data.clone(), operation.to_owned());
+    let record = blocking(move || VoteRecord::find(&data, &wanted)).await??;
+    let record = record.ok_or_else(|| RestoreAllError::UnknownOperation { operation: operation.to_owned() })?;
+    if record.voter.decided != Some(RestoreDecision::Commit) {
+        return Err(RestoreAllError::NothingToUndo { operation: record.operation }.into());
+    }
+    Ok(record)
+}
+
+/// Lists the committed restores whose previous data is on this server, newest first.
+///
+/// # Errors
+///
+/// Fails if the record of a restore cannot be read.
+pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, AppError> {
+    let data = service.context.data.clone();
+    blocking(move || {
+        let mut restores = Vec::new();
+        for (index, old) in quorate_recovery::retired::list(&data).into_iter().enumerate() {
+            let Some(operation) = old.operation else { continue };
+            let record = VoteRecord::find(&data, &operation)?;
+            let Some(record) = record.filter(|record| record.voter.decided == Some(RestoreDecision::Commit)) else {
+                continue;
+            };
+            restores.push(UndoableRestore {
+                operation,
+                started: record.started,
+                snapshot: Some(record.snapshot).filter(|name| name != EXPORT_FILE),
+                restored_revision: record.restored_revision.filter(|_| index == 0),
+            });
+        }
+        Ok(restores)
+    })
+    .await?
+}
+
+/// Opens the `member` directory of the data that the restore retired on this server.
+fn open_retired_member(data: &DataDir, record: VoteRecord) -> Result<DirHandle, AppError> {
+    let VoteRecord { operation, retired, .. } = record;
+    match retired.map(|path| export::retired_member(data, &path)) {
+        None | Some(Err(DirError::Missing(_))) => Err(RestoreAllError::NoDataFromBefore { operation }.into()),
+        Some(found) => Ok(found?),
+    }
+}
+
+/// Returns the position of the last log entry in this server's data from before the restore.
+///
+/// # Errors
+/// Fails if that data is gone or its WAL cannot be read.
+pub async fn retired_log_end(service: &RestoreService, operation: &str) -> Result<RetiredDataResponse, AppError> {
+    let record = find_committed(service, operation).await?;
+    let data = service.context.data.clone();
+    let end = blocking(move || {
+        let member = open_retired_member(&data, record)?;
+        Ok::<_, AppError>(data_state::log_end_of(&member)?)
+    });
+    Ok(RetiredDataResponse { last_entry: end.await??.map(|end| end.last) })
+}
+
+/// Builds a database file from this server's data from before the restore, and offers it to the coordinator of the
+/// undo. Returns the file's path. Call this on a thread that may block.
+///
+/// # Errors
+/// Fails if that data is gone, or if etcd does not run on a copy of it.
+pub async fn export(
+    service: &RestoreService,
+    operation: &str,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Send + 'static,
+) -> Result<PathBuf, AppError> {
+    let record = find_committed(service, operation).await?;
+    let context = &service.context;
+    let operation = record.operation.clone();
+    let member = open_retired_member(&context.data, record)?;
+    let path = fetch::clear_downloads(&context.data)?.join(EXPORT_FILE);
+    let copying = move |done, all| progress("copying the previous data", done, all);
+    let program = prepare::isolated_program(context);
+    export::export_database(&context.config, &program, &context.data, member, &path, job, copying).await?;
+    let offered = OfferedSnapshot { operation, path: path.clone() };
+    *service.exported.lock() = Some(offered);
+    Ok(path)
+}
+
+/// Finds the server with the newest data from before the restore, and returns the path of a local copy of its database.
+/// Call this on a thread that may block.
+///
+/// # Errors
+/// Fails unless a majority of the members at that time still have their data. If `without_quorum` is true, one server's
+/// data is enough.
+pub(super) async fn fetch_newest_previous_data(
+    service: &RestoreService,
+    operation: &str,
+    without_quorum: bool,
+    job: &JobControl,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+) -> Result<PathBuf, AppError> {
+    progress("comparing the previous data", 0, 0);
+    let VoteRecord { operation, participants, members, .. } = find_committed(service, operation).await?;
+    let request = RestoreOperationRequest { operation: operation.clone() };
+    let own = retired_log_end(service, &operation).await;
+    let answers = service.post_to_others(&participants, endpoints::RETIRED_DATA, &request).await?;
+    let mut newest: (Option<LogPosition>, Option<&str>) = (own.as_ref().ok().and_then(|own| own.last_entry), None);
+    // Some servers may have no previous data, because they are gone or have since rejoined as new members.
+    let found = || answers.iter().filter_map(|(node, answer)| Some((node.as_str(), answer.as_ref().ok()?)));
+    let needed = if without_quorum { 1 } else { quorum(members) };
+    if found().count() + usize::from(own.is_ok()) < needed {
+        own?;
+        let failure = answers.iter().find_map(|(node, answer)| Some((node, answer.as_ref().err()?)));
+        let (node, error) =
+            failure.ok_or_else(|| RestoreAllError::NoDataFromBefore { operation: operation.clone() })?;
+        let report = Box::new(ErrorReport::of(error));
+        return Err(RestoreAllError::NotPrepared { node: node.clone(), report }.into());
+    }
+    for (node, there) in found() {
+        if there.last_entry > newest.0 {
+            newest = (there.last_entry, Some(node));
+        }
+    }
+    let there = newest.1.and_then(|node| Some((node, participants.get(node)?)));
+    let Some((node, url)) = there else { return export(service, &operation, job, progress).await };
+    tracing::info!(node, "the newest previous data is on another server");
+    let credentials = ControlCredentials::of_launcher(&service.context.data).await?;
+    let mut connection = RemoteConnection::open(url, &credentials).await?;
+    connection.stream(endpoints::EXPORT_RETIRED_DATA, &request, STALL_TIMEOUT, |_, _, _| {}).await?;
+    fetch::copy_from(&service.context.data, url, &operation, EXPORT_FILE, 0, progress).await
+}

@@ -1,0 +1,75 @@
+//! Enables authentication with the password in `root-password-file`, if it is disabled when the server starts.
+//!
+//! Every restore restarts the server, so this also covers restored data without users. If authentication is enabled,
+//! nothing is changed, so a password that was changed in etcd stays valid.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::error::{ErrorReport, diagnostic};
+use quorate_base::job::{WorkerPanicked, blocking};
+use quorate_base::random::with_jitter;
+use quorate_config::dashboard_password::{self, PasswordFileError};
+use quorate_etcd::client::{ClientError, EtcdClient};
+use quorate_etcd::settings::ListenAddresses;
+
+use crate::context::ServerContext;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a follower waits for the leader to enable authentication. Setting the password again would invalidate the
+/// tokens of the first clients.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+enum RootSetupError {
+    #[error("authentication is still disabled, because root-password-file ({}) cannot be used: {why}", path.display())]
+    File { path: PathBuf, why: PasswordFileError },
+    #[error("cannot enable authentication with root-password-file: {0}")]
+    Etcd(#[from] ClientError),
+    #[error(transparent)]
+    Panicked(#[from] WorkerPanicked),
+}
+
+diagnostic! { RootSetupError {
+    Self::File { .. } => RootNotSetUp(
+        "write the password to that file as a single line, and let user {} read the file",
+        nix::unistd::geteuid()
+    ),
+    _ => RootNotSetUp("see quorate status"),
+}}
+
+/// Retries until authentication is enabled, and reports failures in the status. `decided` completes once no restore is
+/// undecided. Never returns.
+pub async fn run(context: Arc<ServerContext>, decided: impl Future<Output = ()>) {
+    if let Some(path) = &context.config.root_password_file {
+        decided.await;
+        let mut health = context.health.clone();
+        while health.wait_for(|health| health.facts().is_ok()).await.is_ok() {
+            let failure = enable_if_disabled(&context, path).await.err();
+            *context.root_setup_failure.lock() = failure.as_ref().map(|failure| ErrorReport::of(failure));
+            if failure.is_none() {
+                break;
+            }
+            tokio::time::sleep(with_jitter(RETRY_INTERVAL)).await;
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+async fn enable_if_disabled(context: &ServerContext, path: &Path) -> Result<(), RootSetupError> {
+    let url = ListenAddresses::local_client_url(&context.config);
+    let mut etcd = EtcdClient::connect_for(&context.data, &url, REQUEST_TIMEOUT).await?;
+    if context.facts().is_ok_and(|facts| !facts.is_leader) && !etcd.is_auth_enabled().await? {
+        tokio::time::sleep(LEADER_TIMEOUT).await;
+    }
+    if etcd.is_auth_enabled().await? {
+        return Ok(());
+    }
+    let path = path.to_owned();
+    let read = move || dashboard_password::read(&path).map_err(|why| RootSetupError::File { path, why });
+    etcd.enable_auth(&blocking(read).await??).await?;
+    tracing::info!(event = "auth-enabled", "set up the user root from root-password-file, and enabled authentication");
+    Ok(())
+}

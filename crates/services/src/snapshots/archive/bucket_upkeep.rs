@@ -1,0 +1,89 @@
+//! The slow work on the archive in the bucket, which runs beside the uploads of segments: sending a base, pruning, and
+//! outlining what is left.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_base::error::{AppError, ErrorReport};
+use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot};
+use quorate_plan::archive::name::Timeline;
+use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
+use quorate_snapshot::catalog::Catalog;
+use quorate_snapshot::store::locate::SnapshotLocator;
+use quorate_snapshot::store::s3::upload::MultipartState;
+
+use crate::snapshots::archive::state::log_ignored;
+use crate::snapshots::manage::stores;
+use crate::snapshots::service::SnapshotService;
+use crate::snapshots::uploads::attempt::abort_left_uploads;
+use crate::snapshots::uploads::queue::MultipartUpload;
+
+/// The files of this cluster's history in the bucket.
+pub(super) struct BucketSurvey {
+    /// The bases, and an outline of the segments.
+    pub index: ArchiveIndex,
+    pub is_enforced: bool,
+    pub prune_failure: Option<ErrorReport>,
+}
+
+/// Lists the bucket as a server that is on `timeline`.
+pub(super) async fn open_catalog(
+    service: &SnapshotService,
+    bucket: &BucketArchive,
+    timeline: &Timeline,
+) -> Result<Catalog, AppError> {
+    let locator = stores(service, BTreeMap::new())?.locator(false, |_| {});
+    let locator = SnapshotLocator { owner: locator.owner.clone().in_cluster(&timeline.cluster_id), ..locator };
+    let mut catalog = locator.bucket_catalog(bucket.0.bucket.clone()).await?;
+    catalog.viewer.timeline = Some(timeline.clone());
+    Ok(catalog)
+}
+
+/// Returns a filter for the timelines that the uploader keeps track of.
+pub(super) fn own_timelines(catalog: &Catalog) -> impl Fn(&Timeline) -> bool + use<> {
+    let history = catalog.viewer.timeline.as_ref().map(|timeline| catalog.graph.history(timeline));
+    let clusters = catalog.viewer.lineage.union(&catalog.viewer.served).cloned().collect::<Vec<_>>();
+    move |timeline| {
+        clusters.contains(&timeline.cluster_id) || history.as_ref().is_some_and(|own| own.contains(timeline))
+    }
+}
+
+/// Outlines the archive in the bucket. If `retention_ms` is given, it prunes the archive first.
+pub(super) async fn survey(
+    service: Arc<SnapshotService>,
+    bucket: BucketArchive,
+    timeline: Timeline,
+    retention_ms: Option<u64>,
+) -> Result<BucketSurvey, AppError> {
+    abort_left_uploads(&service, &bucket.0.bucket).await;
+    let (mut catalog, mut prune_failure) = (open_catalog(&service, &bucket, &timeline).await?, None);
+    log_ignored(&catalog.ignored);
+    if let Some(retention_ms) = retention_ms {
+        prune_failure =
+            catalog.prune_bucket(&catalog.prunable(), retention_ms).await.err().map(|failure| failure.to_report());
+        catalog = open_catalog(&service, &bucket, &timeline).await?;
+    }
+    let index = catalog.outline(own_timelines(&catalog)).await?;
+    Ok(BucketSurvey { index, is_enforced: catalog.is_enforced, prune_failure })
+}
+
+/// Uploads `base`. A multipart upload is recorded, so that its parts are removed if it is interrupted.
+pub(super) async fn send_base(
+    service: &SnapshotService,
+    bucket: &BucketArchive,
+    local: &LocalArchive,
+    base: &BaseSnapshot,
+) -> Result<BaseSnapshot, AppError> {
+    abort_left_uploads(service, &bucket.0.bucket).await;
+    let key = bucket.base_key(base);
+    let _active = service.uploads.mark_active(&key);
+    let notify = |id: &str, state: MultipartState| {
+        let begun =
+            MultipartUpload { bucket: bucket.0.bucket.target().bucket.clone(), key: key.clone(), id: id.to_owned() };
+        service.uploads.change_or_log(&service.context.data, |file| {
+            file.left.retain(|other| other.id != id);
+            file.left.extend((state != MultipartState::Over).then_some(begun));
+        });
+    };
+    Box::pin(bucket.write_base(local, base, notify)).await
+}

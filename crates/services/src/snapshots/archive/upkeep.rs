@@ -1,0 +1,265 @@
+//! Takes a base snapshot whenever the archive needs one, and prunes the local archive.
+//!
+//! A base is saved in the background. Any other operation that needs the database lock cancels it, so the archive never
+//! makes a command fail or wait for long.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::durable::{self, PRIVATE_DIR_MODE};
+use quorate_base::error::{AppError, ErrorReport, ReportDeduplicator};
+use quorate_base::job::blocking;
+use quorate_base::{clock, faults, host, log_failure};
+use quorate_config::SnapshotConfig;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, prune};
+use quorate_plan::archive::trust;
+use quorate_plan::archive::users::{AuthVersion, pause_after_base};
+use quorate_snapshot::archive::listing::KnownFiles;
+use quorate_snapshot::archive::store::LocalArchive;
+use tokio::time::{Instant, sleep};
+
+use crate::snapshots::archive::writer::{check_space, reserved_bytes};
+use crate::snapshots::save::save_archive_base;
+use crate::snapshots::service::SnapshotService;
+use crate::snapshots::timelines::archive_owner;
+
+/// How often the archive is checked while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the archive is checked while it needs a base, or cannot be pruned.
+const PENDING_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between two bases of one timeline, so that repeated gaps do not keep the disk busy.
+const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
+/// The time until a base that has failed is attempted again.
+const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the files outside the index are checked for expiry. While the archive is off, that applies to all files.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// The part of the free space that old files are pruned to keep available for new segments.
+const HEADROOM_BYTES: u64 = 64 << 20;
+
+/// Where and how a base is saved.
+#[derive(PartialEq, Eq)]
+struct BaseTarget {
+    local: LocalArchive,
+    timeline: Timeline,
+    is_encrypted: bool,
+}
+
+/// The state that the loop keeps between its rounds.
+#[derive(Default)]
+struct Upkeep {
+    /// The last attempt to take a base, and the earliest time for another attempt with the same target.
+    next_base: Option<(BaseTarget, Instant)>,
+    /// Like the time in `next_base`, but for a base that is needed because users or roles have changed.
+    next_users_base: Option<Instant>,
+    /// The users and roles for which the last base was taken.
+    saved_users: Option<AuthVersion>,
+    /// Why the files in the index could not be pruned in the last round.
+    prune_failure: Option<ErrorReport>,
+    /// When the segments on disk were last compared with the index.
+    scanned: Option<Instant>,
+    logged: ReportDeduplicator,
+}
+
+/// Checks the archive after each change to it, until the server stops.
+pub(super) async fn run(service: &Arc<SnapshotService>) {
+    let (mut upkeep, mut changes) = (Upkeep::default(), service.archive.state.subscribe());
+    let mut timelines = service.timelines.subscribe();
+    let mut expired: Option<Instant> = None;
+    let mut expiry_failure: Option<ErrorReport> = None;
+    loop {
+        let config = service.settings.borrow().clone();
+        let is_listed = changes.borrow_and_update().dir == config.place(&service.context.data);
+        if config.archive.is_on && is_listed {
+            match upkeep.round(service, &config).await.map_err(|failure| failure.to_report()) {
+                Err(report) if upkeep.logged.is_new(&report) => {
+                    log_failure!(warn, report, "cannot maintain the archive");
+                }
+                Err(_) => {}
+                Ok(()) => upkeep.logged.clear(),
+            }
+        }
+        let interval = if expiry_failure.is_some() { IDLE_INTERVAL } else { EXPIRY_INTERVAL };
+        let interval = faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", interval);
+        let has_unindexed = !config.archive.is_on || service.archive.state.borrow().is_enforced;
+        if has_unindexed && expired.is_none_or(|at| at.elapsed() >= interval) {
+            expired = Some(Instant::now());
+            let failure = expire(service, &config).await.err().map(|failure| failure.to_report());
+            if let Some(report) = failure.as_ref().filter(|_| failure != expiry_failure) {
+                log_failure!(warn, report.clone(), "cannot prune the archive");
+            }
+            expiry_failure = failure;
+        }
+        let failure = upkeep.prune_failure.as_ref().filter(|_| config.archive.is_on);
+        let failure = failure.or(expiry_failure.as_ref().filter(|_| has_unindexed)).cloned();
+        let is_pending = {
+            let state = service.archive.state.borrow();
+            state.baseless_since_ms.is_some() || state.unsaved_users.is_some() || upkeep.prune_failure.is_some()
+        };
+        service.archive.note(|state| state.local.prune_failure = failure);
+        tokio::select! {
+            biased;
+            () = service.context.wait_for_shutdown() => return,
+            _ = changes.changed() => {}
+            _ = timelines.changed() => expired = None,
+            () = sleep(if is_pending { PENDING_INTERVAL } else { IDLE_INTERVAL }) => {}
+        }
+    }
+}
+
+/// Applies the retention period to the files without a valid signature, and to an archive that is no longer written, so
+/// that deleted keys do not stay on disk.
+async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<(), AppError> {
+    let local = LocalArchive(config.place(&service.context.data));
+    let here = local.clone();
+    let Some(listing) = blocking(move || here.root().is_dir().then(|| here.list()).transpose()).await?? else {
+        return Ok(());
+    };
+    let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: u64::MAX };
+    let (mut listing, now_ms) = (listing.of_cluster(&archive_owner(service)), clock::unix_millis(clock::now()));
+    local.remove(trust::expired(listing.ignored, &listing.index, now_ms.saturating_sub(limits.retention_ms))).await?;
+    listing.index.retain_timelines(|timeline| service.timelines.borrow().prunable.contains(timeline));
+    if config.archive.is_on { Ok(()) } else { local.remove(prune(&listing.index, None, now_ms, limits).pruned).await }
+}
+
+/// Reads the list of snapshots again, because they are also saved, pruned and deleted without the archive.
+async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
+    let (here, identity) = (local.clone(), archive_owner(service));
+    let known = {
+        let state = service.archive.state.borrow();
+        KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
+    };
+    let bases =
+        blocking(move || here.list_bases(&known).map(|listing| listing.of_cluster(&identity).index.bases)).await??;
+    if service.archive.state.borrow().index.bases != bases {
+        service.archive.update(|state| state.index.bases = bases);
+    }
+    Ok(())
+}
+
+/// Drops the segments from the index that someone has deleted, so that the gap is reported and gets a new base.
+async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
+    let (here, mut known) = (local.clone(), service.archive.state.borrow().index.segments.clone());
+    let deleted = blocking(move || {
+        known.retain(|segment| here.segment_path(&segment.name).try_exists().is_ok_and(|exists| !exists));
+        known.into_iter().map(|segment| segment.name).collect::<HashSet<_>>()
+    });
+    let deleted = deleted.await?;
+    if !deleted.is_empty() {
+        service.archive.update(|state| state.index.segments.retain(|segment| !deleted.contains(&segment.name)));
+    }
+    Ok(())
+}
+
+impl Upkeep {
+    async fn round(&mut self, service: &Arc<SnapshotService>, config: &SnapshotConfig) -> Result<(), AppError> {
+        let (archive, local) = (&service.archive, LocalArchive(config.place(&service.context.data)));
+        if self.scanned.is_none_or(|at| at.elapsed() >= faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", IDLE_INTERVAL))
+        {
+            self.scanned = Some(Instant::now());
+            forget_deleted_segments(service, &local).await?;
+        }
+        // Nothing can be pruned without the list of bases.
+        refresh_bases(service, &local).await.inspect_err(|failure| self.prune_failure = Some(failure.to_report()))?;
+        let dir = local.0.clone();
+        let free = blocking(move || host::free_bytes(&dir)).await?.unwrap_or(u64::MAX);
+        let room = archive.state.borrow().local.bytes.saturating_add(free);
+        let limits = ArchiveLimits {
+            retention_ms: config.archive.retention_ms(),
+            max_bytes: config.archive.max_size.min(room.saturating_sub(reserved_bytes(service) + HEADROOM_BYTES)),
+        };
+        let pruned = prune_local(service, &local, limits).await;
+        self.prune_failure = pruned.as_ref().err().map(AppError::to_report);
+        self.take_base_if_needed(service, &local, limits).await.and(pruned)
+    }
+
+    async fn take_base_if_needed(
+        &mut self,
+        service: &Arc<SnapshotService>,
+        local: &LocalArchive,
+        limits: ArchiveLimits,
+    ) -> Result<(), AppError> {
+        let (archive, now_ms) = (&service.archive, clock::unix_millis(clock::now()));
+        let is_encrypted = service.settings.borrow().encryption.is_on();
+        let (timeline, reason) = {
+            let state = archive.state.borrow();
+            let Some(position) = state.position.as_ref().filter(|_| state.is_recording) else { return Ok(()) };
+            (
+                position.timeline.clone(),
+                base_needed(&state.index, &position.timeline, position.revision, now_ms, limits, is_encrypted),
+            )
+        };
+        let is_missing = reason == Some(BaseReason::Missing);
+        archive.note(|state| state.baseless_since_ms = is_missing.then(|| state.baseless_since_ms.unwrap_or(now_ms)));
+        let place = BaseTarget { local: local.clone(), timeline, is_encrypted };
+        let is_early = self.next_base.as_ref().is_some_and(|(last, next)| *last == place && Instant::now() < *next);
+        let users = archive.state.borrow().unsaved_users;
+        // The members of an external etcd can disagree about the version, so one base for each version has to suffice.
+        let has_new_users = users.is_some()
+            && users != self.saved_users
+            && self.next_users_base.is_none_or(|next| Instant::now() >= next);
+        let for_users = has_new_users.then_some(BaseReason::UsersChanged);
+        let Some(reason) = reason.filter(|_| !is_early).or(for_users) else { return Ok(()) };
+        // Waiting for a base that is being saved is not a problem, however long a large database takes.
+        let since_ms = archive.state.borrow().baseless_since_ms;
+        archive.note(|state| state.baseless_since_ms = since_ms.filter(|_| state.base_failure.is_some()));
+        let begun = Instant::now();
+        let saved = save_base(service, local).await;
+        let failure = saved.as_ref().err().map(AppError::to_report);
+        archive.note(|state| (state.baseless_since_ms, state.base_failure) = (since_ms, failure));
+        let pause = match &saved {
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) => MIN_BASE_INTERVAL,
+            Err(_) => BASE_RETRY_INTERVAL,
+        };
+        self.next_base = Some((place, Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause)));
+        let pause = pause_after_base(begun.elapsed()).min(MIN_BASE_INTERVAL);
+        self.next_users_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
+        let revision = saved?;
+        self.saved_users = users;
+        refresh_bases(service, local).await?;
+        tracing::info!(event = "archive-base-saved", revision, ?reason, "saved a base snapshot for the archive");
+        Ok(())
+    }
+}
+
+/// Saves a base and returns its revision. Returns `None` if the database is busy.
+async fn save_base(service: &Arc<SnapshotService>, local: &LocalArchive) -> Result<Option<i64>, AppError> {
+    let (here, reserved) = (local.clone(), reserved_bytes(service));
+    // The reserve includes room for a copy of the database. Compression usually makes the base much smaller than that.
+    blocking(move || {
+        check_space(&here.0, reserved)?;
+        Ok::<_, AppError>(durable::create_dir(&here.root(), PRIVATE_DIR_MODE)?)
+    })
+    .await??;
+    Ok(save_archive_base(service, local.bases_dir()).await?.map(|manifest| manifest.revision))
+}
+
+async fn prune_local(service: &SnapshotService, local: &LocalArchive, limits: ArchiveLimits) -> Result<(), AppError> {
+    let plan = {
+        let state = service.archive.state.borrow();
+        let newest =
+            || state.index.timelines().into_iter().max_by_key(|timeline| state.index.last_written_ms(timeline));
+        let Some(current) = state.position.as_ref().map(|position| &position.timeline).or_else(newest) else {
+            return Ok(());
+        };
+        let (mut index, prunable) = (state.index.clone(), service.timelines.borrow().prunable.clone());
+        index.retain_timelines(|timeline| timeline == current || prunable.contains(timeline));
+        prune(&index, Some(current), clock::unix_millis(clock::now()), limits)
+    };
+    let pruned = plan.pruned;
+    if pruned.segments.is_empty() && pruned.bases.is_empty() {
+        return Ok(());
+    }
+    local.remove(pruned.clone()).await?;
+    let segments: HashSet<_> = pruned.segments.iter().map(|segment| &segment.name).collect();
+    service.archive.update(|state| {
+        state.index.segments.retain(|segment| !segments.contains(&segment.name));
+        state.index.bases.retain(|base| !pruned.bases.contains(base));
+        // The files that lose their base to the size limit are pruned in the next round, which must not clear this.
+        state.is_limited_by_size = plan.is_limited_by_size || (state.is_limited_by_size && pruned.bases.is_empty());
+    });
+    tracing::debug!(segments = segments.len(), bases = pruned.bases.len(), "pruned the archive");
+    Ok(())
+}

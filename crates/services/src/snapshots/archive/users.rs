@@ -1,0 +1,224 @@
+//! Notices changes to users, roles and the authentication switch, which a watch does not report. It asks `upkeep` for a
+//! base that has them, and copies that base to the bucket.
+//!
+//! It never adds a Raft entry, although etcd's requests about users all do. The auth revision comes from etcd's metrics
+//! instead. Each manifest records the version of its snapshot's users, so nothing is forgotten at a restart.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::job::blocking;
+use quorate_base::{clock, faults, log_failure};
+use quorate_config::SnapshotConfig;
+use quorate_etcd::client::EtcdClient;
+use quorate_plan::archive::index::BaseSnapshot;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::users::AuthVersion;
+use quorate_snapshot::archive::listing::{ArchiveListing, KnownFiles};
+use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
+use quorate_snapshot::protection::key_files;
+use quorate_snapshot::store::s3::Bucket;
+use quorate_snapshot::store::s3::store::S3Store;
+use tokio::time::{Instant, sleep};
+
+use crate::etcd_metrics;
+use crate::snapshots::archive::bucket_upkeep::send_base;
+use crate::snapshots::archive::state::{BucketComparison, FailingUpload};
+use crate::snapshots::service::SnapshotService;
+
+/// The interval at which the uploader lists the bucket. The intervals here are derived from it.
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+const POLLS_PER_LIST_INTERVAL: u32 = 4;
+/// How many polls the leader, and any other server, leaves the upload of a base to the uploader.
+const LEADER_TAKEOVER_POLLS: u32 = 2;
+const TAKEOVER_POLLS: u32 = 40;
+/// The number of failed polls in a row after which the operator is warned.
+const MAX_FAILED_POLLS: u32 = 8;
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+const REVISION_METRIC: &str = "etcd_debugging_auth_revision ";
+
+fn poll_interval() -> Duration {
+    faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", LIST_INTERVAL) / POLLS_PER_LIST_INTERVAL
+}
+
+/// The users and roles that etcd has, and the settings under which they are archived.
+#[derive(Clone, PartialEq, Eq)]
+struct ObservedUsers {
+    timeline: Timeline,
+    version: AuthVersion,
+    config: SnapshotConfig,
+}
+
+/// The state that the loop keeps between its polls.
+#[derive(Default)]
+struct UsersWatcher {
+    observed: Option<ObservedUsers>,
+    /// True once every store has a base with the `observed` users.
+    is_archived: bool,
+    /// Since when the bucket may have lacked the local base with the newest users.
+    upload_due: Option<Instant>,
+    failed_polls: u32,
+    logged: ReportDeduplicator,
+}
+
+/// Polls the version of the users while changes are being recorded, until the server stops.
+pub(super) async fn run(service: &Arc<SnapshotService>) {
+    let mut watcher = UsersWatcher::default();
+    let polls = async {
+        loop {
+            sleep(poll_interval()).await;
+            match Box::pin(watcher.poll(service)).await.map_err(|failure| failure.to_report()) {
+                Err(report) if watcher.logged.is_new(&report) => {
+                    log_failure!(warn, report, "cannot archive the changes to users and roles; retrying");
+                }
+                Err(_) => {}
+                Ok(()) => watcher.logged.clear(),
+            }
+        }
+    };
+    tokio::select! {
+        () = service.context.wait_for_shutdown() => {}
+        () = polls => {}
+    }
+}
+
+/// Returns the base of `timeline` that has the newest users, together with their version.
+fn newest_users(listing: &ArchiveListing, timeline: &Timeline) -> Option<(Option<AuthVersion>, BaseSnapshot)> {
+    let version_of = |base: &BaseSnapshot| {
+        listing
+            .snapshots
+            .iter()
+            .map(|found| &found.listed)
+            .find(|listed| listed.name == base.name)?
+            .manifest
+            .as_ref()?
+            .auth
+    };
+    let bases = listing.index.bases_of(timeline).map(|base| (version_of(base), base.clone()));
+    bases.max_by_key(|(version, base)| (*version, base.revision, base.created_ms))
+}
+
+fn known_files(service: &SnapshotService) -> KnownFiles {
+    let state = service.archive.state.borrow();
+    KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
+}
+
+/// Returns a member's metrics page, and a client for the same member.
+async fn fetch_metrics(service: &SnapshotService) -> Option<(String, EtcdClient)> {
+    let context = &service.context;
+    let Some(external) = &context.external else {
+        return Some((etcd_metrics::fetch_page(&context.config, METRICS_TIMEOUT).await?, context.etcd().await.ok()?));
+    };
+    let source = external.etcd.source().await.ok()?;
+    Some((external.etcd.metrics_page(&source.url).await?, source.client))
+}
+
+/// Reads the version of the users. `previous` is the last version that was read on this timeline.
+async fn read_version(service: &SnapshotService, previous: Option<AuthVersion>) -> Option<AuthVersion> {
+    let (page, mut client) = fetch_metrics(service).await?;
+    // Prometheus prints a million as `1e+06`.
+    let revision: f64 = page.lines().find_map(|line| line.strip_prefix(REVISION_METRIC))?.trim().parse().ok()?;
+    let disabled = AuthVersion { revision: format!("{revision:.0}").parse().ok()?, is_enabled: false };
+    let enabled = AuthVersion { is_enabled: true, ..disabled };
+    // Authentication cannot be enabled without a user, or disabled without a new revision, so most polls need no login.
+    let is_enabled = !disabled.is_initial() && (previous == Some(enabled) || client.is_auth_enabled().await.ok()?);
+    Some(if is_enabled { enabled } else { disabled })
+}
+
+impl UsersWatcher {
+    async fn poll(&mut self, service: &SnapshotService) -> Result<(), AppError> {
+        let (archive, config) = (&service.archive, service.settings.borrow().clone());
+        if !config.uploads_archive() {
+            archive.note(|state| state.users_upload = None);
+        }
+        let Some(timeline) = archive.timeline() else { return Ok(()) };
+        let previous = self.observed.as_ref().filter(|seen| seen.timeline == timeline).map(|seen| seen.version);
+        let Some(version) = read_version(service, previous).await else {
+            self.failed_polls = self.failed_polls.saturating_add(1);
+            if self.failed_polls == MAX_FAILED_POLLS {
+                tracing::warn!(
+                    event = "archive-users-unknown",
+                    "cannot read etcd's auth revision from /metrics, so changes to users and roles are only backed up \
+                     by the next snapshot"
+                );
+            }
+            return Ok(());
+        };
+        self.failed_polls = 0;
+        let seen = ObservedUsers { timeline, version, config };
+        if self.observed.replace(seen.clone()).as_ref() != Some(&seen) || !self.is_archived {
+            self.is_archived = false;
+            self.is_archived = self.archive(service, &seen).await?;
+        }
+        if self.is_archived {
+            self.upload_due = None;
+            archive.note(|state| (state.unsaved_users, state.users_upload) = (None, None));
+        }
+        Ok(())
+    }
+
+    /// Takes the next step towards a base with the users `seen` in every store. Returns true if no step is left.
+    async fn archive(&mut self, service: &SnapshotService, seen: &ObservedUsers) -> Result<bool, AppError> {
+        if seen.version.is_initial() {
+            return Ok(true);
+        }
+        let local = LocalArchive(seen.config.place(&service.context.data));
+        let (here, known) = (local.clone(), known_files(service));
+        let newest = newest_users(&blocking(move || here.list_bases(&known)).await??, &seen.timeline);
+        let is_saved = seen.version.is_covered_by(newest.as_ref().and_then(|(version, _)| *version));
+        let unsaved = Some(seen.version).filter(|_| !is_saved);
+        if service.archive.state.borrow().unsaved_users != unsaved {
+            service.archive.update(|state| state.unsaved_users = unsaved);
+        }
+        // While users keep changing, the local base is never quite current, but may still be newer than the bucket's.
+        let Some((Some(version), base)) = newest.filter(|_| seen.config.uploads_archive()) else { return Ok(is_saved) };
+        if !self.may_upload(service) || (seen.config.encryption.is_on() && !base.is_encrypted) {
+            return Ok(false);
+        }
+        let uploaded = Box::pin(upload(service, &seen.config, &local, &base, version)).await;
+        service.archive.note(|state| {
+            let since_ms = state.users_upload.as_ref().map_or(clock::unix_millis(clock::now()), |one| one.since_ms);
+            let failure = uploaded.as_ref().err().map(AppError::to_report);
+            state.users_upload = failure.map(|failure| FailingUpload { since_ms, failure });
+        });
+        Ok(uploaded? && is_saved)
+    }
+
+    /// Checks whether it is this server's turn to upload. An idle cluster may have no uploader.
+    fn may_upload(&mut self, service: &SnapshotService) -> bool {
+        let context = &service.context;
+        let polls = if service.archive.state.borrow().is_uploading {
+            0
+        } else if context.external.is_some() || context.facts().is_ok_and(|facts| facts.is_leader) {
+            LEADER_TAKEOVER_POLLS
+        } else {
+            TAKEOVER_POLLS
+        };
+        self.upload_due.get_or_insert_with(Instant::now).elapsed() >= poll_interval() * polls
+            && *service.archive.comparison.borrow() == BucketComparison::Done
+    }
+}
+
+/// Uploads `base`, whose users have this `version`, if the bucket's bases all have older users. Returns false if the
+/// bucket has no base yet, because the uploader is about to send one.
+async fn upload(
+    service: &SnapshotService,
+    config: &SnapshotConfig,
+    local: &LocalArchive,
+    base: &BaseSnapshot,
+    version: AuthVersion,
+) -> Result<bool, AppError> {
+    let s3 = config.s3.clone();
+    let bucket = Bucket::connect(blocking(move || s3.target()).await??, None).await?;
+    let bucket = BucketArchive(S3Store::new(bucket, &service.context.data));
+    let Some((in_bucket, _)) = newest_users(&bucket.list_bases(known_files(service)).await?, &base.timeline) else {
+        return Ok(false);
+    };
+    if !version.is_covered_by(in_bucket) {
+        key_files::required_before_backup(Box::pin(key_files::publish_in_bucket(&bucket.0.bucket)).await)?;
+        send_base(service, &bucket, local, base).await?;
+        tracing::info!(event = "archive-users-uploaded", name = base.name, "uploaded a base with the changed users");
+    }
+    Ok(true)
+}

@@ -1,0 +1,20 @@
+//! Saves, uploads, prunes and drills the snapshots of a running server.
+//!
+//! Start with `service`, which holds the shared state and the history for the status and metrics. `save` takes one
+//! snapshot at a time, either on request or when `schedule` finds one due. `uploads` copies snapshots to S3, and
+//! `drill` rehearses a restore. `manage` and `contents` handle client requests for existing snapshots.
+
+pub mod after_restore;
+pub mod after_rotation;
+pub mod after_upgrade;
+pub mod archive;
+pub mod contents;
+pub mod drill;
+pub mod key_files;
+pub mod manage;
+pub mod save;
+pub mod schedule;
+pub mod service;
+mod slot;
+pub mod timelines;
+pub mod uploads;

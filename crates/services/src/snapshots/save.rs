@@ -1,0 +1,427 @@
+//! Saves a snapshot of the running etcd, and queues it for upload if that is configured or requested.
+//!
+//! Saves hold the database lock, so they run one at a time. A cancelled save leaves no files behind.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_api::snapshots::{SAVING_STEP, SaveSnapshotResponse};
+use quorate_base::compression::Compression;
+use quorate_base::datadir::Datastore;
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::job::{CancelOnDrop, JobControl};
+use quorate_base::{clock, host, log_failure};
+use quorate_config::options::DEFAULT_DATA_DIR;
+use quorate_etcd::child::handle::ChildState;
+use quorate_etcd::client::{ClientError, EtcdClient, HealthError, SourceMemberStatus};
+use quorate_plan::snapshot_name::{NamePrefix, ON_DEMAND};
+use quorate_plan::timeout;
+use quorate_snapshot::manifest::Manifest;
+use quorate_snapshot::save::SaveError;
+use quorate_snapshot::save::request::{LiveSource, SaveRequest};
+use quorate_snapshot::{dir, save};
+use quorate_sql::datastore;
+
+use crate::snapshots::service::{
+    RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history,
+};
+use crate::snapshots::uploads::attempt::UploadError;
+use crate::token;
+
+/// The base name, and the `reason` in the manifest, of a snapshot that is taken for the archive.
+const ARCHIVE_BASE: &str = "archive-base";
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a save waits for a restarting etcd, in addition to the time that etcd needs to read its database.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A snapshot that has just been saved on this node.
+#[derive(Debug)]
+pub struct SavedSnapshotFile {
+    pub manifest: Manifest,
+    pub path: PathBuf,
+}
+
+/// Saves a snapshot, and waits for the first upload attempt if S3 is enabled. A failed upload is reported in the
+/// result, and does not fail the save.
+pub async fn save_and_upload(
+    service: &Arc<SnapshotService>,
+    command: SaveCommand,
+    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+) -> Result<SaveSnapshotResponse, AppError> {
+    let options = command.s3.clone();
+    let s3 = service.settings.borrow().s3.with(&options)?;
+    if s3.is_on && !options.is_empty() {
+        // Invalid S3 options in the request fail immediately. An invalid S3 configuration, however, must not prevent a
+        // local snapshot.
+        s3.target()?;
+    }
+    let (saving, begun) = (progress.clone(), clock::monotonic());
+    let SavedSnapshotFile { manifest, path } =
+        save_snapshot(service, command, move |done, all| saving(SAVING_STEP, done, all)).await?;
+    let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    if !s3.is_on {
+        return Ok(SaveSnapshotResponse { manifest, path, upload: None, remote_only: false, took_ms });
+    }
+    let uploads = &service.uploads;
+    let dir = path.parent().unwrap_or(&path);
+    let outcome = match uploads.submit(&service.context.data, dir, &manifest.name, options) {
+        Err(error) => Err(AppError::from(error).to_report()),
+        Ok(mut outcome) => loop {
+            let stopping = || AppError::from(UploadError::Stopping).to_report();
+            tokio::select! {
+                outcome = &mut outcome => break outcome.unwrap_or_else(|_| Err(stopping())),
+                () = service.context.wait_for_shutdown() => break Err(stopping()),
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                    let upload = uploads.progress_of(dir, &manifest.name);
+                    progress(upload.step, upload.done, upload.total);
+                }
+            }
+        },
+    };
+    let remote_only = s3.only && outcome.is_ok();
+    Ok(SaveSnapshotResponse { manifest, path, upload: Some(outcome), remote_only, took_ms })
+}
+
+/// Saves a snapshot, and queues it for upload if S3 is enabled. It does not wait for the upload, which may take hours.
+pub async fn save_and_queue(
+    service: &Arc<SnapshotService>,
+    command: SaveCommand,
+    progress: impl FnMut(u64, u64) + Send + 'static,
+) -> Result<SavedSnapshotFile, AppError> {
+    let SavedSnapshotFile { manifest, path } = save_snapshot(service, command, progress).await?;
+    if service.settings.borrow().s3.is_on {
+        let dir = path.parent().unwrap_or(&path);
+        let queued = service.uploads.submit(&service.context.data, dir, &manifest.name, BTreeMap::new());
+        if let Err(error) = queued {
+            log_failure!(error, ErrorReport::of(&error), "cannot upload a snapshot");
+        }
+    }
+    Ok(SavedSnapshotFile { manifest, path })
+}
+
+/// Saves a snapshot without uploading it. Dropping the future cancels the save and leaves no files. The database lock
+/// is held until the save has actually ended.
+pub async fn save_snapshot(
+    service: &Arc<SnapshotService>,
+    command: SaveCommand,
+    progress: impl FnMut(u64, u64) + Send + 'static,
+) -> Result<SavedSnapshotFile, AppError> {
+    let turn = service.lock.acquire("a snapshot is already being taken", command.wait).await?;
+    let job = JobControl::default();
+    let unwanted = CancelOnDrop(job.clone());
+    let service = service.clone();
+    // Use a separate task, so that the save can clean up even if the client disconnects.
+    let taken = tokio::spawn(async move {
+        let done = save_exclusive(&service, command, job, progress).await;
+        drop(turn);
+        done
+    });
+    let done = taken.await.unwrap_or_else(|_| Err(SaveError::WorkerPanicked.into()));
+    drop(unwanted);
+    done
+}
+
+/// Saves a snapshot that gives way to any other operation that needs the database. Returns `None` if it has done so, or
+/// if the server is stopping.
+pub(super) async fn save_in_background(
+    service: &SnapshotService,
+    command: SaveCommand,
+) -> Result<Option<SavedSnapshotFile>, AppError> {
+    let job = JobControl::default();
+    let is_stopping = *service.context.stopping.borrow();
+    let Some(_turn) = service.lock.acquire_in_background(&job).filter(|_| !is_stopping) else { return Ok(None) };
+    match Box::pin(save_exclusive(service, command, job.clone(), |_, _| {})).await {
+        Err(failure) if job.is_cancelled() && failure.code() != ErrorCode::SnapshotTimeout => Ok(None),
+        saved => saved.map(Some),
+    }
+}
+
+/// Saves a compressed snapshot in `dir` as a base for the archive. It does not count as a snapshot in the log, the
+/// metrics or the history. Returns `None` if another operation needs the database, or if the server is stopping.
+pub(super) async fn save_archive_base(service: &SnapshotService, dir: PathBuf) -> Result<Option<Manifest>, AppError> {
+    let job = JobControl::default();
+    let Some(_turn) = service.lock.acquire_in_background(&job) else { return Ok(None) };
+    let command = SaveCommand::automatic(ARCHIVE_BASE.parse().unwrap_or_default(), ARCHIVE_BASE);
+    let command = SaveCommand { dir: Some(dir), packing: Some(Compression::Zstd), ..command };
+    let mut saving = Box::pin(save_to_directory(service, command, &job, |_, _| {}));
+    let saved = tokio::select! {
+        saved = &mut saving => saved,
+        () = service.context.wait_for_shutdown() => {
+            job.cancel();
+            saving.await
+        }
+    };
+    match saved {
+        Err(_) if job.is_cancelled() => Ok(None),
+        saved => Ok(Some(saved?.manifest)),
+    }
+}
+
+/// Runs a save while the caller holds the database lock. Cancels it on a timeout or shutdown, and records the result in
+/// the log, metrics and history.
+async fn save_exclusive(
+    service: &SnapshotService,
+    command: SaveCommand,
+    job: JobControl,
+    progress: impl FnMut(u64, u64),
+) -> Result<SavedSnapshotFile, AppError> {
+    let begun = clock::monotonic();
+    let limit = service.settings.borrow().timeout;
+    // Snapshots that are saved to another directory are not part of this node's history.
+    let counts_for_history = command.dir.is_none();
+    let is_background = [RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
+    let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
+    let (done, is_late) = {
+        let mut saving = std::pin::pin!(save_to_directory(service, command, &job, progress));
+        let mut why = None;
+        let late = tokio::time::sleep(limit.unwrap_or(Duration::MAX / 4));
+        let mut late = std::pin::pin!(late);
+        loop {
+            tokio::select! {
+                done = &mut saving => {
+                    let is_late = matches!(why, Some(ServerSnapshotError::TooLong(_)));
+                    break (done.map_err(|failure| why.map_or(failure, AppError::from)), is_late);
+                }
+                () = service.context.wait_for_shutdown(), if why.is_none() => why = Some(ServerSnapshotError::Stopping),
+                () = &mut late, if limit.is_some() && why.is_none() => why = limit.map(ServerSnapshotError::TooLong),
+            }
+            job.cancel();
+        }
+    };
+    match &done {
+        Ok(SavedSnapshotFile { manifest, .. }) => {
+            let took = begun.elapsed();
+            let Manifest { name, size, revision, keys, reason, .. } = manifest;
+            tracing::info!(
+                event = "snapshot-saved",
+                name,
+                size,
+                revision,
+                keys,
+                reason,
+                took_ms = took.as_millis(),
+                "snapshot saved"
+            );
+            service.durations(true).observe(took.as_secs_f64());
+            if counts_for_history {
+                service.update_history(|history| {
+                    history.failures = 0;
+                    history.last_failure = None;
+                });
+            }
+            tokio::task::block_in_place(|| refresh_history(service));
+        }
+        Err(_) if job.is_cancelled() && !is_late && !*service.context.stopping.borrow() => {
+            tracing::info!("{interruption}; the snapshot was cancelled, and no files are left");
+        }
+        Err(failure) => {
+            let report = failure.to_report();
+            log_failure!(error, report.clone(), "the snapshot failed");
+            service.durations(false).observe(begun.elapsed().as_secs_f64());
+            // Client errors and shutdowns do not count as failures. An unusable snapshot directory does, because it is
+            // the server's own directory.
+            let is_of_client = failure.exit() == AppExitCode::Usage && report.code != ErrorCode::SnapshotDirUnusable;
+            let is_failure = !is_of_client && (!job.is_cancelled() || is_late);
+            if counts_for_history && is_failure {
+                service.update_history(|history| {
+                    history.failures += 1;
+                    history.last_failure = Some(report.to_string());
+                });
+            }
+        }
+    }
+    done
+}
+
+async fn save_to_directory(
+    service: &SnapshotService,
+    command: SaveCommand,
+    job: &JobControl,
+    progress: impl FnMut(u64, u64),
+) -> Result<SavedSnapshotFile, AppError> {
+    // The request can specify another directory with `--dir`.
+    let is_own_dir = command.dir.is_none();
+    if is_own_dir {
+        tokio::task::block_in_place(|| save::prepare_own_dir(&dir(service)))?;
+    }
+    let external = service.context.external.as_ref();
+    let request = SaveRequest {
+        dir: command.dir.unwrap_or_else(|| dir(service)),
+        base: command.base,
+        node: service.context.config.node_name.clone(),
+        packing: command.packing.unwrap_or_else(|| service.settings.borrow().packing),
+        reason: command.reason,
+        slot: command.slot,
+        labels: command.labels,
+        lineage: quorate_etcd::cluster::record_file::load(&service.context.data)
+            .ok()
+            .flatten()
+            .map(|record| record.lineage)
+            .unwrap_or_default(),
+        seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
+        external: None,
+        timeline: service.archive.timeline(),
+        live: (external.is_none() && uses_direct_copy(service)).then(|| pinned_database(service)),
+        last_named: service.last_named.load(Ordering::Relaxed),
+        job: job.clone(),
+    };
+    let manifest = match external {
+        Some(external) => quorate_snapshot::external::save(&external.etcd, request.clone(), progress).await?,
+        None => save_from_child(service, &request, progress).await?,
+    };
+    if manifest.lacks_quorum() {
+        tracing::warn!(name = manifest.name, "no member has a quorum, so this snapshot may lack the latest writes");
+    }
+    let path = request.dir.join(&manifest.name);
+    if is_own_dir && request.reason == ON_DEMAND && service.settings.borrow().links_plain_names {
+        let is_standard = service.context.data.root() == Path::new(DEFAULT_DATA_DIR);
+        tokio::task::block_in_place(|| link_for_rke1(&request.dir, &manifest, is_standard));
+    }
+    service
+        .last_named
+        .fetch_max(quorate_plan::snapshot_name::taken_at(&manifest.name).unwrap_or_default(), Ordering::Relaxed);
+    Ok(SavedSnapshotFile { manifest, path })
+}
+
+async fn save_from_child(
+    service: &SnapshotService,
+    request: &SaveRequest,
+    progress: impl FnMut(u64, u64),
+) -> Result<Manifest, AppError> {
+    let (mut client, facts) = match connect_to_source(service).await {
+        Err(ServerSnapshotError::NotReady(_) | ServerSnapshotError::Client(_))
+            if wait_for_restarting_etcd(service).await =>
+        {
+            connect_to_source(service).await?
+        }
+        found => found?,
+    };
+    if !facts.alarms.is_empty() {
+        tracing::warn!(
+            event = "snapshot-with-alarms",
+            alarms = facts.alarms.join(", "),
+            "taking a snapshot although etcd has active alarms"
+        );
+    }
+    save::save(request, &mut client, &facts, progress).await
+}
+
+/// Connects to the local etcd for a snapshot. There is deliberately no health check, because a snapshot during an alarm
+/// or without a leader may be the last chance to save the data.
+async fn connect_to_source(service: &SnapshotService) -> Result<(EtcdClient, SourceMemberStatus), ServerSnapshotError> {
+    let mut client = service.context.etcd().await.map_err(ServerSnapshotError::Client)?;
+    let facts = client.source().await.map_err(|why| match why {
+        HealthError::Learner => ServerSnapshotError::Learner,
+        why => ServerSnapshotError::NotReady(why.to_string()),
+    })?;
+    Ok((client, facts))
+}
+
+/// Waits for etcd if it is being restarted, for example with new timing settings. Returns true once etcd is running or
+/// has failed for good. Returns false if it is not being restarted, or if it takes too long.
+async fn wait_for_restarting_etcd(service: &SnapshotService) -> bool {
+    let mut child = service.context.child.clone();
+    if !matches!(child.borrow().state, ChildState::Stopping | ChildState::Starting) {
+        return false;
+    }
+    let serves = child.wait_for(|status| matches!(status.state, ChildState::Running(_) | ChildState::Failed));
+    let timeout = timeout::scaled(RESTART_TIMEOUT, datastore::file_size(&service.context.data));
+    tokio::time::timeout(timeout, serves).await.is_ok_and(|status| status.is_ok())
+}
+
+/// Links the plain base name to the new snapshot, as RKE1's documentation expects. If this server uses the default data
+/// directory (`is_standard`), RKE1's snapshot directory is linked to `dir` as well. Failures are only logged, because
+/// the snapshot is complete without the links.
+fn link_for_rke1(dir: &Path, manifest: &Manifest, is_standard: bool) {
+    match dir::link(dir, &manifest.base, &manifest.name) {
+        Ok(true) if is_standard => {
+            if let Err(error) = dir::lead_to(Path::new(host::RKE1_SNAPSHOT_DIR), dir) {
+                log_failure!(warn, ErrorReport::of(&error), "cannot link RKE1's snapshot directory to the snapshots");
+            }
+        }
+        Ok(true) => {}
+        Ok(false) => tracing::warn!(
+            path = %dir.join(&manifest.base).display(),
+            name = manifest.name,
+            "not creating a link to the new snapshot, because a file with this name already exists"
+        ),
+        Err(error) => log_failure!(warn, ErrorReport::of(&error), "cannot create a link to the new snapshot"),
+    }
+}
+
+/// Returns true if the snapshot should be a direct copy of the database file. This only works with etcd, whose file has
+/// the same format as a snapshot.
+fn uses_direct_copy(service: &SnapshotService) -> bool {
+    service.settings.borrow().copy && service.context.data.datastore().is_none_or(Datastore::is_etcd)
+}
+
+/// Describes the running etcd's database file as the source of a direct copy.
+fn pinned_database(service: &SnapshotService) -> LiveSource {
+    let child = service.context.child.clone();
+    let generation = child.borrow().generation;
+    LiveSource {
+        data: service.context.data.clone(),
+        is_same: Arc::new(move || child.borrow().generation == generation),
+    }
+}
+
+/// Why a snapshot operation on a running server could not start or was cancelled.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerSnapshotError {
+    #[error("cannot take a snapshot: {0}")]
+    NotReady(String),
+    #[error(
+        "cannot take a snapshot on this server, because it is a learner and may not have all of the cluster's data yet"
+    )]
+    Learner,
+    #[error("the server is stopping; the snapshot was cancelled, and no files are left")]
+    Stopping,
+    #[error("the snapshot took longer than etcd-snapshot-timeout ({} s) and was cancelled; no files are left", .0.as_secs())]
+    TooLong(Duration),
+    #[error("cannot reach etcd")]
+    Client(#[source] ClientError),
+}
+
+diagnostic! { ServerSnapshotError {
+    Self::TooLong(_) => SnapshotTimeout(
+        "check the status: quorate status. If the database has grown, increase etcd-snapshot-timeout"
+    ),
+    Self::NotReady(_) | Self::Client(_) => EtcdUnreachable("see quorate status"),
+    Self::Learner => SnapshotOnLearner("take the snapshot on a voting member, or wait until this member is promoted. \
+         To check its role: quorate status"),
+    Self::Stopping => Stopping("try again when the server is running"),
+}}
+
+/// The parameters for saving one snapshot.
+#[derive(Clone, Debug)]
+pub struct SaveCommand {
+    /// The first part of the snapshot's name.
+    pub base: NamePrefix,
+    /// Overrides the configured snapshot directory.
+    pub dir: Option<PathBuf>,
+    /// Overrides the configured compression.
+    pub packing: Option<Compression>,
+    /// The reason that is recorded in the manifest, such as `on-demand` or `scheduled`.
+    pub reason: &'static str,
+    /// The planned time of a scheduled snapshot, in Unix seconds.
+    pub slot: Option<u64>,
+    /// Labels to store in the manifest.
+    pub labels: BTreeMap<String, String>,
+    /// Whether to wait for the database lock, instead of failing if it is held.
+    pub wait: bool,
+    /// S3 options that apply to this snapshot only, by option name.
+    pub s3: BTreeMap<String, String>,
+}
+
+impl SaveCommand {
+    /// Creates the command for an automatic snapshot with the configured settings. It waits for the database lock,
+    /// because an on-demand snapshot may hold it briefly.
+    #[must_use]
+    pub fn automatic(base: NamePrefix, reason: &'static str) -> Self {
+        let (labels, s3) = (BTreeMap::new(), BTreeMap::new());
+        Self { base, dir: None, packing: None, reason, slot: None, labels, wait: true, s3 }
+    }
+}

@@ -1,0 +1,310 @@
+//! The state that all snapshot tasks share, including the history that the status and metrics report.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+use quorate_base::error::ErrorReport;
+use quorate_base::job::blocking;
+use quorate_base::{clock, log_failure};
+use quorate_config::SnapshotConfig;
+use quorate_config::encryption::EncryptionConfig;
+use quorate_etcd::client::MemberHealth;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::snapshot_name::NamePrefix;
+use quorate_plan::snapshot_owner::SnapshotOwner;
+use quorate_plan::stagger::VoterRanking;
+use quorate_snapshot::list::SnapshotStatus;
+use quorate_snapshot::list_protection::appears_encrypted;
+use quorate_snapshot::manifest::Manifest;
+use quorate_snapshot::protection::signature::ListingTrust;
+use quorate_snapshot::store::s3::index;
+use quorate_snapshot::store::s3::store::cache_path;
+use quorate_snapshot::{list, manifest, save};
+use tokio::sync::watch;
+
+use crate::context::ServerContext;
+use crate::database_lock::DatabaseLock;
+use crate::on_event;
+use crate::snapshots::archive::state::ArchiveService;
+use crate::snapshots::uploads::queue::{SaveLabels, UploadQueue, duration_histogram};
+
+/// The `reason` in the manifest of a scheduled snapshot.
+pub(crate) const SCHEDULED_REASON: &str = "scheduled";
+/// The `reason` in the manifest of a snapshot that is taken after a rotation of the token or the CAs.
+pub(crate) const ROTATION_REASON: &str = "after-rotation";
+/// The `reason` in the manifest of a snapshot that is taken after a change to another minor version of etcd.
+pub(crate) const UPGRADE_REASON: &str = "after-upgrade";
+/// The `reason` in the manifest of a snapshot that is taken after a restore on a new machine.
+pub(crate) const RESTORE_REASON: &str = "after-restore";
+
+/// How long a status request waits for the snapshots to be listed again.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What the last survey of the backups has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TimelineState {
+    /// The timelines that this server may prune.
+    pub prunable: BTreeSet<Timeline>,
+    /// The other heads that may be the same cluster.
+    pub rivals: Vec<Timeline>,
+}
+
+const MAX_ARCHIVE_SEARCHES: usize = 2;
+
+/// Holds the snapshot settings, history, metrics and upload queue of a running server.
+#[derive(Debug)]
+pub struct SnapshotService {
+    pub context: Arc<ServerContext>,
+    /// The database lock, which is shared with operations that must not overlap with a snapshot.
+    pub lock: Arc<DatabaseLock>,
+    /// Held during a scheduled restore drill.
+    pub drilling: tokio::sync::Mutex<()>,
+    /// Held while a request reads a snapshot, because each such request reads a whole database.
+    pub(crate) reading: tokio::sync::Mutex<()>,
+    /// Limits the concurrent searches of the archive, because each search holds several segments in memory.
+    pub(crate) search_permits: tokio::sync::Semaphore,
+    /// The snapshot settings, which a reload can change.
+    pub settings: watch::Receiver<SnapshotConfig>,
+    /// The metric for the duration of saves, labelled by result.
+    pub save_seconds: Family<SaveLabels, Histogram>,
+    history: Mutex<SnapshotHistory>,
+    /// The inputs of the last listing, or `None` before the first listing.
+    listed: Mutex<Option<ListingInputs>>,
+    /// Held while a request checks the history, so that a hung disk blocks only one thread.
+    checking: Arc<tokio::sync::Mutex<()>>,
+    /// The timestamp in the name of the newest snapshot that this run has saved, in Unix seconds.
+    pub(crate) last_named: AtomicU64,
+    pub uploads: UploadQueue,
+    pub archive: ArchiveService,
+    pub timelines: watch::Sender<TimelineState>,
+    /// Why the key file for the current token could not be written, if the last attempt failed.
+    pub(crate) key_file_failure: Mutex<Option<ErrorReport>>,
+    /// Why the snapshot after a rotation could not be saved, if the last attempt failed.
+    pub(crate) rotation_snapshot_failure: Mutex<Option<ErrorReport>>,
+}
+
+impl SnapshotService {
+    #[must_use]
+    pub fn new(
+        context: Arc<ServerContext>,
+        lock: Arc<DatabaseLock>,
+        settings: watch::Receiver<SnapshotConfig>,
+        uploads: UploadQueue,
+    ) -> Self {
+        Self {
+            context,
+            lock,
+            drilling: tokio::sync::Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
+            search_permits: tokio::sync::Semaphore::new(MAX_ARCHIVE_SEARCHES),
+            settings,
+            save_seconds: Family::new_with_constructor(duration_histogram),
+            history: Mutex::default(),
+            listed: Mutex::default(),
+            checking: Arc::default(),
+            last_named: AtomicU64::new(0),
+            uploads,
+            archive: ArchiveService::default(),
+            timelines: watch::Sender::default(),
+            key_file_failure: Mutex::default(),
+            rotation_snapshot_failure: Mutex::default(),
+        }
+    }
+
+    /// Returns a copy of the snapshot history.
+    #[must_use]
+    pub fn history(&self) -> SnapshotHistory {
+        self.history.lock().clone()
+    }
+
+    /// Returns the duration histogram for successful or for failed saves.
+    pub(crate) fn durations(&self, is_success: bool) -> impl std::ops::Deref<Target = Histogram> + '_ {
+        self.save_seconds.get_or_create(&[("status", if is_success { "success" } else { "error" })])
+    }
+
+    /// Applies `change` to the snapshot history.
+    pub(crate) fn update_history(&self, change: impl FnOnce(&mut SnapshotHistory)) {
+        change(&mut self.history.lock());
+    }
+}
+
+/// Returns the snapshot directory according to the current settings.
+#[must_use]
+pub fn dir(service: &SnapshotService) -> PathBuf {
+    service.settings.borrow().place(&service.context.data)
+}
+
+/// Returns the identity that distinguishes this server's snapshots from other servers' snapshots. This also works right
+/// after the first start, before the cluster record is written.
+pub(crate) fn owner(service: &SnapshotService) -> SnapshotOwner {
+    let present = service.context.facts().ok();
+    let present = present.map(|MemberHealth { cluster_id, member_id, .. }| MemberIdentity { cluster_id, member_id });
+    let (context, has_quorum) = (&service.context, service.context.facts().is_ok());
+    SnapshotOwner {
+        has_quorum,
+        ..quorate_etcd::cluster::record_file::snapshot_owner(&context.data, &context.config.node_name, present)
+    }
+}
+
+/// Returns the voters and this server's rank among them, or `None` if the local member is not a healthy voter.
+pub(crate) fn voters(service: &SnapshotService) -> Option<VoterRanking> {
+    if service.context.external.is_some() {
+        return Some(VoterRanking::for_watcher(&service.context.config.node_name));
+    }
+    let facts = service.context.facts().ok()?;
+    let voting = facts.member_list.iter().filter(|member| !member.is_learner);
+    Some(VoterRanking::new(&facts.member_id, voting.map(|member| member.id.as_str())))
+}
+
+/// The settings and the modification times that the history depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ListingInputs {
+    dir: PathBuf,
+    base: NamePrefix,
+    encryption: EncryptionConfig,
+    /// The modification times of the snapshot directory, its manifest directory, and the cached bucket listing.
+    modified: [Option<i128>; 3],
+}
+
+fn bucket_cache_path(service: &SnapshotService) -> Option<PathBuf> {
+    let s3 = service.settings.borrow().s3.clone();
+    Some(cache_path(&s3.target().ok()?, &service.context.data))
+}
+
+/// Refreshes the history if the settings or the directories have changed. Local commands can delete or copy snapshots,
+/// or mark them as corrupt, without involving the server.
+pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
+    let dir = dir(service);
+    let base = service.settings.borrow().base.clone();
+    let paths = [Some(dir.clone()), Some(dir.join(manifest::METADATA_DIR)), bucket_cache_path(service)];
+    let modified = paths.map(|path| std::fs::metadata(path?).ok().map(|found| manifest::modified(&found)));
+    let encryption = service.settings.borrow().encryption.clone();
+    let inputs = Some(ListingInputs { dir, base, encryption, modified });
+    if *service.listed.lock() != inputs {
+        refresh_history(service);
+        *service.listed.lock() = inputs;
+    }
+}
+
+/// Brings the history up to date before it is reported. If the disk is slow, the previous history is reported.
+pub async fn check_history(service: &Arc<SnapshotService>) {
+    if service.listed.lock().is_none() {
+        return;
+    }
+    let check = async {
+        let (turn, service) = (service.checking.clone().lock_owned().await, service.clone());
+        blocking(move || {
+            refresh_history_if_changed(&service);
+            drop(turn);
+        })
+        .await
+    };
+    let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
+}
+
+/// Lists the snapshot directory, and updates the history from it. Blocks on file system access.
+pub(crate) fn refresh_history(service: &SnapshotService) {
+    let place = dir(service);
+    // List the directory even if it is unusable for new snapshots, because it may still contain older ones.
+    let is_own = service.settings.borrow().dir.is_none();
+    let unusable = if is_own { None } else { save::prepare_own_dir(&place).err().map(|error| ErrorReport::of(&error)) };
+    let all = match list::list(&place) {
+        Ok(all) => all,
+        Err(error) => {
+            let report = ErrorReport::of(&error);
+            log_failure!(error, report.clone(), "cannot list the snapshots; keeping the previous list");
+            service.update_history(|history| history.unusable = Some(report));
+            return;
+        }
+    };
+    let plain = all.iter().filter(|listed| !appears_encrypted(&listed.name, listed.is_encrypted())).count();
+    let trust = ListingTrust::of(&all);
+    let mut listed: Vec<_> = trust.filter(all).collect();
+    // Ignore snapshots that are dated in the future because of a wrong clock.
+    let now = clock::unix_seconds(clock::now());
+    listed.retain(|listed| listed.created <= now);
+    let base = service.settings.borrow().base.to_string();
+    let owner = owner(service);
+    let is_scheduled = |manifest: &Manifest| manifest.reason == SCHEDULED_REASON && manifest.base == base;
+    let last_scheduled = listed
+        .iter()
+        .filter(|listed| listed.status != SnapshotStatus::Corrupt && listed.manifest.as_ref().is_some_and(is_scheduled))
+        .filter(|listed| owner.of(&listed.origin()).is_own())
+        .map(|listed| SystemTime::UNIX_EPOCH + Duration::from_secs(listed.created))
+        .max();
+    let good = || {
+        listed
+            .iter()
+            .filter(|listed| listed.status == SnapshotStatus::Good)
+            .filter_map(|listed| listed.manifest.as_ref())
+    };
+    // Also consider the last upload, because `etcd-s3-only` leaves no local copy.
+    let uploaded = service.uploads.last().map(|last| last.manifest);
+    let last_scheduled = uploaded
+        .as_ref()
+        .filter(|manifest| is_scheduled(manifest))
+        .and_then(|manifest| clock::parse_rfc3339(&manifest.created))
+        .max(last_scheduled);
+    let is_corrupt = |manifest: &Manifest| {
+        bucket_cache_path(service).is_some_and(|cache| index::is_known_corrupt(&cache, &manifest.name))
+    };
+    let uploaded = uploaded.filter(|manifest| !is_corrupt(manifest));
+    let last_good = good()
+        .chain(&uploaded)
+        .filter(|manifest| !manifest.lacks_quorum())
+        .max_by_key(|manifest| manifest.created.clone())
+        .cloned();
+    let last_verified = good().filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
+    service.update_history(|history| {
+        history.last_good = last_good;
+        history.last_scheduled = last_scheduled;
+        history.last_verified = last_verified;
+        history.unusable = unusable;
+        history.plain_snapshots = Some(plain);
+        history.enforces_signatures = trust.is_enforced;
+    });
+}
+
+/// Runs the operator's `etcd-snapshot-on-failure` command in the background, with the error in its environment.
+pub(crate) fn run_on_failure(service: &SnapshotService, report: ErrorReport) {
+    let Some(command) = service.settings.borrow().on_failure.clone() else { return };
+    let node = service.context.config.node_name.clone();
+    tokio::spawn(async move {
+        let variables = [("QUORATE_SNAPSHOT_ERROR", &*report.to_string()), ("QUORATE_SNAPSHOT_NODE", &*node)];
+        on_event::run_command("etcd-snapshot-on-failure", &command, &variables, None).await;
+    });
+}
+
+/// A summary of recent and upcoming snapshots, for the status and metrics.
+#[derive(Clone, Debug, Default)]
+pub struct SnapshotHistory {
+    /// The newest good snapshot in the directory, regardless of which server took it, or the last upload if that is
+    /// newer.
+    pub last_good: Option<Manifest>,
+    /// When this node's newest scheduled snapshot was taken.
+    pub last_scheduled: Option<SystemTime>,
+    /// When a snapshot last passed verification, in RFC 3339 format.
+    pub last_verified: Option<String>,
+    /// The number of unencrypted snapshots in the directory, once it has been listed.
+    pub plain_snapshots: Option<usize>,
+    /// True if snapshots without a valid signature were ignored when the directory was listed.
+    pub enforces_signatures: bool,
+    /// The number of failed saves since the last successful save.
+    pub failures: u64,
+    /// The error of the last failed save, unless a save has succeeded since.
+    pub last_failure: Option<String>,
+    /// When the next scheduled snapshot is due.
+    pub next: Option<SystemTime>,
+    /// When the next drill is due.
+    pub next_drill: Option<SystemTime>,
+    /// Why the snapshot directory was unusable at the last check. If it could not be listed, the snapshots in the
+    /// fields above may be out of date.
+    pub unusable: Option<ErrorReport>,
+}

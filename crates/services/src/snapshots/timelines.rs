@@ -1,0 +1,254 @@
+//! Writes the records that say which timeline replaces which, and finds out which timelines this server may prune.
+//! `quorate_plan::history` makes the decisions.
+//!
+//! A record is only written while the server is serving its timeline with a quorum. The leader also lists the records
+//! once a minute, so that it can void the claim of a restored copy even while the cluster is idle.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::job::blocking;
+use quorate_base::secret::Secret;
+use quorate_base::{clock, faults, log_failure};
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::history::record::{RecordReason, SavedSettings, TimelineRecord, Trust};
+use quorate_plan::snapshot_owner::SnapshotOwner;
+use quorate_snapshot::catalog::records::{self, RecordFile};
+use quorate_snapshot::catalog::{Catalog, served};
+use quorate_snapshot::save;
+use quorate_snapshot::store::locate::SnapshotLocator;
+use quorate_snapshot::store::s3::store::S3Store;
+use tokio::time::{Instant, sleep};
+
+use crate::snapshots::archive::moments::connect;
+use crate::snapshots::manage::stores;
+use crate::snapshots::service::{SnapshotService, TimelineState, dir, owner};
+
+/// How often the leader lists the records.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often each server lists all backups. That also finds the copies that versions without records have started.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the server's own timeline is checked, which needs no request.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns this server's identity, extended by every cluster that it has served. An external etcd has no lineage. This
+/// blocks.
+pub(crate) fn archive_owner(service: &SnapshotService) -> SnapshotOwner {
+    let mut identity = owner(service);
+    let clusters = served::load(&service.context.data).clusters.into_iter();
+    identity.lives.extend(clusters.map(|cluster_id| MemberIdentity { cluster_id, member_id: String::new() }));
+    identity
+}
+
+/// What the loop remembers between its rounds.
+#[derive(Default)]
+struct TimelineKeeper {
+    /// The timeline of the last survey, and whether the archive had a base of it.
+    surveyed: Option<(Timeline, bool)>,
+    /// The settings and the token at the last survey. A change of either needs a new record.
+    configured: Option<(SavedSettings, Secret)>,
+    next_survey: Option<Instant>,
+    next_poll: Option<Instant>,
+    retry: Duration,
+    /// The IDs of the records that the last survey has found.
+    known: BTreeSet<String>,
+    bucket: Option<S3Store>,
+    logged: ReportDeduplicator,
+}
+
+fn poll_interval() -> Duration {
+    faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", POLL_INTERVAL)
+}
+
+/// Checks whether this server is the leader. A server that backs up an external etcd counts as its leader.
+pub(crate) fn is_leader(service: &SnapshotService) -> bool {
+    service.context.external.is_some() || service.context.facts().is_ok_and(|facts| facts.is_leader)
+}
+
+/// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
+/// restore on trial.
+pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
+    decided.await;
+    let mut keeper = TimelineKeeper::default();
+    loop {
+        if let Some(timeline) = keeper.current_timeline(&service).await {
+            Box::pin(keeper.round(&service, timeline)).await;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Signs `record`, and writes it to the snapshot directory.
+async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Result<(), AppError> {
+    let (dir, timeline, reason) = (dir(service), record.timeline.clone(), record.reason);
+    blocking(move || {
+        save::prepare_own_dir(&dir)?;
+        Ok::<_, AppError>(RecordFile::sign(&record)?.write(&dir)?)
+    })
+    .await??;
+    tracing::info!(event = "timeline-recorded", %timeline, ?reason, "wrote a timeline record");
+    Ok(())
+}
+
+impl TimelineKeeper {
+    /// Returns the timeline that the server is serving with a quorum, if it is known yet.
+    async fn current_timeline(&self, service: &SnapshotService) -> Option<Timeline> {
+        let cluster_id = service.context.facts().ok()?.cluster_id;
+        let is_current = |timeline: &Timeline| timeline.cluster_id == cluster_id;
+        if service.settings.borrow().archive.is_on && !service.archive.is_failing() {
+            return service.archive.timeline().filter(is_current);
+        }
+        if let Some(timeline) = self.surveyed.as_ref().map(|(timeline, _)| timeline.clone()).filter(is_current) {
+            return Some(timeline);
+        }
+        let catalog = locator(service, &cluster_id).ok()?.local_catalog().await.ok();
+        Some(catalog.and_then(|catalog| catalog.viewer.timeline).unwrap_or_else(|| Timeline::first(&cluster_id)))
+    }
+
+    async fn round(&mut self, service: &SnapshotService, timeline: Timeline) {
+        let is_due = |next: Option<Instant>| next.is_none_or(|next| Instant::now() >= next);
+        let seen = (timeline.clone(), service.archive.has_base(&timeline));
+        let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || is_due(self.next_survey);
+        let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
+        needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
+        if !needs_survey && is_leader(service) && is_due(self.next_poll) {
+            self.next_poll = Some(Instant::now() + poll_interval());
+            needs_survey = self.retry.is_zero() && self.has_new_records(service).await.unwrap_or(true);
+        }
+        if !needs_survey {
+            return;
+        }
+        let pause = match Box::pin(self.survey(service, &timeline)).await {
+            Ok(pause) => {
+                self.retry = Duration::ZERO;
+                self.logged.clear();
+                pause
+            }
+            Err(failure) => {
+                let report = failure.to_report();
+                if self.logged.is_new(&report) {
+                    log_failure!(warn, report, "cannot update the timeline records; retrying");
+                }
+                self.retry = (self.retry * 2).max(MIN_RETRY_INTERVAL).min(poll_interval());
+                self.retry
+            }
+        };
+        self.next_survey = Some(Instant::now() + pause);
+        self.next_poll = Some(Instant::now() + poll_interval());
+    }
+
+    async fn has_new_records(&self, service: &SnapshotService) -> Result<bool, AppError> {
+        let dir = dir(service);
+        let mut all = blocking(move || records::read_local(&dir)).await??;
+        let s3 = service.settings.borrow().s3.clone();
+        if s3.is_on {
+            let target = blocking(move || s3.target()).await??;
+            let Some(store) = self.bucket.as_ref().filter(|store| *store.bucket.target() == target) else {
+                return Ok(true);
+            };
+            all.extend(records::read_bucket(store).await?);
+        }
+        Ok(all.iter().any(|file| !self.known.contains(&file.id)))
+    }
+
+    /// Writes and uploads the missing records, and publishes what may be pruned. Returns the time until the next
+    /// survey.
+    async fn survey(&mut self, service: &SnapshotService, timeline: &Timeline) -> Result<Duration, AppError> {
+        let (data, served_now, now_ms) =
+            (service.context.data.clone(), timeline.clone(), clock::unix_millis(clock::now()));
+        let pending =
+            blocking(move || served::update(&data, |served| served.serve(&served_now, now_ms))).await??.pending;
+        let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
+        let mut catalog = locator.catalog().await?;
+        let missing = pending.iter().filter_map(|change| change.missing_record(&catalog.facts, &catalog.graph, node));
+        let mut missing: Vec<TimelineRecord> = missing.collect();
+        // A server that returns to a timeline voids the claim on it at once, whether or not it is the leader.
+        let has_returned = pending.last().is_some_and(|change| change.from.is_some());
+        let is_deferred = !service.archive.is_timeline_confirmed(&service.settings.borrow());
+        if (is_leader(service) || has_returned)
+            && !is_deferred
+            && let Some(record) = catalog.graph.outliving_record(timeline, node, clock::unix_millis(clock::now()))
+            && connect(service).await?.head().await?.cluster_id == timeline.cluster_id
+        {
+            missing.push(record);
+        }
+        missing.extend(settings_record(service, &catalog, timeline));
+        if !missing.is_empty() {
+            for record in missing {
+                write_record(service, record).await?;
+            }
+            catalog = locator.catalog().await?;
+        }
+        let is_complete = publish(service, &catalog);
+        catalog.require_all_stores()?;
+        self.bucket = catalog.bucket.as_ref().map(|bucket| bucket.0.clone());
+        if let Some(store) = &self.bucket {
+            let known = || catalog.facts.records.iter().chain(&catalog.settings_records);
+            let counts = |file: &&RecordFile| known().any(|known| known.id == file.id);
+            let is_missing = |file: &&RecordFile| !catalog.bucket_records.iter().any(|there| there.is_same(file));
+            for file in catalog.local_records.iter().filter(counts).filter(is_missing) {
+                file.upload(store).await?;
+            }
+        }
+        self.known = catalog.local_records.iter().chain(&catalog.bucket_records).map(|file| file.id.clone()).collect();
+        let data = service.context.data.clone();
+        blocking(move || served::update(&data, |served| served.pending.retain(|change| !pending.contains(change))))
+            .await??;
+        let has_open_claims = !catalog.graph.open_claims(timeline).is_empty();
+        Ok(if is_complete && !has_open_claims {
+            faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", SURVEY_INTERVAL)
+        } else {
+            poll_interval()
+        })
+    }
+}
+
+/// Returns a record with this server's settings, unless its newest record has them and is signed with the current
+/// token. Only a bucket outlives the machine, so a server without one writes no such record.
+fn settings_record(service: &SnapshotService, catalog: &Catalog, timeline: &Timeline) -> Option<TimelineRecord> {
+    let (config, node) = (service.settings.borrow(), &service.context.config.node_name);
+    let own = catalog
+        .settings_records
+        .iter()
+        .filter(|known| known.record.node == *node && known.record.timeline == *timeline);
+    let newest = own.max_by_key(|known| (known.record.time_ms, known.trust));
+    let is_current = newest.is_some_and(|known| {
+        known.record.settings.as_ref() == Some(&config.saved) && known.trust != Trust::FormerToken
+    });
+    // The new record must be the newest, even if the clock was set back.
+    let time_ms = clock::unix_millis(clock::now()).max(newest.map_or(0, |known| known.record.time_ms + 1));
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
+    (config.s3.is_on && !is_current).then(|| TimelineRecord { settings: Some(config.saved.clone()), ..record })
+}
+
+fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {
+    let locator = stores(service, BTreeMap::new())?.locator(false, |_| {});
+    Ok(SnapshotLocator { owner: locator.owner.clone().in_cluster(cluster_id), ..locator })
+}
+
+/// Publishes what `catalog` shows, and warns about each new rival. Returns false if earlier timelines are only kept
+/// because the current timeline has no snapshot yet.
+fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
+    let Some(own) = catalog.viewer.timeline.as_ref().map(|timeline| catalog.graph.history(timeline)) else {
+        return true;
+    };
+    let rivals = catalog.graph.rivals(&own);
+    let previous = service.timelines.borrow().rivals.clone();
+    for rival in rivals.iter().filter(|rival| !previous.contains(&rival.head)) {
+        let abandon = service.context.config.invocation.command(&format!("backups abandon {}", rival.head));
+        tracing::warn!(
+            event = "other-timeline",
+            next = format!("if no cluster uses that timeline any more, and you do not need its data, run: {abandon}"),
+            "found backups that may be from this cluster, but are not in its history: {}",
+            catalog.describe_history(rival)
+        );
+    }
+    let state =
+        TimelineState { prunable: catalog.prunable(), rivals: rivals.into_iter().map(|rival| rival.head).collect() };
+    service.timelines.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
+    own.past.len() == 1 || catalog.graph.summary(&own.head).has_snapshots
+}
