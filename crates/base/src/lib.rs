@@ -17,7 +17,7 @@
 //! |---|---|
 //! | [`clock`], [`environment`], [`host`], [`random`], [`systemd`] | Access to the operating system |
 //! | [`datastore_endpoint`] | PostgreSQL and MySQL connection strings |
-//! | [`job`], [`log_throttle`] | Blocking work, progress and cancellation, and the log lines of retry loops |
+//! | [`job`], [`backoff`], [`log_throttle`] | Blocking work, progress and cancellation, and the delays and log lines of retry loops |
 //! | [`text`], [`shell`] | Formatting, parsing and quoting |
 //! | [`checksum`], [`compression`], [`crypto`], [`secret`] | Checksums, file formats, TLS and secrets |
 //! | [`raft`], [`version`] | Raft log positions and etcd versions |
@@ -25,6 +25,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
+pub mod backoff;
 pub mod checksum;
 pub mod clock;
 pub mod compression;

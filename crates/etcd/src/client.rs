@@ -119,7 +119,7 @@ pub struct ExpectedMember {
 }
 
 /// The status of a member that has passed a health check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MemberHealth {
     /// The cluster ID, in hexadecimal.
     pub cluster_id: String,

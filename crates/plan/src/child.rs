@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::host::disk::DiskUsage;
 
 use crate::disk_space;
@@ -119,7 +120,7 @@ impl ExitHistory {
 }
 
 fn backoff(doublings: u32, jitter: f64) -> Duration {
-    let wait = MIN_BACKOFF.saturating_mul(1 << doublings.min(16)).min(MAX_BACKOFF);
+    let wait = Backoff::new(MIN_BACKOFF, MAX_BACKOFF).nth_delay(doublings);
     wait.mul_f64(1.0 - 0.1 * jitter.clamp(0.0, 1.0))
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_base::backoff::Backoff;
+
 pub use crate::multipart::MultipartLayout;
 
 /// The default delay after the first failed upload.
@@ -14,7 +16,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// not retry together.
 #[must_use]
 pub fn pause(failures: u32, first: Duration, jitter: f64) -> Duration {
-    let doubled = first.saturating_mul(2u32.saturating_pow(failures.saturating_sub(1).min(20))).min(MAX_RETRY_DELAY);
+    let doubled = Backoff::new(first, MAX_RETRY_DELAY).nth_delay(failures.saturating_sub(1));
     doubled.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 

@@ -18,7 +18,7 @@
 //! | Client URLs | `client_urls` decides whether clients without a certificate are served. `root_user` enables authentication |
 //! | Dashboard | `settings` saves the changed settings, and `history` samples the data for the charts |
 //! | Key browser | `keys` reads the live data and snapshots, and copies keys back |
-//! | Helpers | `scheduler` wakes scheduled tasks, and `etcd_metrics` reads etcd's metrics page |
+//! | Helpers | `scheduler` wakes scheduled tasks, `retry` repeats a job, and `etcd_metrics` samples etcd's metrics page |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
@@ -44,6 +44,7 @@ pub mod on_event;
 pub mod recovery;
 pub mod rescue;
 pub mod restore_all;
+mod retry;
 pub mod rolling;
 pub mod root_user;
 pub mod scheduler;

@@ -95,13 +95,12 @@ impl EventHook {
     }
 }
 
-/// Runs the command for each event, one at a time. Never returns.
+/// Runs the command for each event, one at a time.
 pub async fn run(mut runner: EventRunner) {
     while let (Some(command), Some(event)) = (&runner.command, runner.waiting.recv().await) {
         let line = serde_json::to_string(&event).unwrap_or_default() + "\n";
         run_command("on-event", command, &[], Some(line)).await;
     }
-    std::future::pending::<()>().await;
 }
 
 /// How long an operator's command may run before its process group is killed.

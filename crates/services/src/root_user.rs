@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::error::{ErrorReport, diagnostic};
 use quorate_base::job::{WorkerPanicked, blocking};
-use quorate_base::random::with_jitter;
 use quorate_config::dashboard_password::{self, PasswordFileError};
 use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_etcd::settings::ListenAddresses;
 
 use crate::context::ServerContext;
+use crate::retry::{AttemptOutcome, retry_while_serving};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a follower waits for the leader to enable authentication. Setting the password again would invalidate the
@@ -41,21 +42,16 @@ diagnostic! { RootSetupError {
 }}
 
 /// Retries until authentication is enabled, and reports failures in the status. `decided` completes once no restore is
-/// undecided. Never returns.
+/// undecided.
 pub async fn run(context: Arc<ServerContext>, decided: impl Future<Output = ()>) {
-    if let Some(path) = &context.config.root_password_file {
-        decided.await;
-        let mut health = context.health.clone();
-        while health.wait_for(|health| health.facts().is_ok()).await.is_ok() {
-            let failure = enable_if_disabled(&context, path).await.err();
-            *context.root_setup_failure.lock() = failure.as_ref().map(|failure| ErrorReport::of(failure));
-            if failure.is_none() {
-                break;
-            }
-            tokio::time::sleep(with_jitter(RETRY_INTERVAL)).await;
-        }
-    }
-    std::future::pending::<()>().await;
+    let Some(path) = &context.config.root_password_file else { return };
+    decided.await;
+    let attempt = || async {
+        let failure = enable_if_disabled(&context, path).await.err();
+        *context.root_setup_failure.lock() = failure.as_ref().map(|failure| ErrorReport::of(failure));
+        if failure.is_some() { AttemptOutcome::Failed } else { AttemptOutcome::Done }
+    };
+    retry_while_serving(context.health.clone(), Backoff::constant(RETRY_INTERVAL).with_jitter(), attempt).await;
 }
 
 async fn enable_if_disabled(context: &ServerContext, path: &Path) -> Result<(), RootSetupError> {

@@ -46,13 +46,17 @@ use quorate_services::scheduler::Scheduler;
 use quorate_services::settings::SettingsService;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::snapshots::uploads::queue::UploadQueue;
-use quorate_services::snapshots::{archive, drill, schedule, uploads as upload_queue};
+use quorate_services::snapshots::{
+    after_restore, after_rotation, after_upgrade, archive, drill, key_files, schedule, timelines,
+    uploads as upload_queue,
+};
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token::TokenService;
 use quorate_services::token_copy::CopiedTokens;
 use quorate_services::{
-    client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, token as service_token,
+    client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, root_user,
+    token as service_token,
 };
 use quorate_sql::flags;
 use tokio::sync::{mpsc, watch};
@@ -154,7 +158,7 @@ pub(super) fn assemble(
 
     let mut tasks = start_watchers(supervisor, monitor, storage_watch);
     tasks.spawn("control", http::serve(listeners, state.clone()));
-    tasks.spawn("on-event", on_event::run(event_runner));
+    tasks.spawn_finite("on-event", on_event::run(event_runner));
     tasks.spawn("rescue", rescue::save_vanished(state.clone(), rescued));
     tasks.spawn("timing", timing::run(timing));
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
@@ -296,7 +300,7 @@ fn start_peer_tasks(
 ) {
     let context = &state.context;
     if let Some(expected) = copy {
-        tasks.spawn(
+        tasks.spawn_finite(
             "copy-progress",
             startup_log::report_join_progress(context.data.etcd_snap(), expected, context.child.clone()),
         );
@@ -325,32 +329,25 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     }
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", upload_queue::run(state.snapshots.clone()));
-    tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
+    tasks.spawn("key-files", key_files::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
-    let restore = state.restore.clone();
-    tasks.spawn("archive", archive::run(state.snapshots.clone(), async move { restore.wait_until_decided().await }));
-    let restore = state.restore.clone();
-    let decided = async move { restore.wait_until_decided().await };
-    let after_rotation =
-        quorate_services::snapshots::after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided);
-    tasks.spawn("after-rotation", after_rotation);
-    tasks.spawn("after-restore", quorate_services::snapshots::after_restore::run(state.snapshots.clone()));
-    let restore = state.restore.clone();
-    let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("after-upgrade", quorate_services::snapshots::after_upgrade::run(state.snapshots.clone(), decided));
-    let restore = state.restore.clone();
-    let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), decided));
-    let restore = state.restore.clone();
-    let decided = async move { restore.wait_until_decided().await };
-    tasks.spawn("root-user", quorate_services::root_user::run(state.context.clone(), decided));
+    let decided = || {
+        let restore = state.restore.clone();
+        async move { restore.wait_until_decided().await }
+    };
+    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), decided()));
+    tasks.spawn("after-rotation", after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided()));
+    tasks.spawn_finite("after-restore", after_restore::run(state.snapshots.clone()));
+    tasks.spawn_finite("after-upgrade", after_upgrade::run(state.snapshots.clone(), decided()));
+    tasks.spawn("timelines", timelines::run(state.snapshots.clone(), decided()));
+    tasks.spawn_finite("root-user", root_user::run(state.context.clone(), decided()));
     tasks.spawn("maintenance", service_maintenance::run(state.maintenance.clone()));
     tasks.spawn("rolling", rolling::worker::run(state.rolling.clone()));
     tasks.spawn("bootstrap", service_token::run(state.tokens.clone()));
     tasks.spawn("promotion", promotion::run(state.cluster.clone(), state.maintenance_mode.clone()));
     tasks.spawn("client-certificates", client_certs::run(state.client_certs.clone(), state.certificates.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
-    tasks.spawn("moved", moved::run(state.context.clone()));
+    tasks.spawn_finite("moved", moved::run(state.context.clone()));
     tasks.spawn("inactive-peers", inactive_peers::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));

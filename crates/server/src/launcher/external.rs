@@ -165,7 +165,7 @@ fn assemble(
     let mut tasks = start_tasks(&state, listeners, port.remote);
     tasks.spawn("external", monitor::run(state.clone(), service, health));
     tasks.spawn("storage", storage_monitor.without_etcd().run());
-    tasks.spawn("on-event", on_event::run(event_runner));
+    tasks.spawn_finite("on-event", on_event::run(event_runner));
     let commands = commands_seen;
     Ok(Watcher { state, tasks, config, reloader, commands, stopping, snapshot_settings, certificates, status_line })
 }
@@ -182,7 +182,7 @@ fn start_tasks(
     tasks.spawn("uploads", uploads::run(state.snapshots.clone()));
     tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
-    tasks.spawn("archive", archive::run(state.snapshots.clone(), async {}));
+    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), async {}));
     tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));

@@ -112,7 +112,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reports the progress of a join until this member is a voter, by comparing the size of `dir` (etcd's `member/snap`
-/// directory) with `expected` bytes. Never returns.
+/// directory) with `expected` bytes.
 pub(crate) async fn report_join_progress(dir: PathBuf, expected: u64, mut child: watch::Receiver<ChildStatus>) {
     let mut logged: Option<Instant> = None;
     while child.borrow_and_update().state != ChildState::Running(RaftRole::Voter) {
@@ -127,5 +127,4 @@ pub(crate) async fn report_join_progress(dir: PathBuf, expected: u64, mut child:
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
-    std::future::pending::<()>().await;
 }

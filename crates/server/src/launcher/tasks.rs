@@ -1,7 +1,7 @@
-//! Tracks the server's background tasks. Every task must run for as long as the server does.
+//! Tracks the server's background tasks.
 //!
-//! If a task ends, the server shuts down cleanly, because it would otherwise show an outdated status forever. Each task
-//! has a fault point named `task::NAME`.
+//! If a task panics or ends unexpectedly, the server shuts down cleanly, because it would otherwise show an outdated
+//! status forever. Each task has a fault point named `task::NAME`.
 
 use std::collections::HashMap;
 
@@ -38,7 +38,15 @@ impl BackgroundTasks {
         self.names.insert(started.id(), name);
     }
 
-    /// Waits until any task ends, which only happens because of a bug.
+    /// Spawns `task`, which may return once its work is done.
+    pub(crate) fn spawn_finite(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(name, async {
+            task.await;
+            std::future::pending::<()>().await;
+        });
+    }
+
+    /// Waits until any task ends unexpectedly, which only happens because of a bug.
     pub(crate) async fn wait_for_any_to_end(&mut self) -> TaskEnded {
         let Some(ended) = self.set.join_next_with_id().await else { return std::future::pending().await };
         let (id, why) = match ended {
@@ -51,5 +59,23 @@ impl BackgroundTasks {
     /// Aborts all tasks and waits for them to end.
     pub(crate) async fn shut_down(&mut self) {
         self.set.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_finite_task_may_return_and_no_task_may_panic() {
+        let mut tasks = BackgroundTasks::default();
+        tasks.spawn_finite("finished", async {});
+        assert!(tokio::time::timeout(Duration::from_secs(3600), tasks.wait_for_any_to_end()).await.is_err());
+        tasks.spawn("returned", async {});
+        assert_eq!(tasks.wait_for_any_to_end().await.name, "returned");
+        tasks.spawn_finite("panicked", async { panic!("a bug") });
+        assert_eq!(tasks.wait_for_any_to_end().await.name, "panicked");
     }
 }

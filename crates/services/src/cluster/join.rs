@@ -98,7 +98,7 @@ pub async fn join(
                     "added a joining server as a learner"
                 );
                 service.context.directory.set_control_url(&learner.id, request.control_url.clone());
-                service.has_learner.store(true, Ordering::Relaxed);
+                service.has_learner.send_replace(true);
                 faults::point("join::added").map_err(system_error("respond to the joining server"))?;
                 return Ok(JoinResponse { member_id: learner.id, info: service.info_with_members(&facts, &all) });
             }

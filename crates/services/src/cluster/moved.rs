@@ -19,14 +19,13 @@ use crate::context::ServerContext;
 /// How long the local etcd gets before each attempt through the other members.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Keeps trying until the local member is healthy or the new URL is registered. Never returns.
+/// Keeps trying until the local member is healthy or the new URL is registered.
 pub async fn run(context: Arc<ServerContext>) {
     let mut health = context.health.clone();
     tokio::select! {
         _ = health.wait_for(|health| health.facts().is_ok()) => {}
         () = register_if_moved(&context) => {}
     }
-    std::future::pending::<()>().await;
 }
 
 async fn register_if_moved(context: &ServerContext) {

@@ -4,7 +4,6 @@
 //! learner in maintenance mode.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_api::endpoints;
@@ -55,15 +54,22 @@ impl LearnerProgress {
 /// Promotes or removes learners whenever there are any. Never returns.
 pub async fn run(service: Arc<ClusterService>, maintenance_mode: Arc<MaintenanceModeService>) {
     let mut progress = LearnerProgress::default();
+    let (mut health, mut has_learner) = (service.context.health.clone(), service.has_learner.subscribe());
+    let leads_learner =
+        |facts: &MemberHealth| facts.is_leader && facts.member_list.iter().any(|member| member.is_learner);
     loop {
-        tokio::time::sleep(PROMOTE_INTERVAL).await;
-        let leads_learner =
-            |facts: &MemberHealth| facts.is_leader && facts.member_list.iter().any(|member| member.is_learner);
-        let Some(leads_learner) = service.context.health.borrow().facts().ok().map(leads_learner) else { continue };
         // The server that added the learner does not wait for the leader's launcher to notice it. etcd forwards the
         // request to the leader.
-        if leads_learner || progress.evicted.is_some() || service.has_learner.load(Ordering::Relaxed) {
+        let is_involved = *has_learner.borrow_and_update() || progress.evicted.is_some();
+        if health.borrow_and_update().facts().is_ok_and(|facts| is_involved || leads_learner(facts)) {
+            // Wait first, because an older etcd leader regards a learner that it has not added yet as in sync.
+            tokio::time::sleep(PROMOTE_INTERVAL).await;
             promote_or_evict_learners(&service, &maintenance_mode, &mut progress).await;
+            continue;
+        }
+        tokio::select! {
+            Ok(()) = health.changed() => {}
+            _ = has_learner.changed() => {}
         }
     }
 }
@@ -80,7 +86,7 @@ async fn promote_or_evict_learners(
     }
     let learners: Vec<&ListedMember> = members.iter().filter(|member| member.is_learner).collect();
     if learners.is_empty() {
-        service.has_learner.store(false, Ordering::Relaxed);
+        service.has_learner.send_replace(false);
     }
     for learner in learners {
         if let Err(error) = faults::point("join::promote") {

@@ -20,6 +20,7 @@ use quorate_plan::join::CommonSettings;
 use quorate_plan::membership::{ListedMember, renamed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
 use crate::cluster::error::ClusterError;
 use crate::context::ServerContext;
@@ -33,14 +34,14 @@ pub struct ClusterService {
     /// The number of joins that are waiting or running on this server.
     pub(super) joining: AtomicUsize,
     /// True if a learner was added through this server and has not been promoted yet.
-    pub(super) has_learner: AtomicBool,
+    pub(super) has_learner: watch::Sender<bool>,
 }
 
 impl ClusterService {
     #[must_use]
     pub fn new(context: Arc<ServerContext>, is_listening: bool) -> Self {
         let is_listening = AtomicBool::new(is_listening);
-        Self { context, is_listening, joining: AtomicUsize::new(0), has_learner: AtomicBool::new(false) }
+        Self { context, is_listening, joining: AtomicUsize::new(0), has_learner: watch::Sender::new(false) }
     }
 
     /// Returns the URL of this server's control API, or `None` if the remote listener is not open.

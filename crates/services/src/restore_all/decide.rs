@@ -16,9 +16,9 @@ use hyper::StatusCode;
 use quorate_api::client::request;
 use quorate_api::endpoints;
 use quorate_api::restore_all::{DecideRequest, RestoreOperationRequest, VoteResponse};
+use quorate_base::backoff::Backoff;
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::blocking;
-use quorate_base::random::with_jitter;
 use quorate_base::{clock, faults, log_failure};
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::settings::ListenAddresses;
@@ -154,7 +154,7 @@ impl DecisionLoop<'_> {
         let begun = clock::monotonic();
         let mut heard: BTreeMap<String, Instant> =
             self.record.participants.keys().map(|node| (node.clone(), begun)).collect();
-        let mut pause = WAITING_POLL_INTERVAL;
+        let mut backoff = Backoff::new(WAITING_POLL_INTERVAL, MAX_RETRY_DELAY).with_jitter();
         loop {
             let ordered = self.service.requested_decision(&self.record.operation);
             let takes_over = ordered.as_ref().is_some_and(|ordered| ordered.decision == RestoreDecision::Commit);
@@ -192,8 +192,7 @@ impl DecisionLoop<'_> {
                     return self.announce_decision(decision).await;
                 }
                 tracing::debug!(operation = self.record.operation, "no majority has decided yet");
-                tokio::time::sleep(with_jitter(pause)).await;
-                pause = (pause * 2).min(MAX_RETRY_DELAY);
+                backoff.wait().await;
                 continue;
             }
             // Poll slowly until the local etcd is healthy. There is nothing to decide before then, and etcd needs the

@@ -4,40 +4,38 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::{durable, log_failure};
 use quorate_plan::snapshot_name::NamePrefix;
-use tokio::time::sleep;
 
+use crate::retry::{AttemptOutcome, retry_while_serving};
 use crate::snapshots::after_rotation::back_up;
 use crate::snapshots::service::{RESTORE_REASON, SnapshotService};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Takes the snapshot if it is due, and then waits for ever.
+/// Takes the snapshot if it is due.
 pub async fn run(service: Arc<SnapshotService>) {
     let marker = service.context.data.snapshot_due();
-    let of_marker = marker.clone();
-    let mut is_due = blocking(move || of_marker.exists()).await.unwrap_or(false);
-    while is_due {
-        sleep(POLL_INTERVAL).await;
-        if service.context.facts().is_err() {
-            continue;
-        }
-        let attempt = async {
-            let is_saved = Box::pin(back_up(&service, NamePrefix::after_restore(), RESTORE_REASON)).await?;
-            let marker = marker.clone();
-            Ok::<_, AppError>(is_saved && blocking(move || durable::remove_file(&marker)).await?.map(|_| true)?)
-        };
-        match attempt.await {
-            Ok(is_saved) => is_due = !is_saved,
-            Err(failure) => {
-                log_failure!(warn, failure.to_report(), "cannot take a snapshot of the restored data; retrying");
-                sleep(RETRY_INTERVAL).await;
-            }
-        }
+    if !blocking(move || marker.exists()).await.unwrap_or(false) {
+        return;
     }
-    std::future::pending::<()>().await;
+    let attempt = || async {
+        back_up_and_remove_marker(&service).await.unwrap_or_else(|failure| {
+            log_failure!(warn, failure.to_report(), "cannot take a snapshot of the restored data; retrying");
+            AttemptOutcome::Failed
+        })
+    };
+    retry_while_serving(service.context.health.clone(), Backoff::constant(RETRY_INTERVAL), attempt).await;
+}
+
+async fn back_up_and_remove_marker(service: &Arc<SnapshotService>) -> Result<AttemptOutcome, AppError> {
+    if !Box::pin(back_up(service, NamePrefix::after_restore(), RESTORE_REASON)).await? {
+        return Ok(AttemptOutcome::Postponed);
+    }
+    let marker = service.context.data.snapshot_due();
+    blocking(move || durable::remove_file(&marker)).await??;
+    Ok(AttemptOutcome::Done)
 }

@@ -7,14 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::error::AppError;
 use quorate_base::log_failure;
 use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_snapshot::manage::prune::{self, RetentionScope};
 use quorate_snapshot::store::local::LocalStore;
-use tokio::time::sleep;
 
+use crate::retry::{AttemptOutcome, retry_while_serving};
 use crate::snapshots::manage;
 use crate::snapshots::save::{SaveCommand, save_in_background};
 use crate::snapshots::service::{ROTATION_REASON, SnapshotService, dir, owner};
@@ -29,35 +30,26 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(10);
 /// data is no longer a restore on trial.
 pub async fn run(service: Arc<SnapshotService>, tokens: Arc<TokenService>, decided: impl Future<Output = ()>) {
     decided.await;
-    let (mut seal, mut health) = (service.context.seal.clone(), service.context.health.clone());
-    let mut pause = MIN_RETRY_INTERVAL;
-    while health.wait_for(|health| health.facts().is_ok()).await.is_ok() {
-        seal.mark_unchanged();
-        let Some(replaced) = ReplacedSeals::if_snapshot_is_due(&tokens).await else {
-            if seal.changed().await.is_err() {
-                break;
-            }
-            continue;
-        };
-        let done = match Box::pin(back_up(&service, NamePrefix::after_rotation(), ROTATION_REASON)).await {
-            Ok(true) => replaced.forget(&tokens).await,
-            Ok(false) => {
-                sleep(MIN_RETRY_INTERVAL).await;
-                continue;
-            }
-            Err(failure) => Err(failure),
-        };
-        let failure = done.err().map(|failure| failure.to_report());
-        service.rotation_snapshot_failure.lock().clone_from(&failure);
-        if let Some(report) = failure {
-            log_failure!(warn, report, "no backup has the rotated token and CAs yet; retrying");
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_RETRY_INTERVAL);
-        } else {
-            pause = MIN_RETRY_INTERVAL;
-        }
+    let mut seal = service.context.seal.clone();
+    seal.mark_changed();
+    while seal.changed().await.is_ok() {
+        let backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+        retry_while_serving(service.context.health.clone(), backoff, || attempt(&service, &tokens)).await;
     }
-    std::future::pending::<()>().await;
+}
+
+async fn attempt(service: &Arc<SnapshotService>, tokens: &TokenService) -> AttemptOutcome {
+    let Some(replaced) = ReplacedSeals::if_snapshot_is_due(tokens).await else { return AttemptOutcome::Done };
+    let done = match Box::pin(back_up(service, NamePrefix::after_rotation(), ROTATION_REASON)).await {
+        Ok(true) => replaced.forget(tokens).await,
+        Ok(false) => return AttemptOutcome::Postponed,
+        Err(failure) => Err(failure),
+    };
+    let failure = done.err().map(|failure| failure.to_report());
+    service.rotation_snapshot_failure.lock().clone_from(&failure);
+    let Some(report) = failure else { return AttemptOutcome::Done };
+    log_failure!(warn, report, "no backup has the rotated token and CAs yet; retrying");
+    AttemptOutcome::Failed
 }
 
 /// Saves a snapshot and queues its upload, unless automatic backups are off. Returns false if another operation needs

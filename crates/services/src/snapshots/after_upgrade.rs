@@ -6,38 +6,41 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_etcd::data_state::data_version;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_recovery::offline_snapshot::DataChange;
 use quorate_snapshot::list;
-use tokio::time::sleep;
 
+use crate::retry::{AttemptOutcome, retry_while_serving};
 use crate::snapshots::after_rotation::back_up;
 use crate::snapshots::service::{SnapshotService, UPGRADE_REASON, dir};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Takes the snapshot if it is due. `decided` completes once this server's data is no longer a restore on trial.
 pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
     decided.await;
-    let mut is_due = service.context.binary.datastore.is_etcd() && has_just_changed_version(&service).await;
-    while is_due {
-        sleep(POLL_INTERVAL).await;
-        if service.context.facts().is_err() || !has_cluster_followed(&service).await {
-            continue;
-        }
-        match Box::pin(back_up(&service, NamePrefix::after_upgrade(), UPGRADE_REASON)).await {
-            Ok(is_saved) => is_due = !is_saved,
-            Err(failure) => {
-                log_failure!(warn, failure.to_report(), "cannot take a snapshot with the new etcd version; retrying");
-                sleep(RETRY_INTERVAL).await;
-            }
+    if service.context.binary.datastore.is_etcd() && has_just_changed_version(&service).await {
+        retry_while_serving(service.context.health.clone(), Backoff::constant(RETRY_INTERVAL), || attempt(&service))
+            .await;
+    }
+}
+
+async fn attempt(service: &Arc<SnapshotService>) -> AttemptOutcome {
+    if !has_cluster_followed(service).await {
+        return AttemptOutcome::Postponed;
+    }
+    match Box::pin(back_up(service, NamePrefix::after_upgrade(), UPGRADE_REASON)).await {
+        Ok(true) => AttemptOutcome::Done,
+        Ok(false) => AttemptOutcome::Postponed,
+        Err(failure) => {
+            log_failure!(warn, failure.to_report(), "cannot take a snapshot with the new etcd version; retrying");
+            AttemptOutcome::Failed
         }
     }
-    std::future::pending::<()>().await;
 }
 
 /// Checks whether the newest snapshot is the one that a server takes before it starts another version of etcd. This

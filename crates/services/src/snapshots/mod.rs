@@ -16,5 +16,6 @@ pub mod save;
 pub mod schedule;
 pub mod service;
 mod slot;
+mod survey_schedule;
 pub mod timelines;
 pub mod uploads;

@@ -21,19 +21,17 @@ use quorate_snapshot::catalog::{Catalog, served};
 use quorate_snapshot::save;
 use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::s3::store::S3Store;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::manage::stores;
 use crate::snapshots::service::{SnapshotService, TimelineState, dir, owner};
+use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
 
 /// How often the leader lists the records.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often each server lists all backups. That also finds the copies that versions without records have started.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(3600);
-/// How often the server's own timeline is checked, which needs no request.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns this server's identity, extended by every cluster that it has served. An external etcd has no lineage. This
 /// blocks.
@@ -51,9 +49,6 @@ struct TimelineKeeper {
     surveyed: Option<(Timeline, bool)>,
     /// The settings and the token at the last survey. A change of either needs a new record.
     configured: Option<(SavedSettings, Secret)>,
-    next_survey: Option<Instant>,
-    next_poll: Option<Instant>,
-    retry: Duration,
     /// The IDs of the records that the last survey has found.
     known: BTreeSet<String>,
     bucket: Option<S3Store>,
@@ -74,11 +69,24 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
 pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
     decided.await;
     let mut keeper = TimelineKeeper::default();
+    let mut schedule = SurveySchedule::new(poll_interval());
+    let (mut settings, mut health) = (service.settings.clone(), service.context.health.clone());
+    let mut token = service.context.token.subscribe();
     loop {
-        if let Some(timeline) = keeper.current_timeline(&service).await {
-            Box::pin(keeper.round(&service, timeline)).await;
+        let archive_changed = service.archive.next_change();
+        let timeline = keeper.current_timeline(&service).await;
+        if let Some(timeline) = &timeline {
+            Box::pin(keeper.round(&service, &mut schedule, timeline)).await;
         }
-        sleep(CHECK_INTERVAL).await;
+        tokio::select! {
+            () = archive_changed => {}
+            Ok(()) = health.changed() => {}
+            Ok(()) = settings.changed() => {}
+            Ok(()) = token.changed() => {}
+            () = schedule.wait(is_leader(&service)), if timeline.is_some() => {}
+            // The timeline is also unknown while the file with the S3 settings is unreadable, which no channel reports.
+            () = sleep(MIN_RETRY_INTERVAL), if timeline.is_none() => {}
+        }
     }
 }
 
@@ -109,36 +117,30 @@ impl TimelineKeeper {
         Some(catalog.and_then(|catalog| catalog.viewer.timeline).unwrap_or_else(|| Timeline::first(&cluster_id)))
     }
 
-    async fn round(&mut self, service: &SnapshotService, timeline: Timeline) {
-        let is_due = |next: Option<Instant>| next.is_none_or(|next| Instant::now() >= next);
-        let seen = (timeline.clone(), service.archive.has_base(&timeline));
-        let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || is_due(self.next_survey);
+    async fn round(&mut self, service: &SnapshotService, schedule: &mut SurveySchedule, timeline: &Timeline) {
+        let seen = (timeline.clone(), service.archive.has_base(timeline));
+        let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || schedule.is_survey_due();
         let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
-        if !needs_survey && is_leader(service) && is_due(self.next_poll) {
-            self.next_poll = Some(Instant::now() + poll_interval());
-            needs_survey = self.retry.is_zero() && self.has_new_records(service).await.unwrap_or(true);
+        if !needs_survey && is_leader(service) && schedule.take_poll() {
+            needs_survey = self.has_new_records(service).await.unwrap_or(true);
         }
         if !needs_survey {
             return;
         }
-        let pause = match Box::pin(self.survey(service, &timeline)).await {
+        match Box::pin(self.survey(service, timeline)).await {
             Ok(pause) => {
-                self.retry = Duration::ZERO;
                 self.logged.clear();
-                pause
+                schedule.succeeded(pause);
             }
             Err(failure) => {
                 let report = failure.to_report();
                 if self.logged.is_new(&report) {
                     log_failure!(warn, report, "cannot update the timeline records; retrying");
                 }
-                self.retry = (self.retry * 2).max(MIN_RETRY_INTERVAL).min(poll_interval());
-                self.retry
+                schedule.failed();
             }
-        };
-        self.next_survey = Some(Instant::now() + pause);
-        self.next_poll = Some(Instant::now() + poll_interval());
+        }
     }
 
     async fn has_new_records(&self, service: &SnapshotService) -> Result<bool, AppError> {

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quorate_base::backoff::Backoff;
 use quorate_base::clock;
 use quorate_base::error::ErrorReport;
 
@@ -87,6 +88,7 @@ impl Engine {
         let Some(following) = &self.shared.following else { return std::future::pending().await };
         let mut tables = following.database.clone().tables();
         let (mut known, mut interval) = (None, CHECK_INTERVAL);
+        let mut backoff = Backoff::new(2 * CHECK_INTERVAL, MAX_RETRY_INTERVAL);
         loop {
             tokio::time::sleep(interval).await;
             // While the copies differ, the database's image and journal are the only data that is known to be good.
@@ -94,10 +96,13 @@ impl Engine {
                 continue;
             }
             interval = match self.store_image_or_trim(following, &mut *tables, policy, &mut known).await {
-                Ok(()) => CHECK_INTERVAL,
+                Ok(()) => {
+                    backoff.reset();
+                    CHECK_INTERVAL
+                }
                 Err(error) => {
                     log(LogLevel::Warn, "cannot store an image or trim the journal; retrying", &[("error", &error)]);
-                    (interval * 2).min(MAX_RETRY_INTERVAL)
+                    backoff.next_delay()
                 }
             };
         }

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_base::backoff::Backoff;
 use quorate_base::clock;
 
 use super::batch::{EXPIRY_KEY, WriteBatch};
@@ -136,7 +137,7 @@ impl Engine {
             Ok(batch.next_seq())
         };
         let announced = self.write(announce).await?;
-        let (begun, mut pause) = (clock::monotonic(), MIN_REPORT_POLL_INTERVAL);
+        let (begun, mut backoff) = (clock::monotonic(), Backoff::new(MIN_REPORT_POLL_INTERVAL, EXPIRY_INTERVAL));
         while begun.elapsed() < REPORT_TIMEOUT {
             let reports = self.reports_of_others(following, tables.servers().await?);
             if reports.iter().all(|report| report.as_of >= announced) {
@@ -147,8 +148,7 @@ impl Engine {
                 }
                 return Ok(true);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(EXPIRY_INTERVAL);
+            backoff.wait().await;
         }
         Ok(false)
     }

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{ErrorCode, ErrorReport, in_one_line};
 use quorate_base::log_throttle::LogThrottle;
-use quorate_base::{log_failure, random, systemd};
+use quorate_base::{log_failure, systemd};
 use quorate_config::Config;
 use quorate_plan::start::{self, StartDecision, StartFacts};
 use quorate_recovery::known_backups;
@@ -51,7 +52,8 @@ pub(in crate::launcher) fn source(config: &Config, facts: &StartFacts) -> NewClu
 
 /// Searches again until the bucket responds, and returns the result. `known` is the result of the first search.
 pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: KnownSnapshots) -> KnownSnapshots {
-    let (mut waiting, mut pause) = (LogThrottle::default(), MIN_RETRY_INTERVAL);
+    let mut waiting = LogThrottle::default();
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL).with_jitter();
     while let Some(failure) = known.unseen.as_ref().filter(|_| is_undecided(config, &known)) {
         let next = format!(
             "fix the access to the bucket: {}. If there are no backups of this cluster, create the cluster without \
@@ -65,8 +67,7 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
             systemd::waiting_for(&format!("{what}: {}", in_one_line(&report.to_string())), Some(&next));
             log_failure!(warn, ErrorReport { next: Some(next), ..report }, event = "bucket-waiting", "{what}");
         }
-        tokio::time::sleep(random::with_jitter(pause)).await;
-        pause = (pause * 2).min(MAX_RETRY_INTERVAL);
+        backoff.wait().await;
         known = known_backups::newest(config, data).await;
     }
     known

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_api::client::{RemoteConnection, RemoteError, with_timeout};
 use quorate_api::endpoints;
+use quorate_base::backoff::Backoff;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
@@ -77,7 +78,7 @@ enum PeerFounderState {
 /// create its own cluster.
 pub(crate) async fn wait_for_founder_url(config: &Config, instance: &str) -> Option<ServerUrl> {
     let mut waiting = LogThrottle::default();
-    let mut pause = ROUND_INTERVAL;
+    let mut backoff = Backoff::new(ROUND_INTERVAL, MAX_RETRY_DELAY).with_jitter();
     loop {
         let (listed, failures) = probe_server_urls(config, instance).await;
         match founding::standing(&listed) {
@@ -103,8 +104,7 @@ pub(crate) async fn wait_for_founder_url(config: &Config, instance: &str) -> Opt
             tracing::info!(event = "join-waiting", next, "waiting to join: {why}");
             systemd::status(&format!("waiting to join: {why}"));
         }
-        tokio::time::sleep(random::with_jitter(pause)).await;
-        pause = (pause * 2).min(MAX_RETRY_DELAY);
+        backoff.wait().await;
     }
 }
 

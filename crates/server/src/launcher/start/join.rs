@@ -22,6 +22,7 @@ use quorate_api::cluster::{
     AbortJoinRequest, BootstrapResponse, ClusterInfo, JoinRequest, JoinResponse, UnreachablePeer,
 };
 use quorate_api::endpoints;
+use quorate_base::backoff::Backoff;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, Diagnostic as _, ErrorCode, ErrorReport, system_error, verbatim};
 use quorate_base::log_throttle::LogThrottle;
@@ -154,7 +155,7 @@ impl Joiner<'_> {
     /// `None` to a founder once no server has a cluster any more.
     pub(crate) async fn join(&mut self) -> Result<Option<JoinedCluster>, AppError> {
         let mut waiting = LogThrottle::default();
-        let mut pause = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY).with_jitter();
         let mut before = None;
         let restore = known_backups::total_loss_hint(self.config);
         let is_final = if self.config.advertise_host.is_some() { join::is_final_with_names } else { join::is_final };
@@ -167,7 +168,7 @@ impl Joiner<'_> {
                     if let Some(before) = before {
                         self.remove_created_files(before);
                     }
-                    tokio::time::sleep(random::with_jitter(pause)).await;
+                    backoff.wait().await;
                     return Ok(None);
                 }
                 Err(JoinAttemptError::Temporary(why)) => {
@@ -189,8 +190,7 @@ impl Joiner<'_> {
             };
             let hint = why.hint(self.returns.then_some(&restore));
             report_waiting(&mut waiting, &format!("waiting to join: {}", why.why), hint.as_deref());
-            tokio::time::sleep(random::with_jitter(pause)).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
+            backoff.wait().await;
         }
     }
 

@@ -24,15 +24,12 @@ use crate::snapshots::service::SnapshotService;
 /// trial.
 pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
     decided.await;
-    {
-        let _running = service.archive.running.lock().await;
-        let (recorded, is_recorded) = tokio::sync::oneshot::channel();
-        let record = async {
-            Box::pin(record::run(&service)).await;
-            drop(recorded);
-        };
-        let users = Box::pin(users::run(&service));
-        tokio::join!(record, users, Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, is_recorded)));
-    }
-    std::future::pending::<()>().await;
+    let _running = service.archive.running.lock().await;
+    let (recorded, is_recorded) = tokio::sync::oneshot::channel();
+    let record = async {
+        Box::pin(record::run(&service)).await;
+        drop(recorded);
+    };
+    let users = Box::pin(users::run(&service));
+    tokio::join!(record, users, Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, is_recorded)));
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::error::{AppError, ErrorCode, ReportDeduplicator};
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_base::{clock, log_failure};
@@ -53,7 +54,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn run(service: &Arc<SnapshotService>) {
     let (context, archive) = (&service.context, &service.archive);
     let (mut settings, mut health) = (service.settings.clone(), context.health.clone());
-    let (mut pause, mut logged) = (MIN_RETRY_INTERVAL, ReportDeduplicator::default());
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+    let (mut pause, mut logged) = (backoff.next_delay(), ReportDeduplicator::default());
     loop {
         let is_serving = health.borrow_and_update().facts().is_ok() && is_running(service, &context.child.borrow());
         let config = settings.borrow_and_update().clone();
@@ -69,8 +71,10 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
                 Err(failure) => Err(failure),
             };
             let has_advanced = archive.state.borrow().position != before;
-            pause =
-                if has_advanced || ended.is_ok() { MIN_RETRY_INTERVAL } else { (pause * 2).min(MAX_RETRY_INTERVAL) };
+            if has_advanced || ended.is_ok() {
+                backoff.reset();
+            }
+            pause = backoff.next_delay();
             // The health monitor already reports an etcd that is down.
             let failure =
                 ended.err().map(|failure| failure.to_report()).filter(|_| is_running(service, &context.child.borrow()));

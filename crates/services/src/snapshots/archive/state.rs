@@ -227,6 +227,13 @@ impl ArchiveService {
         state.position.as_ref().filter(|_| state.is_recording).map(|position| position.timeline.clone())
     }
 
+    /// Returns a future that completes at the next change to the index or the position, or when recording starts or
+    /// stops. A change counts from this call, even before the future is polled.
+    pub(crate) fn next_change(&self) -> impl Future<Output = ()> + use<> {
+        let mut state = self.state.subscribe();
+        async move { _ = state.changed().await }
+    }
+
     /// Checks whether the last attempt to record has failed, so that the archive may never find its timeline.
     pub(crate) fn is_failing(&self) -> bool {
         let state = self.state.borrow();

@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::backoff::Backoff;
 use quorate_base::durable::PathContext as _;
 use quorate_base::error::{AppError, ReportDeduplicator, diagnostic};
 use quorate_base::job::{WorkerPanicked, blocking};
@@ -96,7 +97,8 @@ pub(super) async fn run(service: &Arc<SnapshotService>, recorded: oneshot::Recei
 async fn keep_uploading(service: &Arc<SnapshotService>, uploader: &mut Option<Uploader>) {
     let archive = &service.archive;
     let (mut changes, mut settings) = (archive.state.subscribe(), service.settings.clone());
-    let (mut retry, mut logged) = (MIN_RETRY_INTERVAL, ReportDeduplicator::default());
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, list_interval() / 2);
+    let mut logged = ReportDeduplicator::default();
     loop {
         let config = settings.borrow_and_update().clone();
         let has_position = changes.borrow_and_update().position.is_some();
@@ -109,7 +111,8 @@ async fn keep_uploading(service: &Arc<SnapshotService>, uploader: &mut Option<Up
         } else if has_position {
             match Box::pin(round(service, &config, uploader)).await {
                 Ok(next) => {
-                    (pause, retry) = (next, MIN_RETRY_INTERVAL);
+                    pause = next;
+                    backoff.reset();
                     logged.clear();
                     archive.note(|state| state.bucket.failure = None);
                 }
@@ -122,8 +125,7 @@ async fn keep_uploading(service: &Arc<SnapshotService>, uploader: &mut Option<Up
                         state.bucket.failure = Some(report);
                         state.bucket.behind_since_ms.get_or_insert(clock::unix_millis(clock::now()));
                     });
-                    sleep(retry).await;
-                    retry = (retry * 2).min(list_interval() / 2);
+                    backoff.wait().await;
                     continue;
                 }
             }

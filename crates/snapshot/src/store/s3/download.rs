@@ -16,6 +16,7 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_types::base64;
 use crc_fast::{CrcAlgorithm, Digest as Crc};
 use hyper::body::Bytes;
+use quorate_base::backoff::Backoff;
 use quorate_base::durable::{PRIVATE_FILE_MODE, WriteError};
 use quorate_base::error::{OutOfSpace, diagnostic, is_disk_full};
 use quorate_base::{durable, host};
@@ -33,8 +34,8 @@ use crate::trailer;
 const MAX_ATTEMPTS: u32 = 5;
 /// The number of bytes that an attempt must transfer to reset the attempt counter.
 const MIN_PROGRESS_BYTES: u64 = 256 << 10;
-/// The base delay before retrying an interrupted part. The delay doubles with each attempt.
-const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The delays before retrying an interrupted part.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(300), Duration::from_secs(5));
 /// The number of parts between two syncs of the data and the state file. After a crash, the parts since the last sync
 /// are downloaded again.
 const PARTS_PER_SYNC: usize = 8;
@@ -370,7 +371,7 @@ async fn fetch_part(
         if attempt >= MAX_ATTEMPTS {
             return Err(failed.into());
         }
-        tokio::time::sleep(RETRY_DELAY * 2u32.pow(attempt)).await;
+        tokio::time::sleep(RETRY_BACKOFF.nth_delay(attempt)).await;
     }
     Ok(sum.finalize())
 }
