@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::directory::ServerDirectory;
 use crate::etcd_health::{EtcdHealth, MonitorSignals};
+use crate::etcd_metrics::EtcdMetrics;
 use crate::external::ExternalService;
 use crate::on_event::EventHook;
 use crate::scheduler::Scheduler;
@@ -54,6 +55,7 @@ pub struct ServerContext {
     pub child: watch::Receiver<ChildStatus>,
     /// The result of the latest health check.
     pub health: watch::Receiver<EtcdHealth>,
+    pub metrics: EtcdMetrics,
     /// Triggers health checks, and shows whether a defragmentation is running.
     pub defragmentation: Arc<MonitorSignals>,
     /// Sends events to the operator's `on-event` command.

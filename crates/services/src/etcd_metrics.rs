@@ -1,15 +1,25 @@
-//! Fetches etcd's Prometheus metrics page, and parses the WAL fsync histogram from it.
+//! Samples the local etcd's Prometheus metrics for all services. Each reader says how old the sample may be.
+//!
+//! A sample is never reused after etcd has exited, or after a later request for the page has failed.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use parking_lot::Mutex;
 use quorate_api::client::{HttpResponse, request};
 use quorate_config::Config;
+use quorate_etcd::child::handle::ChildStatus;
 use quorate_etcd::settings::ListenAddresses;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Timeout for fetching the page, which normally takes milliseconds.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The age up to which a sample is good enough for statistics and routine checks.
+pub const MAX_SAMPLE_AGE: Duration = Duration::from_secs(5);
 const FSYNC_METRIC: &str = "etcd_disk_wal_fsync_duration_seconds";
 
 /// A Prometheus histogram. Each bucket is an upper bound in seconds and the cumulative number of observations.
@@ -44,29 +54,95 @@ impl LatencyHistogram {
     }
 }
 
-/// Fetches the metrics page, or returns `None` on an error or timeout. The page needs no client certificate, and is
-/// available before etcd serves clients.
-pub async fn fetch_page(config: &Config, timeout: Duration) -> Option<String> {
-    // The port belongs to quorate's own etcd. Another program may be using it if there is none.
-    if config.external.is_some() {
-        return None;
+#[derive(Debug)]
+struct Sample {
+    page: Arc<str>,
+    requested: Instant,
+    /// The generation of the etcd process at that time.
+    generation: u64,
+}
+
+/// The latest sample of etcd's metrics page. The page needs no client certificate, and is available before etcd serves
+/// clients.
+#[derive(Debug)]
+pub struct EtcdMetrics {
+    address: Option<SocketAddr>,
+    child: watch::Receiver<ChildStatus>,
+    latest: Mutex<Option<Sample>>,
+}
+
+impl EtcdMetrics {
+    #[must_use]
+    pub fn new(config: &Config, child: watch::Receiver<ChildStatus>) -> Self {
+        // The port belongs to quorate's own etcd. Another program may be using it if there is none.
+        let address = config.external.is_none().then(|| ListenAddresses::of(config).metrics.first().copied());
+        Self { address: address.flatten(), child, latest: Mutex::default() }
     }
+
+    /// Returns a page that was requested less than `max_age` ago, or `None` if etcd does not respond within `timeout`.
+    pub async fn page(&self, max_age: Duration, timeout: Duration) -> Option<Arc<str>> {
+        self.reuse_or(max_age, fetch_page(self.address?, timeout)).await
+    }
+
+    /// Returns the WAL fsync durations since etcd started. The histogram is empty if etcd does not respond.
+    pub async fn fsync_histogram(&self, max_age: Duration) -> LatencyHistogram {
+        let page = self.page(max_age, FETCH_TIMEOUT).await;
+        page.map(|page| LatencyHistogram::parse(&page, FSYNC_METRIC)).unwrap_or_default()
+    }
+
+    async fn reuse_or(&self, max_age: Duration, fetch: impl Future<Output = Option<Arc<str>>>) -> Option<Arc<str>> {
+        let (generation, is_alive) = {
+            let child = self.child.borrow();
+            (child.generation, child.state.is_alive())
+        };
+        if let Some(sample) = &*self.latest.lock()
+            && is_alive
+            && sample.generation == generation
+            && sample.requested.elapsed() < max_age
+        {
+            return Some(sample.page.clone());
+        }
+        let requested = Instant::now();
+        let page = fetch.await;
+        *self.latest.lock() = page.clone().map(|page| Sample { page, requested, generation });
+        page
+    }
+}
+
+async fn fetch_page(address: SocketAddr, timeout: Duration) -> Option<Arc<str>> {
     let asked = async {
-        let stream = TcpStream::connect(ListenAddresses::of(config).metrics.first()?).await.ok()?;
+        let stream = TcpStream::connect(address).await.ok()?;
         let HttpResponse { status, body } = request(stream, "/metrics", timeout).await.ok()?;
-        (status == StatusCode::OK).then(|| String::from_utf8_lossy(&body).into_owned())
+        (status == StatusCode::OK).then(|| String::from_utf8_lossy(&body).into())
     };
     tokio::time::timeout(timeout, asked).await.ok().flatten()
 }
 
-/// Returns the WAL fsync durations since etcd started. The histogram is empty if etcd does not respond.
-pub async fn fetch_fsync_histogram(config: &Config) -> LatencyHistogram {
-    fetch_page(config, FETCH_TIMEOUT).await.map(|page| LatencyHistogram::parse(&page, FSYNC_METRIC)).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_etcd::child::handle::{ChildState, SupervisorHandle};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn sample_is_shared_until_it_is_too_old_or_etcd_fails() {
+        let (_, _, child) = SupervisorHandle::new();
+        child.send_modify(|child| child.state = ChildState::Starting);
+        let metrics = EtcdMetrics { address: None, child: child.subscribe(), latest: Mutex::default() };
+        let read = async |max_age: u64, response: Option<&str>| {
+            metrics.reuse_or(Duration::from_secs(max_age), async { response.map(Arc::from) }).await
+        };
+        assert_eq!(read(5, Some("first")).await.as_deref(), Some("first"));
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert_eq!(read(5, Some("unused")).await.as_deref(), Some("first"));
+        assert_eq!(read(4, Some("second")).await.as_deref(), Some("second"));
+        assert_eq!(read(0, None).await, None);
+        assert_eq!(read(5, Some("after a failure")).await.as_deref(), Some("after a failure"));
+        child.send_modify(|child| child.generation += 1);
+        assert_eq!(read(5, Some("after a restart")).await.as_deref(), Some("after a restart"));
+        child.send_modify(|child| child.state = ChildState::Backoff);
+        assert_eq!(read(5, None).await, None);
+    }
 
     #[test]
     fn the_99th_percentile_is_read_from_the_buckets() {

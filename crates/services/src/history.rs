@@ -17,8 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
-use crate::etcd_metrics;
-use crate::etcd_metrics::LatencyHistogram;
+use crate::etcd_metrics::{LatencyHistogram, MAX_SAMPLE_AGE};
 
 /// Maximum number of samples, which covers seven days.
 const MAX_SAMPLES: usize = 504;
@@ -63,7 +62,7 @@ impl HistoryService {
     /// sample, and is updated.
     async fn take_sample(&self, before: &mut LatencyHistogram) -> Option<HistorySample> {
         let facts = self.context.facts().ok()?;
-        let fsyncs = etcd_metrics::fetch_fsync_histogram(&self.context.config).await;
+        let fsyncs = self.context.metrics.fsync_histogram(MAX_SAMPLE_AGE).await;
         let fsync_ms = fsyncs.since(before).quantile_99().filter(|seconds| seconds.is_finite());
         *before = fsyncs;
         let view = self.view.latest();

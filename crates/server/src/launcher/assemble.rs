@@ -33,6 +33,7 @@ use quorate_services::database_lock::DatabaseLock;
 use quorate_services::disk_sample::DiskSampler;
 use quorate_services::disruption::DisruptionService;
 use quorate_services::etcd_health::{HealthMonitor, MonitorSignals};
+use quorate_services::etcd_metrics::EtcdMetrics;
 use quorate_services::history::HistoryService;
 use quorate_services::keys::service::KeyService;
 use quorate_services::maintenance::MaintenanceService;
@@ -115,6 +116,7 @@ pub(super) fn assemble(
     let (incarnation, incarnation_seen) = watch::channel(IncarnationState::at_start(prepared.other_life.clone()));
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
     let context = Arc::new(ServerContext {
+        metrics: EtcdMetrics::new(&config, handle.watch()),
         copied_tokens: CopiedTokens::load(&config, &data),
         events,
         started: clock::now(),

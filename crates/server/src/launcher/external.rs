@@ -23,6 +23,7 @@ use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::condition::LoggedProblems;
 use quorate_services::context::{LauncherCommand, ServerContext};
 use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::etcd_metrics::EtcdMetrics;
 use quorate_services::external::{ExternalService, monitor};
 use quorate_services::on_event::EventHook;
 use quorate_services::rolling::LauncherControls;
@@ -123,6 +124,7 @@ fn assemble(
     let (commands, commands_seen) = mpsc::channel(1);
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
     let context = Arc::new(ServerContext {
+        metrics: EtcdMetrics::new(&config, handle.watch()),
         copied_tokens: CopiedTokens::load(&config, &data),
         config: config.clone(),
         data,

@@ -10,7 +10,7 @@ use quorate_etcd::{peer, peer_status};
 
 use crate::cluster::poll::METRICS_PAGE_TIMEOUT;
 use crate::context::ServerContext;
-use crate::etcd_metrics;
+use crate::etcd_metrics::MAX_SAMPLE_AGE;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -30,11 +30,16 @@ pub async fn run(context: Arc<ServerContext>) {
 async fn reconnect_reachable(context: &ServerContext, own: &MemberHealth) {
     let peer_url = |id: &str| own.member_list.iter().find(|member| member.id == id)?.peer_urls.first();
     let Some(own_url) = peer_url(&own.member_id) else { return };
-    let Some(page) = etcd_metrics::fetch_page(&context.config, METRICS_PAGE_TIMEOUT).await else { return };
+    let Some(page) = context.metrics.page(MAX_SAMPLE_AGE, METRICS_PAGE_TIMEOUT).await else { return };
     let inactive: Vec<_> = peer_status::inactive_peers(&page).filter_map(|id| Some((id, peer_url(id)?))).collect();
     for (id, url) in inactive {
         // etcd is right about a peer that does not respond.
         if peer::probe_etcd(&context.data, url).await.is_err() {
+            continue;
+        }
+        // The peer may have returned since the sample was taken.
+        let Some(current) = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await else { return };
+        if !peer_status::inactive_peers(&current).any(|inactive| inactive == id) {
             continue;
         }
         match peer_status::reconnect(&context.data, own, own_url, id).await {

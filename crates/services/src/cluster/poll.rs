@@ -26,7 +26,6 @@ use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberRole, me
 
 use crate::cluster::directory::REFRESH_TIMEOUT;
 use crate::cluster::service::ClusterService;
-use crate::etcd_metrics;
 use crate::members::MembershipView;
 
 /// Timeout for all requests to one launcher during a poll.
@@ -149,7 +148,7 @@ async fn has_leader(service: &ClusterService) -> Option<bool> {
     let config = &service.context.config;
     let child = service.context.child.borrow().clone();
     let started = child.started.filter(|_| child.state.is_alive())?;
-    let page = etcd_metrics::fetch_page(config, METRICS_PAGE_TIMEOUT).await?;
+    let page = service.context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
     let found = page.lines().find_map(|line| line.strip_prefix("etcd_server_has_leader "))?.trim() != "0";
     let elections = Duration::from_millis(config.cluster_timing().1.into()) * STARTUP_GRACE_ELECTIONS;
     let is_new = clock::now().duration_since(started).is_ok_and(|age| age < elections);

@@ -33,7 +33,7 @@ type Labels = [(&'static str, String); 1];
 /// `GET /metrics`: collects and encodes all metrics.
 pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply> {
     server.view.refresh_if_stale();
-    let wal_fsync = etcd_metrics::fetch_fsync_histogram(&server.context.config).await.quantile_99();
+    let wal_fsync = server.context.metrics.fsync_histogram(etcd_metrics::MAX_SAMPLE_AGE).await.quantile_99();
     let s3 = server.snapshots.settings.borrow().s3.clone();
     let sample = server.disk_sampler.sample(&server.context, None, s3).await;
     let mut text = String::new();

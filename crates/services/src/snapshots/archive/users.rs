@@ -22,7 +22,6 @@ use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::{Instant, sleep};
 
-use crate::etcd_metrics;
 use crate::snapshots::archive::bucket_upkeep::send_base;
 use crate::snapshots::archive::state::{BucketComparison, FailingUpload};
 use crate::snapshots::service::SnapshotService;
@@ -104,26 +103,36 @@ fn known_files(service: &SnapshotService) -> KnownFiles {
     KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
 }
 
-/// Returns a member's metrics page, and a client for the same member.
-async fn fetch_metrics(service: &SnapshotService) -> Option<(String, EtcdClient)> {
+/// Returns a member's metrics page, and a client for the same member if it belongs to an external etcd.
+async fn fetch_metrics(service: &SnapshotService) -> Option<(Arc<str>, Option<EtcdClient>)> {
     let context = &service.context;
     let Some(external) = &context.external else {
-        return Some((etcd_metrics::fetch_page(&context.config, METRICS_TIMEOUT).await?, context.etcd().await.ok()?));
+        // An earlier sample could have the users of the timeline before a restore.
+        return Some((context.metrics.page(Duration::ZERO, METRICS_TIMEOUT).await?, None));
     };
     let source = external.etcd.source().await.ok()?;
-    Some((external.etcd.metrics_page(&source.url).await?, source.client))
+    Some((external.etcd.metrics_page(&source.url).await?.into(), Some(source.client)))
 }
 
 /// Reads the version of the users. `previous` is the last version that was read on this timeline.
 async fn read_version(service: &SnapshotService, previous: Option<AuthVersion>) -> Option<AuthVersion> {
-    let (page, mut client) = fetch_metrics(service).await?;
+    let (page, client) = fetch_metrics(service).await?;
     // Prometheus prints a million as `1e+06`.
     let revision: f64 = page.lines().find_map(|line| line.strip_prefix(REVISION_METRIC))?.trim().parse().ok()?;
     let disabled = AuthVersion { revision: format!("{revision:.0}").parse().ok()?, is_enabled: false };
     let enabled = AuthVersion { is_enabled: true, ..disabled };
     // Authentication cannot be enabled without a user, or disabled without a new revision, so most polls need no login.
-    let is_enabled = !disabled.is_initial() && (previous == Some(enabled) || client.is_auth_enabled().await.ok()?);
-    Some(if is_enabled { enabled } else { disabled })
+    if disabled.is_initial() {
+        return Some(disabled);
+    }
+    if previous == Some(enabled) {
+        return previous;
+    }
+    let mut client = match client {
+        Some(client) => client,
+        None => service.context.etcd().await.ok()?,
+    };
+    Some(if client.is_auth_enabled().await.ok()? { enabled } else { disabled })
 }
 
 impl UsersWatcher {
