@@ -309,7 +309,7 @@ fn verify(node: &Node) {
         node.quorate(&["etcd-snapshot", "verify", path]).succeeds();
         ours.push(begun.elapsed());
     }
-    compare("verify, against openssl dgst -sha256", &ours, &theirs, 1.3);
+    compare("verify, against openssl dgst -sha256", &ours, &theirs, 1.15);
     remove(node, &saved.path);
 }
 
