@@ -3,7 +3,7 @@
 mod handover;
 mod if_new;
 mod input;
-mod new_machine;
+pub mod new_machine;
 mod restore;
 mod undelete;
 

@@ -20,14 +20,14 @@ fn lost_cluster(store: &Store) {
     node.kill_launcher();
 }
 
-fn bare_machine() -> Node {
+pub fn bare_machine() -> Node {
     let mut node = Node::new(&Etcd::usual());
     node.name = "replacement".into();
     fs::remove_file(node.config_path()).unwrap();
     node
 }
 
-fn restore_from(store: &Store, node: &Node, token: &str, args: &[&str]) -> Ran {
+pub fn restore_from(store: &Store, node: &Node, token: &str, args: &[&str]) -> Ran {
     let file = node.dir.path().join("token");
     fs::write(&file, token).unwrap();
     let mut command = node.with_server_flags(&["restore", "s3://backups/prod", "--yes", "-o", "json"]);

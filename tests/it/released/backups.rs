@@ -19,7 +19,7 @@ const COMMIT: &str = "892be88e";
 const SQLITE: &str = "--datastore-endpoint=sqlite://";
 const AS_APP: &str = "--user=app:app-secret";
 /// Keeps a server from pruning the fixtures, however old they are.
-const KEEP_ARCHIVE: &str = "etcd-archive-retention: 36500d\n";
+pub const KEEP_ARCHIVE: &str = "etcd-archive-retention: 36500d\n";
 
 /// The contents of `history.json`, which describes the backups.
 #[derive(Deserialize, Serialize)]

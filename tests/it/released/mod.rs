@@ -2,6 +2,7 @@
 //! `tests/released/make.sh` has made.
 
 mod backups;
+mod timelines;
 mod upgrade;
 
 use std::fs;
