@@ -118,6 +118,10 @@ pub struct RecoverRequest {
     pub resets_after_undo: bool,
     /// True if `quorate restore` has planned the operation. The reset flag then does not block it.
     pub is_planned: bool,
+    /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
+    /// in `excluded` has survived.
+    pub is_newest: bool,
+    pub excluded: Vec<String>,
 }
 
 /// The kind of operation that replaces a server's data.

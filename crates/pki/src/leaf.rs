@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use quorate_base::datadir::CertificatePaths;
+use quorate_base::datadir::{CertificatePaths, DataDir};
 use quorate_base::durable;
 use quorate_plan::renewal::{LeafFacts, ObservedLeaf};
 use rcgen::string::Ia5String;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType};
+use rustls_pki_types::PrivatePkcs8KeyDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::authority::{CLOCK_SKEW_TOLERANCE, CertificateAuthority};
+use crate::authority::{CLOCK_SKEW_TOLERANCE, CaBundle, CertificateAuthority, SERVER_CA};
 use crate::error::PkiError;
-use crate::tls::{der_certificates, pem_text, read_if_exists, to_system_time};
+use crate::tls::{TlsIdentity, der_certificates, parse_certificates, pem_text, read_if_exists, to_system_time};
 
 /// How long a new leaf certificate is valid.
 const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
@@ -197,6 +198,21 @@ pub(super) fn issue(
     let text = sign(&key, profile.subject(), profile.is_server, names, now, not_after, authority).map_err(failed)?;
     durable::write_file(&files.certificate, text.as_bytes(), files.certificate_access)?;
     Ok(not_after)
+}
+
+/// Issues a launcher certificate that only exists in memory, for a server that has not stored `cas`. `data` is only
+/// used to name the files in error messages.
+pub fn temporary_launcher(cas: &CaBundle, data: &DataDir, now: SystemTime) -> Result<TlsIdentity, PkiError> {
+    let failed = |source| PkiError::Issue { name: LAUNCHER_LEAF.to_owned(), source };
+    let files = data.certificate(SERVER_CA);
+    let authority = CertificateAuthority::parse(&files, &cas.server.certificate, cas.server.key.reveal(), now)?;
+    let subject = LeafSubject { organization: Some(LAUNCHER_ORGANIZATION), common_name: Some("root") };
+    let (key, not_after) = (KeyPair::generate().map_err(failed)?, authority.leaf_expiry(now, LEAF_LIFETIME));
+    // A new machine's clock may be ahead of the cluster's clocks.
+    let not_before = now - LEAF_LIFETIME;
+    let pem = sign(&key, subject, false, &BTreeSet::new(), not_before, not_after, &authority).map_err(failed)?;
+    let chain = parse_certificates(LAUNCHER_LEAF, pem.as_bytes())?;
+    Ok(TlsIdentity { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() })
 }
 
 /// Signs a certificate for `key`. Returns it as PEM, followed by the chain that clients need if they only trust a CA

@@ -236,6 +236,7 @@ mod tests {
             applied: None,
             committed: None,
             last_entry: Some(LogPosition { term: 2, index }),
+            revision: None,
             free: None,
             maintenance_until: None,
             clock: None,

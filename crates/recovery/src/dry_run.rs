@@ -67,7 +67,8 @@ impl RecoveryOperation<'_> {
         if let Some(written) = inspection.etcd_version().and_then(|text| text.parse::<EtcdVersion>().ok()) {
             report.notes.extend(plan::check_target(written, self.program.version)?);
         }
-        self.decide_identity(Some(&opened), &mut report).await?;
+        let identity = self.decide_identity(Some(&opened), &mut report).await?;
+        report.notes.extend(self.check_survivors(inspection.revision, &identity).await?);
         if !self.options.keep_leases {
             let control = self.control.clone();
             report.dropped = blocking(move || DroppedLeases::find(&opened, &control)).await??;

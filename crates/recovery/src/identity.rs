@@ -62,6 +62,8 @@ pub(crate) struct CaSelection {
     /// The CAs from the snapshot or the shared database and the password that opened them, or `None` if this server's
     /// CAs or new CAs are used.
     sealed: Option<(CaBundle, Secret)>,
+    /// The CAs in the snapshot, even if they are not used.
+    pub of_snapshot: Option<CaBundle>,
 }
 
 impl RecoveryOperation<'_> {
@@ -73,7 +75,7 @@ impl RecoveryOperation<'_> {
         report: &mut RecoveryReport,
     ) -> Result<CaSelection, AppError> {
         if self.options.keeps_identity {
-            return Ok(CaSelection { sealed: None });
+            return Ok(CaSelection { sealed: None, of_snapshot: None });
         }
         let data = self.data;
         let given = quorate_pki::token::given_or_successor(data, self.config.token.as_ref())?;
@@ -108,12 +110,13 @@ impl RecoveryOperation<'_> {
             (Some(given), Some(local)) if given == local => GivenToken::Local,
             (Some(_), _) => GivenToken::Other,
         };
+        let of_snapshot = opened.as_ref().map(|(bundle, _)| bundle.clone());
         let decision = restore::decide_identity(local, sealed, token, self.options.new_identity);
         if let (IdentityDecision::Local, DatabaseCas::Opened { bundle, password, .. }) = (decision, &self.database_cas)
         {
             let is_other = opened.is_some_and(|(theirs, _)| theirs.server.key != bundle.server.key);
             report.notes.push(database_cas_note(is_other));
-            return Ok(CaSelection { sealed: Some((CaBundle::clone(bundle), password.clone())) });
+            return Ok(CaSelection { sealed: Some((CaBundle::clone(bundle), password.clone())), of_snapshot });
         }
         match decision {
             IdentityDecision::Refused => {
@@ -137,7 +140,7 @@ impl RecoveryOperation<'_> {
                 report.has_new_cas = true;
             }
         }
-        Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed) })
+        Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed), of_snapshot })
     }
 
     /// Returns whether this is an import that creates the first cluster, so that no client or server has earlier CAs.

@@ -61,6 +61,7 @@ pub mod set_aside;
 pub mod shared_database;
 pub(crate) mod stage;
 pub mod survey;
+pub mod survivors;
 pub mod swap;
 pub(crate) mod undo;
 mod undone;

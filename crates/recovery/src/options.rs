@@ -70,6 +70,10 @@ pub struct RecoveryOptions {
     pub keeps_identity: bool,
     /// Proceed even if the server has not been started since the last reset or restore.
     pub ignores_reset_flag: bool,
+    /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
+    /// in `excluded` has survived.
+    pub is_newest: bool,
+    pub excluded: Vec<String>,
     pub caller: RecoveryProcess,
 }
 
@@ -102,6 +106,8 @@ impl RecoveryOptions {
             force: request.force,
             keeps_identity: false,
             ignores_reset_flag: request.is_planned,
+            is_newest: request.is_newest,
+            excluded: request.excluded.clone(),
             caller,
         }
     }

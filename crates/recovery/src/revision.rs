@@ -22,7 +22,9 @@ pub fn revision_in_use(data: &DataDir) -> i64 {
     database_revision(data).max(recorded)
 }
 
-fn database_revision(data: &DataDir) -> i64 {
+/// Returns the newest revision in the database file, or 0 if the file cannot be read.
+#[must_use]
+pub fn database_revision(data: &DataDir) -> i64 {
     if data.datastore().is_some_and(|found| !found.is_etcd()) {
         return data.open_member().ok().flatten().and_then(|member| datastore::sqlite_revision(&member)).unwrap_or(0);
     }

@@ -98,10 +98,11 @@ impl RecoveryOperation<'_> {
         };
         report.space = Some(self.check_space(&paths, opened.as_ref())?);
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
-        let dirs = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
-        let work = dirs.clear(data)?;
         // A corrupt snapshot is reported later, when the data is built.
         let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.database).ok());
+        report.notes.extend(self.check_survivors(revision.unwrap_or(0), &identity).await?);
+        let dirs = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
+        let work = dirs.clear(data)?;
         let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;
         let spec = self.data_dir_spec(expected, bump)?;
         // Record how far the current WAL reaches. The data that an undo brings back contains nothing from that WAL.

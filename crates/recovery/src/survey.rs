@@ -137,20 +137,24 @@ impl ClusterSurvey {
         concerned.map(|(url, _)| url.clone()).collect()
     }
 
+    pub(crate) fn answer_at(&self, url: &ServerUrl) -> Option<&SurveyAnswer> {
+        self.heard.get(url)?.as_ref()
+    }
+
     /// Returns the node name of the server at `url`, if it has answered.
     pub fn node_at(&self, url: &ServerUrl) -> Option<String> {
-        self.heard.get(url)?.as_ref().map(|answer| answer.node.clone())
+        self.answer_at(url).map(|answer| answer.node.clone())
     }
 
     /// Returns the etcd member name of the server at `url`, if it has answered.
     pub fn member_at(&self, url: &ServerUrl) -> Option<String> {
-        let name = &self.heard.get(url)?.as_ref()?.member_name;
+        let name = &self.answer_at(url)?.member_name;
         Some(name.clone()).filter(|name| !name.is_empty())
     }
 
     /// Returns the free disk space of the server at `url`, in bytes, if it has reported it.
     pub fn free_bytes_at(&self, url: &ServerUrl) -> Option<u64> {
-        self.heard.get(url)?.as_ref()?.free
+        self.answer_at(url)?.free
     }
 
     /// Returns true if the server at `url` has answered and runs version 0.1.0.
@@ -182,6 +186,18 @@ impl ClusterSurvey {
                 return tracing::debug!(error, "cannot query the other servers without certificates");
             }
         };
+        self.query_with(credentials, urls, former, request, is_decisive).await;
+    }
+
+    /// Like [`Self::query`], with the given credentials.
+    pub(crate) async fn query_with(
+        &mut self,
+        credentials: &ControlCredentials,
+        urls: &[ServerUrl],
+        former: &[ServerUrl],
+        request: &SurveyRequest,
+        is_decisive: impl Fn(&SurveyAnswer) -> bool,
+    ) {
         let mut asked = FuturesUnordered::new();
         for url in urls.iter().chain(former).filter(|url| !self.heard.contains_key(url)).cloned() {
             let is_probably_gone = !urls.contains(&url) || self.unreachable.contains(&url);

@@ -41,6 +41,11 @@ impl RestoreContext<'_> {
         }
     }
 
+    /// Checks whether quorate chooses the data for the real cluster, so that it must not pass over a surviving server.
+    pub(super) const fn wants_newest(&self) -> bool {
+        matches!(self.data, RequestedData::Newest | RequestedData::NewestBackup) && !self.args.copy
+    }
+
     /// Returns the servers that do not take part in `method`.
     pub(super) fn excluded(&self, method: RestoreMethod) -> Vec<String> {
         let mut nodes = [method.abandoned(&self.found.situation), self.args.exclude.as_slice()].concat();

@@ -21,7 +21,7 @@ use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
 use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
 use quorate_config::RawOptions;
-use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod};
+use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use source::{RequestedData, SourceReading};
 
 use crate::cli::interrupt;
@@ -52,7 +52,10 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     }
     let situation = &context.found.situation;
     let is_known = |node: &&String| context.found.other_nodes.contains(node) || context.found.responding.contains(node);
-    if let Some(unknown) = args.exclude.iter().find(|node| !is_known(node)) {
+    // A server that has no record of its peers only learns their names from their answers. A mistyped name is harmless
+    // there, because the real server still blocks the restore.
+    let knows_peers = situation.has_peers || situation.activity == ServerActivity::Serving || !context.wants_newest();
+    if let Some(unknown) = args.exclude.iter().find(|node| knows_peers && !is_known(node)) {
         return Err(RestoreUsageError::UnknownNode(quorate_base::text::escape_control(unknown)).into());
     }
     if args.copy {

@@ -34,6 +34,8 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         bump_revision: context.config.revision_bump(),
         resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
         is_planned: true,
+        is_newest: method == RestoreMethod::Offline && context.wants_newest(),
+        excluded: args.exclude.clone(),
         ..RecoverRequest::default()
     })
 }

@@ -5,6 +5,7 @@ mod if_new;
 mod input;
 pub mod new_machine;
 mod restore;
+mod survivors;
 mod undelete;
 
 use serde_json::Value;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_pki::tls::{AcceptAnyServerCert, TlsIdentity, forward_signature_checks, invalid, provider};
-use quorate_pki::{LAUNCHER_LEAF, PkiError, SERVER_CA, tls};
+use quorate_pki::{CaBundle, LAUNCHER_LEAF, PkiError, SERVER_CA, leaf, tls};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore, version};
@@ -78,9 +78,17 @@ impl ClientTls {
     /// Returns a configuration that presents this server's launcher certificate, and only trusts servers of the same
     /// cluster.
     pub fn launcher(data: &DataDir) -> Result<Self, PkiError> {
-        let TlsIdentity { chain, key } = TlsIdentity::load(data, LAUNCHER_LEAF)?;
-        let roots = Arc::new(tls::authorities(data, SERVER_CA)?);
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
+        Self::mutual(TlsIdentity::load(data, LAUNCHER_LEAF)?, tls::authorities(data, SERVER_CA)?)
+    }
+
+    /// Like [`Self::launcher`], for the cluster that has these CAs. It neither reads nor writes any file in `data`.
+    pub fn temporary_launcher(cas: &CaBundle, data: &DataDir) -> Result<Self, PkiError> {
+        let roots = tls::roots(SERVER_CA, cas.server.certificate.as_bytes())?;
+        Self::mutual(leaf::temporary_launcher(cas, data, clock::now())?, roots)
+    }
+
+    fn mutual(TlsIdentity { chain, key }: TlsIdentity, roots: RootCertStore) -> Result<Self, PkiError> {
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
         let verifier = ClusterCertVerifier(verifier.map_err(|error| invalid(SERVER_CA, error))?);
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&version::TLS13])

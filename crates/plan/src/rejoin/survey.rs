@@ -42,7 +42,7 @@ impl SurveyRequest {
 }
 
 /// A server's response to a [`SurveyRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurveyAnswer {
     /// The responder's node name.
     pub node: String,
@@ -70,6 +70,9 @@ pub struct SurveyAnswer {
     /// The last entry of the responder's Raft log, if it was requested.
     #[serde(default)]
     pub last_entry: Option<LogPosition>,
+    /// The revision of the responder's database, if `last_entry` was requested. Versions up to 0.4.0 do not send it.
+    #[serde(default)]
+    pub revision: Option<i64>,
     /// The free space on the responder's data disk in bytes, if known.
     #[serde(default)]
     pub free: Option<u64>,

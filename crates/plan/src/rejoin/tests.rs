@@ -41,6 +41,7 @@ fn answer(node: &str, epoch: u64, cluster_id: &str, has_quorum: bool) -> SurveyA
         applied: None,
         committed: None,
         last_entry: None,
+        revision: None,
         free: None,
         maintenance_until: None,
         clock: None,

@@ -167,8 +167,9 @@ diagnostic! { MethodRefusal {
     ),
     Self::OthersServe { nodes, .. } => ClusterHasQuorum("run this command on one of those servers: {nodes}"),
     Self::Fresher(node) => NewerDataElsewhere(
-        "run this on {node} instead: {}. To discard that data, name a backup: quorate restore --to latest",
-        VerbatimCommand("quorate restore")
+        "run this on {node} instead: {}. To discard that data: quorate restore --to latest --exclude {}",
+        VerbatimCommand("quorate restore"),
+        quorate_base::shell::quote(node)
     ),
     Self::Undecided => OperationUndecided(
         "to complete it, run: quorate restore. To roll it back: quorate restore --undo"

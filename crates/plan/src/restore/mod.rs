@@ -7,12 +7,14 @@
 //! - `interruption` decides whether an interrupted operation is finished or rolled back.
 //! - `retired` describes replaced data, and chooses which of it to delete.
 //!
-//! [`method`] comes before all of this, and chooses what `quorate restore` does.
+//! [`method`] comes before all of this, and chooses what `quorate restore` does. [`survivors`] then keeps it from
+//! choosing a backup over the data of another server.
 
 mod identity;
 mod interruption;
 pub mod method;
 mod retired;
+pub mod survivors;
 
 use quorate_base::error::diagnostic;
 use quorate_base::version::EtcdVersion;

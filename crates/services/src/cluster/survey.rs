@@ -18,6 +18,7 @@ use quorate_plan::membership::member_number;
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
 use quorate_plan::reset_check::AnnounceRequest;
+use quorate_recovery::revision::database_revision;
 
 use crate::cluster::view::ViewService;
 use crate::maintenance_mode::MaintenanceModeService;
@@ -52,6 +53,7 @@ impl StartingServer {
             applied: known.and_then(|server| server.applied).map(|applied| applied.index),
             committed: None,
             last_entry: last_entry(&self.data, request).await?,
+            revision: revision(&self.data, request).await?,
             free: host::free_bytes(&self.data.storage()),
             maintenance_until: None,
             clock: Some(clock::unix_seconds(clock::now())),
@@ -73,6 +75,15 @@ async fn last_entry(data: &DataDir, request: &SurveyRequest) -> Result<Option<Lo
         return Ok(None);
     }
     Ok(blocking(move || log_end(&data)).await??.map(|end| end.last))
+}
+
+/// Returns the revision of the database, if the request asks for the last entry and the database can be read.
+async fn revision(data: &DataDir, request: &SurveyRequest) -> Result<Option<i64>, AppError> {
+    let data = data.clone();
+    if !request.with_last_entry {
+        return Ok(None);
+    }
+    Ok(Some(blocking(move || database_revision(&data)).await?).filter(|revision| *revision > 0))
 }
 
 /// Records another server's announcement that it is about to reset or restore the cluster, or the withdrawal of that
@@ -137,6 +148,7 @@ pub async fn answer(
         removal: listed.and_then(|listed| listed.removal),
         applied: view.applied().get(&request.member_id).map(|applied| applied.index),
         last_entry: last_entry(&service.context.data, request).await?,
+        revision: revision(&service.context.data, request).await?,
         free: host::free_bytes(&service.context.data.storage()),
         maintenance_until: maintenance_mode.current().await.map(|mode| mode.until),
         // The fault point lets a test imitate version 0.1.0, which does not send its clock.

@@ -1,0 +1,92 @@
+//! Looks for surviving servers before the newest backup is restored. `quorate_plan::restore::survivors` decides what
+//! their answers mean. It changes nothing.
+//!
+//! Both sides authenticate with the cluster's CAs, which a server without data takes from the backup. The token is
+//! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
+
+use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::shell::quote;
+use quorate_config::Config;
+use quorate_config::server_url::ServerUrl;
+use quorate_etcd::binary;
+use quorate_etcd::cluster::record_file;
+use quorate_pki::CaBundle;
+use quorate_plan::rejoin::SurveyRequest;
+use quorate_plan::restore::survivors::{self, BackupPosition};
+
+use crate::identity::CaSelection;
+use crate::operation::RecoveryOperation;
+use crate::survey::{self, ClusterSurvey};
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is a server of this cluster whose CAs are newer than the backups; nothing was changed")]
+struct NewerCas(ServerUrl);
+
+diagnostic! { NewerCas {
+    Self(url) => NewerDataElsewhere(
+        "check the cluster's status on {}. To restore the backup anyway, name it, or stop that server first",
+        quote(&url.host)
+    ),
+}}
+
+/// What is known about the backup that quorate has chosen.
+#[derive(Clone, Copy, Debug)]
+pub struct NewestBackup<'a> {
+    pub position: BackupPosition<'a>,
+    /// The CAs that are sealed in the backup, if the token opens them.
+    pub cas: Option<&'a CaBundle>,
+}
+
+/// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
+pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
+    let data = &config.data();
+    // Servers on a shared database follow whatever the database contains.
+    if binary::datastore(config, data).is_shared() {
+        return Ok(Vec::new());
+    }
+    let record = record_file::load(data)?.unwrap_or_default();
+    let urls = survey::other_servers(config, Some(&record));
+    let request = SurveyRequest {
+        member_id: record.member_id.clone(),
+        cluster_id: backup.position.cluster_id.unwrap_or(&record.cluster_id).to_owned(),
+        with_last_entry: true,
+    };
+    // This server's CAs may be newer than the backup's CAs, or belong to another cluster.
+    let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));
+    let (mut answers, mut rejected_by) = (Vec::new(), None);
+    for tls in own_cas.iter().chain(backup.cas).filter_map(|cas| ClientTls::temporary_launcher(cas, data).ok()) {
+        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::default());
+        survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
+        if survey.is_incomplete {
+            survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
+        }
+        answers.extend(urls.iter().filter_map(|url| Some((url.to_string(), survey.answer_at(url)?.clone()))));
+        if let Some(RemoteError::CasReplaced { url }) = survey.newer_cas {
+            rejected_by = Some(url);
+        }
+    }
+    let is_silent = |url: &ServerUrl| !answers.iter().any(|(answered, _)| *answered == url.to_string());
+    if let Some(url) = rejected_by.filter(is_silent) {
+        return Err(NewerCas(url).into());
+    }
+    let mut notes = Vec::new();
+    // A load balancer's URL can lead back to this server.
+    answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
+    for node in survivors::check(backup.position, &answers, excluded)? {
+        notes.push(format!("{node} is excluded although it is running, so any newer writes on it are not restored"));
+    }
+    Ok(notes)
+}
+
+impl RecoveryOperation<'_> {
+    /// Runs [`check`] for a snapshot with this `revision`, unless the operator has named the snapshot.
+    pub(crate) async fn check_survivors(&self, revision: i64, cas: &CaSelection) -> Result<Vec<String>, AppError> {
+        if !self.options.is_newest {
+            return Ok(Vec::new());
+        }
+        let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
+        let backup = NewestBackup { position: BackupPosition { cluster_id, revision }, cas: cas.of_snapshot.as_ref() };
+        Box::pin(check(self.config, backup, &self.options.excluded)).await
+    }
+}

@@ -1,0 +1,87 @@
+//! `quorate restore` on the wrong server, while another server still has the cluster's data.
+
+use std::fs;
+
+use quorate_base::error::ErrorCode;
+
+use super::{json, restore, restored, value};
+use crate::archive::{flush, put, wait_restorable};
+use crate::kit::s3::Store;
+use crate::kit::{Cluster, Etcd, Node, delete_dir, eventually};
+
+const FOLDER: &str = "s3://backups/prod/";
+/// The ways to ask for the newest state.
+const NEWEST: [&[&str]; 4] = [&[], &[FOLDER], &["@latest"], &["--to=latest"]];
+
+/// Starts the cluster, uploads a snapshot, and then makes a write that reaches every server but not the bucket.
+fn start_and_back_up(cluster: Cluster, store: &Store) -> Cluster {
+    let mut cluster = cluster.with(|node| node.config(&format!("{}etcd-s3-archive: false\n", store.config())));
+    cluster.start_ready();
+    eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    cluster.all(wait_restorable);
+    eventually("every server's address", || {
+        let record = fs::read_to_string(cluster[0].server_dir().join("cluster.json")).ok()?;
+        let published = cluster[0].etcdctl(&["get", "--prefix", "/quorate/servers/"]);
+        let is_known = |node: &Node| record.contains(&node.control_url()) && published.contains(&node.control_url());
+        cluster.nodes()[1..].iter().all(is_known).then_some(())
+    });
+    put(&cluster[0], "key", "in the bucket");
+    cluster[0].quorate(&["backup"]).succeeds();
+    put(&cluster[0], "key", "newest");
+    assert_eq!(cluster.all(|node| value(node, "key")), ["newest"; 3]);
+    cluster
+}
+
+/// Zeroes the database after its meta pages. The WAL stays as long as on the other servers.
+fn damage(node: &Node) {
+    let path = node.etcd_dir().join("member/snap/db");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[8192..].fill(0);
+    fs::write(path, bytes).unwrap();
+}
+
+#[track_caller]
+fn assert_newest_is_refused(node: &Node, flags: &[&str], code: ErrorCode, facts: &[&str]) {
+    for source in NEWEST {
+        restore(node, &[source, flags, &["--yes"]].concat()).fails(code, facts);
+    }
+}
+
+/// Regression test: the backup was restored, and the survivor then set the only complete copy aside.
+#[test]
+fn damaged_or_empty_server_names_the_survivor() {
+    let store = Store::start();
+    let mut cluster = start_and_back_up(Cluster::founding(&Etcd::usual(), 3), &store);
+    cluster[2].stop();
+    cluster[0].stop();
+    damage(&cluster[0]);
+    assert_newest_is_refused(&cluster[0], &["--exclude=node3"], ErrorCode::NewerDataElsewhere, &["node2"]);
+    let plan = json(&restore(&cluster[0], &["@latest", "--exclude=node2,node3", "--dry-run", "-ojson"]));
+    assert!(plan["notes"].to_string().contains("node2 is excluded"), "{plan:#}");
+
+    delete_dir(&cluster[0].data_dir);
+    eventually("the loss of the quorum", || (!cluster[1].is_serving()).then_some(()));
+    assert_newest_is_refused(&cluster[0], &[], ErrorCode::NewerDataElsewhere, &["node2"]);
+    restore(&cluster[0], &["on-demand", "--dry-run"]).succeeds();
+
+    restored(&cluster[1], &["--exclude=node1,node3"], "reset");
+    cluster[0].start_ready();
+    assert_eq!(value(&cluster[0], "key"), "newest");
+}
+
+#[test]
+fn server_that_is_older_than_the_backups_does_not_block_them() {
+    let store = Store::start();
+    let mut cluster = start_and_back_up(Cluster::founding(&Etcd::usual(), 3), &store);
+    cluster[1].stop();
+    put(&cluster[0], "key", "missed by node2");
+    flush(&cluster[0]);
+    cluster[2].stop();
+    cluster[0].stop();
+    damage(&cluster[0]);
+    cluster[1].start();
+    eventually("node2's status", || cluster[1].status().out.contains("node2").then_some(()));
+    restored(&cluster[0], &["--exclude=node3"], "offline");
+    cluster[0].start_ready();
+    assert_eq!(value(&cluster[0], "key"), "missed by node2");
+}
