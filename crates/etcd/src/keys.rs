@@ -11,6 +11,8 @@ use super::client::{ClientError, EtcdClient, with_request_timeout};
 
 /// The prefix of all of quorate's own keys.
 pub const QUORATE_KEY_PREFIX: &str = "/quorate/";
+/// The prefix under which each server publishes its addresses, followed by its member ID.
+pub const SERVER_KEY_PREFIX: &str = "/quorate/servers/";
 /// The default limit on the number of keys to list. The length of each key is bounded by etcd's request size limit,
 /// which is 1.5 MiB by default.
 const MAX_KEYS: i64 = 16;

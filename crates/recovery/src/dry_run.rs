@@ -68,7 +68,7 @@ impl RecoveryOperation<'_> {
             report.notes.extend(plan::check_target(written, self.program.version)?);
         }
         let identity = self.decide_identity(Some(&opened), &mut report).await?;
-        report.notes.extend(self.check_survivors(inspection.revision, &identity).await?);
+        report.notes.extend(self.check_survivors(&opened, inspection.revision, &identity).await?);
         if !self.options.keep_leases {
             let control = self.control.clone();
             report.dropped = blocking(move || DroppedLeases::find(&opened, &control)).await??;

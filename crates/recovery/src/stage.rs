@@ -100,7 +100,9 @@ impl RecoveryOperation<'_> {
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
         // A corrupt snapshot is reported later, when the data is built.
         let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.database).ok());
-        report.notes.extend(self.check_survivors(revision.unwrap_or(0), &identity).await?);
+        if let Some(snapshot) = &opened {
+            report.notes.extend(self.check_survivors(snapshot, revision.unwrap_or(0), &identity).await?);
+        }
         let dirs = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
         let work = dirs.clear(data)?;
         let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;

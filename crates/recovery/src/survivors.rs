@@ -4,6 +4,8 @@
 //! Both sides authenticate with the cluster's CAs, which a server without data takes from the backup. The token is
 //! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
 
+use std::collections::BTreeSet;
+
 use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::shell::quote;
@@ -11,11 +13,13 @@ use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
 use quorate_etcd::cluster::record_file;
+use quorate_etcd::keys::SERVER_KEY_PREFIX;
 use quorate_pki::CaBundle;
 use quorate_plan::rejoin::SurveyRequest;
 use quorate_plan::restore::survivors::{self, BackupPosition};
+use quorate_snapshot::file::SnapshotFile;
 
-use crate::identity::CaSelection;
+use crate::identity::{CaSelection, quorate_values};
 use crate::operation::RecoveryOperation;
 use crate::survey::{self, ClusterSurvey};
 
@@ -36,6 +40,14 @@ pub struct NewestBackup<'a> {
     pub position: BackupPosition<'a>,
     /// The CAs that are sealed in the backup, if the token opens them.
     pub cas: Option<&'a CaBundle>,
+    /// The control URLs that the cluster's servers had published at the time.
+    pub servers: &'a [ServerUrl],
+}
+
+/// The part of a server's entry in etcd that is needed here.
+#[derive(serde::Deserialize)]
+struct PublishedServer {
+    control_url: ServerUrl,
 }
 
 /// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
@@ -46,7 +58,10 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
         return Ok(Vec::new());
     }
     let record = record_file::load(data)?.unwrap_or_default();
-    let urls = survey::other_servers(config, Some(&record));
+    let mut urls = survey::other_servers(config, Some(&record));
+    let only_in_backup: BTreeSet<_> =
+        backup.servers.iter().filter(|url| !config.is_own(url) && !urls.contains(url)).cloned().collect();
+    urls.extend(only_in_backup.iter().cloned());
     let request = SurveyRequest {
         member_id: record.member_id.clone(),
         cluster_id: backup.position.cluster_id.unwrap_or(&record.cluster_id).to_owned(),
@@ -71,6 +86,14 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
         return Err(NewerCas(url).into());
     }
     let mut notes = Vec::new();
+    let silent: Vec<String> = only_in_backup.iter().filter(|url| is_silent(url)).map(ToString::to_string).collect();
+    if !silent.is_empty() {
+        notes.push(format!(
+            "the backup names servers whose state is unknown: {}. If they are still running, this restore creates a \
+             second cluster",
+            silent.join(", ")
+        ));
+    }
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
     for node in survivors::check(backup.position, &answers, excluded)? {
@@ -80,13 +103,25 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
 }
 
 impl RecoveryOperation<'_> {
-    /// Runs [`check`] for a snapshot with this `revision`, unless the operator has named the snapshot.
-    pub(crate) async fn check_survivors(&self, revision: i64, cas: &CaSelection) -> Result<Vec<String>, AppError> {
+    /// Runs [`check`] for `snapshot`, which has this `revision`, unless the operator has named the snapshot.
+    pub(crate) async fn check_survivors(
+        &self,
+        snapshot: &SnapshotFile,
+        revision: i64,
+        cas: &CaSelection,
+    ) -> Result<Vec<String>, AppError> {
         if !self.options.is_newest {
             return Ok(Vec::new());
         }
+        let entries = quorate_values(snapshot, SERVER_KEY_PREFIX).await?;
+        let published = entries.iter().filter_map(|entry| serde_json::from_slice::<PublishedServer>(entry).ok());
+        let servers: Vec<ServerUrl> = published.map(|server| server.control_url).collect();
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
-        let backup = NewestBackup { position: BackupPosition { cluster_id, revision }, cas: cas.of_snapshot.as_ref() };
+        let backup = NewestBackup {
+            position: BackupPosition { cluster_id, revision },
+            cas: cas.of_snapshot.as_ref(),
+            servers: &servers,
+        };
         Box::pin(check(self.config, backup, &self.options.excluded)).await
     }
 }

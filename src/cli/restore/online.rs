@@ -86,7 +86,11 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     if let Some(origin) = plan.source.as_ref().filter(|_| request.without_quorum && context.wants_newest()) {
         let position =
             BackupPosition { cluster_id: origin.cluster_id.as_deref(), revision: context.found.newest_revision };
-        let notes = block_on(survivors::check(&context.config, NewestBackup { position, cas: None }, &args.exclude))??;
+        let notes = block_on(survivors::check(
+            &context.config,
+            NewestBackup { position, cas: None, servers: &[] },
+            &args.exclude,
+        ))??;
         plan.add_notes(notes);
     }
     let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);

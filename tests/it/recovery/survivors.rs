@@ -7,7 +7,8 @@ use quorate_base::error::ErrorCode;
 use super::{json, restore, restored, value};
 use crate::archive::{flush, put, wait_restorable};
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, delete_dir, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, delete_dir, eventually};
+use crate::recovery::new_machine::{bare_machine, restore_from};
 
 const FOLDER: &str = "s3://backups/prod/";
 /// The ways to ask for the newest state.
@@ -84,4 +85,30 @@ fn server_that_is_older_than_the_backups_does_not_block_them() {
     restored(&cluster[0], &["--exclude=node3"], "offline");
     cluster[0].start_ready();
     assert_eq!(value(&cluster[0], "key"), "missed by node2");
+}
+
+/// Regression test: the first server has no `server` option, so it asked nobody and created a second cluster.
+#[test]
+fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
+    let store = Store::start();
+    let mut cluster = start_and_back_up(Cluster::joining(&Etcd::usual(), 3), &store);
+    cluster[0].stop();
+    delete_dir(&cluster[0].data_dir);
+    put(&cluster[1], "key", "without node1");
+    assert_newest_is_refused(&cluster[0], &[], ErrorCode::ClusterHasQuorum, &["--exclude node2 --exclude node3"]);
+    restore(&cluster[0], &["--yes", "--exclude=node2,node33"]).fails(ErrorCode::ClusterHasQuorum, &["--exclude node3"]);
+    assert!(!cluster[0].etcd_dir().exists());
+    restore(&cluster[0], &["--dry-run", "--exclude=node2,node3"]).succeeds();
+
+    let automatic =
+        Node::new(&Etcd::usual()).config(&format!("{}restore-if-new: true\ntoken: {TOKEN}\n", store.config()));
+    automatic.run_server().fails(ErrorCode::ClusterHasQuorum, &["node2"]);
+    let bare = bare_machine();
+    restore_from(&store, &bare, TOKEN, &[]).fails(ErrorCode::ClusterHasQuorum, &["--copy"]);
+    restore_from(&store, &bare, TOKEN, &["--copy"]).succeeds();
+
+    cluster[1].stop();
+    cluster[2].stop();
+    let result = restored(&cluster[0], &[], "offline");
+    assert!(result["notes"].to_string().contains(&cluster[1].control_url()), "{result:#}");
 }

@@ -168,6 +168,7 @@ pub(super) async fn restore_new_cluster(
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
         allow_empty: wants_newest,
+        is_newest: wants_newest,
         is_planned: true,
         ..RecoverRequest::default()
     };
@@ -197,12 +198,20 @@ async fn check_newest_is_known(config: &Config) -> Result<(), ErrorReport> {
 }
 
 fn not_restored(cause: ErrorReport) -> AppError {
-    let next = (cause.code == ErrorCode::WrongToken)
-        .then(|| "set token or token-file to the cluster's newest token on every server, and restart them".to_owned());
+    let next = match cause.code {
+        ErrorCode::WrongToken => {
+            Some("set token or token-file to the cluster's newest token on every server, and restart them")
+        }
+        ErrorCode::ClusterHasQuorum | ErrorCode::NewerDataElsewhere => Some(
+            "check the status on the surviving servers, and list them in `server` so that this server joins them. To \
+             restore here anyway, stop them first",
+        ),
+        _ => None,
+    };
     ErrorReport {
         message: "cannot restore the backup that restore-if-new selects, so no cluster was created".to_owned(),
         because: std::iter::once(cause.message).chain(cause.because).collect(),
-        next: next.or(cause.next),
+        next: next.map(str::to_owned).or(cause.next),
         ..cause
     }
     .into()

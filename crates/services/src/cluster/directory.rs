@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::client::{ClientError, EtcdClient};
-use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_etcd::keys::SERVER_KEY_PREFIX;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::incarnation::Incarnation;
@@ -68,7 +68,7 @@ impl PublishedClientUrls {
 impl ServerEntry {
     /// Returns the etcd key of a member's entry.
     pub(super) fn key(member_id: &str) -> String {
-        format!("{QUORATE_KEY_PREFIX}servers/{member_id}")
+        format!("{SERVER_KEY_PREFIX}{member_id}")
     }
 
     /// Reads a member's entry. Returns `None` if the entry is missing, too large or malformed.
