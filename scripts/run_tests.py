@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -33,6 +34,11 @@ IDLE_INTERVAL = 0.5
 POLL_INTERVAL = 0.02
 # The seconds for which the processes of a killed test may clean up.
 CLEANUP_TIMEOUT = 40
+# These tests are about disks, or hide /dev behind their own mounts. The other tests keep their files in memory.
+ON_DISK = re.compile(r"containers |quorate_base |it (install::|launch::(faults|health)::|restore::(places|syscalls)::)")
+DISK_DIR = tempfile.gettempdir()
+MEMORY_DIR = Path("/dev/shm")
+MIN_MEMORY_BYTES = 6 << 30
 # The tests that match one of these patterns boot whole systems, so they run one at a time.
 SERIAL_GROUPS = [re.compile(r"it install::"), re.compile(r"containers (?!chart::)")]
 # The lines that tests/it/kit/skip.rs prints.
@@ -131,6 +137,7 @@ class RunningTest:
             # With more than one thread, the harness does not print the test's name in front of its first line.
             [test.executable, test.name, "--exact", "--include-ignored", "--nocapture", "--test-threads=2"],
             cwd=test.directory,
+            env={**os.environ, "TMPDIR": DISK_DIR} if ON_DISK.match(str(test)) else None,
             stdin=subprocess.DEVNULL,
             stdout=self.output,
             stderr=subprocess.STDOUT,
@@ -238,6 +245,30 @@ def report(results: Sequence[Result], left_out: int) -> None:
     print(f"\ntest result: {verdict}. {totals}; {left_out} filtered out; finished in {time.monotonic() - begun:.0f}s")
 
 
+@contextlib.contextmanager
+def test_environment() -> Iterator[None]:
+    """Sets the variables that the tests inherit, and removes whatever the tests leave in their temporary directory."""
+    # `cargo test` gets the same seed from .cargo/config.toml.
+    os.environ.setdefault("PROPTEST_RNG_SEED", "17")
+    # Dozens of etcd processes share the CPUs, so their threads would mostly spin and wake each other.
+    os.environ.setdefault("GOMAXPROCS", "1")
+    os.environ.setdefault("GOGC", "400")
+    fits_in_memory = (
+        "TMPDIR" not in os.environ
+        and os.access(MEMORY_DIR, os.W_OK)
+        and shutil.disk_usage(MEMORY_DIR).free >= MIN_MEMORY_BYTES
+        and not os.statvfs(MEMORY_DIR).f_flag & os.ST_NOEXEC
+    )
+    # The name is short, because the path of a Unix socket is limited to 107 bytes.
+    directory = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="q", dir=MEMORY_DIR if fits_in_memory else None)
+    # Some tests run programs as other users.
+    os.chmod(directory, 0o1777)
+    try:
+        yield
+    finally:
+        subprocess.run(["rm", "-rf", "--one-file-system", directory], check=False)
+
+
 def parse_options(args: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
@@ -266,8 +297,6 @@ def main() -> int:
     options = parse_options(sys.argv[1:])
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    # `cargo test` gets the same seed from .cargo/config.toml.
-    os.environ.setdefault("PROPTEST_RNG_SEED", "17")
     try:
         tests = list(build_and_list(options.cargo))
     except subprocess.CalledProcessError as error:
@@ -277,12 +306,13 @@ def main() -> int:
     selected.sort(key=lambda test: (not any(text in str(test) for text in slow), test.is_unit, str(test)))
     print(f"running {len(selected)} tests", flush=True)
     results = []
-    for result in run(selected, options):
-        results.append(result)
-        word = "ok" if result.outcome is Outcome.PASSED else result.outcome.name
-        print(f"test {result.test.suite}::{result.test.name} ... {word} <{result.seconds:.1f}s>", flush=True)
-        if result.outcome is Outcome.FAILED or options.show_output:
-            print(result.output, flush=True)
+    with test_environment():
+        for result in run(selected, options):
+            results.append(result)
+            word = "ok" if result.outcome is Outcome.PASSED else result.outcome.name
+            print(f"test {result.test.suite}::{result.test.name} ... {word} <{result.seconds:.1f}s>", flush=True)
+            if result.outcome is Outcome.FAILED or options.show_output:
+                print(result.output, flush=True)
     report(results, len(tests) - len(selected))
     return int(any(result.outcome is Outcome.FAILED for result in results))
 

@@ -60,8 +60,10 @@ pub use writer::{Ledger, Writer};
 /// How long a test waits for a condition. It is generous enough that only a hang reaches it, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
-/// The longest pause between two polls.
+/// The longest pause between two quick polls.
 const MAX_POLL: Duration = Duration::from_millis(250);
+/// The longest pause after a slow poll.
+const MAX_SLOW_POLL: Duration = Duration::from_secs(1);
 
 /// Polls `look` until it returns a value. Panics with the description `what` after [`DEADLINE`].
 #[track_caller]
@@ -82,7 +84,8 @@ pub fn eventually_or<T>(what: impl Fn() -> String, mut look: impl FnMut() -> Opt
         let waited = begun.elapsed();
         assert!(waited < DEADLINE, "waited in vain for: {}", what());
         // Back off, because many polls run a command, which takes CPU time away from the server.
-        std::thread::sleep((waited / 10).max(poll_begun.elapsed() * 3).clamp(POLL, MAX_POLL));
+        let after_command = (poll_begun.elapsed() * 8).min(waited / 2).min(MAX_SLOW_POLL);
+        std::thread::sleep((waited / 10).clamp(POLL, MAX_POLL).max(after_command));
     }
 }
 

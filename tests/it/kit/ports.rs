@@ -15,8 +15,9 @@ impl Ports {
         // Stay below the kernel's ephemeral port range.
         const FIRST: u16 = 20_000;
         const BLOCKS: u16 = 1_200;
-        let dir = std::env::temp_dir().join("quorate-test-ports");
-        fs::create_dir_all(&dir).unwrap();
+        // All test processes must share this directory, whatever their TMPDIR is.
+        let dir = std::path::Path::new("/tmp/quorate-test-ports");
+        fs::create_dir_all(dir).unwrap();
         let start = u16::try_from(std::process::id() % u32::from(BLOCKS)).unwrap();
         for step in 0..BLOCKS {
             let base = FIRST + ((start + step) % BLOCKS) * 10;
