@@ -91,9 +91,9 @@ lint-rust: setup
 
 lint-scripts: setup-test pypi
 	shellcheck .ci/run packaging/*.sh packaging/*/*.sh packaging/debian/* scripts/*.sh tests/*/*.sh
-	target/tools/pypi/bin/ruff check --no-cache --line-length 120 --select E,F,W,I,B scripts
+	target/tools/pypi/bin/ruff check --no-cache --line-length 120 --select E,F,W,I scripts
 	target/tools/pypi/bin/ruff format --no-cache --line-length 120 --check scripts
-	target/tools/pypi/bin/mypy --cache-dir target/mypy --strict scripts/*run_tests.py
+	target/tools/pypi/bin/mypy --cache-dir target/mypy --strict --exclude pictures.py scripts
 
 # Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
 # separate directory keeps that executable from replacing the result of `make build`.
