@@ -208,6 +208,11 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         no_pre_restore_snapshot: args.no_pre_restore_snapshot,
         new_identity: args.new_identity,
         force: args.force,
+        is_newest: !args.force
+            && config
+                .cluster_reset_restore_path
+                .as_ref()
+                .is_some_and(|name| name.trim().eq_ignore_ascii_case("@latest")),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

@@ -4,10 +4,8 @@
 //! Both sides authenticate with the cluster's CAs, which a server without data takes from the backup. The token is
 //! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
 
-use std::collections::BTreeSet;
-
 use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
 use quorate_base::shell::quote;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
@@ -59,9 +57,9 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
     }
     let record = record_file::load(data)?.unwrap_or_default();
     let mut urls = survey::other_servers(config, Some(&record));
-    let only_in_backup: BTreeSet<_> =
-        backup.servers.iter().filter(|url| !config.is_own(url) && !urls.contains(url)).cloned().collect();
-    urls.extend(only_in_backup.iter().cloned());
+    urls.extend(backup.servers.iter().filter(|url| !config.is_own(url)).cloned());
+    urls.sort();
+    urls.dedup();
     let request = SurveyRequest {
         member_id: record.member_id.clone(),
         cluster_id: backup.position.cluster_id.unwrap_or(&record.cluster_id).to_owned(),
@@ -86,13 +84,20 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
         return Err(NewerCas(url).into());
     }
     let mut notes = Vec::new();
-    let silent: Vec<String> = only_in_backup.iter().filter(|url| is_silent(url)).map(ToString::to_string).collect();
-    if !silent.is_empty() {
+    // The plan already lists the silent servers that the record names.
+    let is_recorded =
+        |url: &ServerUrl| record.other_control_urls().any(|known| known.parse().ok().as_ref() == Some(url));
+    let unknown: Vec<String> =
+        urls.iter().filter(|url| is_silent(url) && !is_recorded(url)).map(ToString::to_string).collect();
+    if !unknown.is_empty() {
         notes.push(format!(
-            "the backup names servers whose state is unknown: {}. If they are still running, this restore creates a \
+            "no member of this cluster was found at {}. If a member is still running there, this restore creates a \
              second cluster",
-            silent.join(", ")
+            unknown.join(", ")
         ));
+    } else if urls.is_empty() && config.cluster_init && !record.was_healthy() {
+        notes.push("the backup names no other servers. If any have joined since and are still running, this restore creates a \
+             second cluster".to_owned());
     }
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
@@ -122,6 +127,14 @@ impl RecoveryOperation<'_> {
             cas: cas.of_snapshot.as_ref(),
             servers: &servers,
         };
-        Box::pin(check(self.config, backup, &self.options.excluded)).await
+        Box::pin(check(self.config, backup, &self.options.excluded)).await.map_err(|failure| {
+            // Only `quorate restore` has the flags that the refusals suggest.
+            if self.options.ignores_reset_flag || failure.exit() != AppExitCode::Refused {
+                return failure;
+            }
+            let plan = self.config.invocation.recover();
+            let next = format!("see how to keep that data: {plan} --dry-run. To restore anyway, add --force");
+            ErrorReport { next: Some(next), ..failure.to_report() }.into()
+        })
     }
 }

@@ -21,7 +21,7 @@ use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
 use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
 use quorate_config::RawOptions;
-use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
+use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod};
 use source::{RequestedData, SourceReading};
 
 use crate::cli::interrupt;
@@ -50,18 +50,23 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
         context = assess(&given, args, second)?;
     }
+    if context.data == RequestedData::NewestBackup {
+        context.found.situation.fresher.take_if(|node| args.exclude.contains(node));
+    }
     let situation = &context.found.situation;
     let is_known = |node: &&String| context.found.other_nodes.contains(node) || context.found.responding.contains(node);
-    // A server that has no record of its peers only learns their names from their answers. A mistyped name is harmless
-    // there, because the real server still blocks the restore.
-    let knows_peers = situation.has_peers || situation.activity == ServerActivity::Serving || !context.wants_newest();
-    if let Some(unknown) = args.exclude.iter().find(|node| knows_peers && !is_known(node)) {
+    let chosen = method::choose(context.data.goal(), situation);
+    // The backup can name servers that this server has no record of. A mistyped name is harmless then, because the real
+    // server still blocks the restore.
+    let may_find_more =
+        context.wants_newest() && matches!(chosen, Ok(RestoreMethod::Offline) | Err(MethodRefusal::Fresher(_)));
+    if let Some(unknown) = args.exclude.iter().find(|node| !may_find_more && !is_known(node)) {
         return Err(RestoreUsageError::UnknownNode(quorate_base::text::escape_control(unknown)).into());
     }
     if args.copy {
         new_machine::check_rehearsal(&context)?;
     }
-    let method = method::choose(context.data.goal(), situation).map_err(|refusal| explain(&refusal, &context.found))?;
+    let method = chosen.map_err(|refusal| explain(&refusal, &context.found))?;
     match method {
         RestoreMethod::BuildMembers => external::build_members(&context),
         RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
@@ -103,7 +108,8 @@ fn assess<'a>(
     context.found = context.host.assess(&AssessRequest {
         access: context.access.clone(),
         needs_backups: is_bucket_only || context.data == RequestedData::NewestBackup,
-        needs_comparison: context.data.goal() == RestoreGoal::Newest,
+        needs_comparison: context.data.goal() == RestoreGoal::Newest
+            || (context.wants_newest() && context.config.shared.is_none()),
     })?;
     Ok(context)
 }

@@ -7,8 +7,6 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_config::s3;
 use quorate_plan::archive::moment::is_moment;
 use quorate_plan::restore::method::{RestoreMethod, ServerActivity};
-use quorate_plan::restore::survivors::BackupPosition;
-use quorate_recovery::survivors::{self, NewestBackup};
 use quorate_snapshot::fetch::BackupOrigin;
 
 use super::context::RestoreContext;
@@ -17,7 +15,7 @@ use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
 use crate::cli::output::{self, plural};
-use crate::cli::request::{block_on, get_json};
+use crate::cli::request::get_json;
 
 /// The label in the name of the temporary directory for data that this command prepares for the server.
 const COPY_DIR_LABEL: &str = "quorate-restore";
@@ -83,16 +81,9 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         (origin.name, origin.location) = (file.shown.clone(), None);
     }
     let mut plan = RestoreSummary::new(context, method, source);
-    if let Some(origin) = plan.source.as_ref().filter(|_| request.without_quorum && context.wants_newest()) {
-        let position =
-            BackupPosition { cluster_id: origin.cluster_id.as_deref(), revision: context.found.newest_revision };
-        let notes = block_on(survivors::check(
-            &context.config,
-            NewestBackup { position, cas: None, servers: &[] },
-            &args.exclude,
-        ))??;
-        plan.add_notes(notes);
-    }
+    context.check_own_data(plan.lost_revisions)?;
+    let cluster_id = plan.source.as_ref().and_then(|origin| origin.cluster_id.clone());
+    plan.add_notes(context.check_survivors(cluster_id.as_deref())?);
     let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);
     let sharing = planned.sharing.clone().unwrap_or_default();
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
@@ -106,6 +97,8 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     if !plan.review(context.args)? {
         return Ok(());
     }
+    // A server may have returned during the prompt.
+    context.check_survivors(cluster_id.as_deref())?;
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
     let (started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;

@@ -24,7 +24,8 @@ impl RequestedData {
     pub(super) const fn goal(&self) -> RestoreGoal {
         match self {
             Self::Newest => RestoreGoal::Newest,
-            Self::NewestBackup | Self::Named(_) => RestoreGoal::Backup,
+            Self::NewestBackup => RestoreGoal::NewestBackup,
+            Self::Named(_) => RestoreGoal::Backup,
             Self::Previous => RestoreGoal::Undo,
         }
     }

@@ -16,9 +16,13 @@ const NEWEST: [&[&str]; 4] = [&[], &[FOLDER], &["@latest"], &["--to=latest"]];
 
 /// Starts the cluster, uploads a snapshot, and then makes a write that reaches every server but not the bucket.
 fn start_and_back_up(cluster: Cluster, store: &Store) -> Cluster {
-    let mut cluster = cluster.with(|node| node.config(&format!("{}etcd-s3-archive: false\n", store.config())));
+    let mut cluster = cluster.with(|node| {
+        node.env("QUORATE_TEST_PUBLISH_MS", "1000").config(&format!("{}etcd-s3-archive: false\n", store.config()))
+    });
     cluster.start_ready();
-    eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    if !cluster[0].args.contains(&"--cluster-init".to_owned()) {
+        eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    }
     cluster.all(wait_restorable);
     eventually("every server's address", || {
         let record = fs::read_to_string(cluster[0].server_dir().join("cluster.json")).ok()?;
@@ -57,6 +61,12 @@ fn damaged_or_empty_server_names_the_survivor() {
     cluster[0].stop();
     damage(&cluster[0]);
     assert_newest_is_refused(&cluster[0], &["--exclude=node3"], ErrorCode::NewerDataElsewhere, &["node2"]);
+    // Without its bucket, the command used to suggest the name of a local backup, which is not checked.
+    restore(&cluster[0], &["--exclude=node3", "--etcd-s3-secret-key=wrong", "--yes"])
+        .fails(ErrorCode::NewerDataElsewhere, &["node2"]);
+    cluster[0]
+        .run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=@latest"])
+        .fails(ErrorCode::NewerDataElsewhere, &["node2", "--force"]);
     let plan = json(&restore(&cluster[0], &["@latest", "--exclude=node2,node3", "--dry-run", "-ojson"]));
     assert!(plan["notes"].to_string().contains("node2 is excluded"), "{plan:#}");
 
@@ -65,6 +75,7 @@ fn damaged_or_empty_server_names_the_survivor() {
     assert_newest_is_refused(&cluster[0], &[], ErrorCode::NewerDataElsewhere, &["node2"]);
     restore(&cluster[0], &["on-demand", "--dry-run"]).succeeds();
 
+    restore(&cluster[1], &[FOLDER, "--exclude=node1,node3", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &[]);
     restored(&cluster[1], &["--exclude=node1,node3"], "reset");
     cluster[0].start_ready();
     assert_eq!(value(&cluster[0], "key"), "newest");
@@ -81,7 +92,7 @@ fn server_that_is_older_than_the_backups_does_not_block_them() {
     cluster[0].stop();
     damage(&cluster[0]);
     cluster[1].start();
-    eventually("node2's status", || cluster[1].status().out.contains("node2").then_some(()));
+    eventually("node2's status", || cluster[1].status().out.contains("peer_url").then_some(()));
     restored(&cluster[0], &["--exclude=node3"], "offline");
     cluster[0].start_ready();
     assert_eq!(value(&cluster[0], "key"), "missed by node2");
@@ -102,7 +113,7 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
 
     let automatic =
         Node::new(&Etcd::usual()).config(&format!("{}restore-if-new: true\ntoken: {TOKEN}\n", store.config()));
-    automatic.run_server().fails(ErrorCode::ClusterHasQuorum, &["node2"]);
+    automatic.run_server().fails(ErrorCode::ClusterHasQuorum, &["`server`"]);
     let bare = bare_machine();
     restore_from(&store, &bare, TOKEN, &[]).fails(ErrorCode::ClusterHasQuorum, &["--copy"]);
     restore_from(&store, &bare, TOKEN, &["--copy"]).succeeds();

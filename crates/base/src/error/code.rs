@@ -451,13 +451,14 @@ codes! {
         they would keep serving the previous data. With a shared database, this code means that the database already \
         has all of this server's data, so no reset is needed.",
         "To rejoin the cluster, start this server normally. To restore a snapshot, stop the other servers first. They \
-        rejoin when you start them again. To override this check, add `--force`.";
+        rejoin when you start them again. To override this check, add `--force`, or the `--exclude` flags that the \
+        message gives.";
     NewerDataElsewhere "newer-data-elsewhere" Refused
         "Another server or the shared database has newer data than this server, so a reset on this server could lose \
         acknowledged writes.",
         "Run `quorate restore` on the server named in the message, then start this server. If the \
         shared database has the newer data, run `quorate server --rejoin` on this server instead. To reset this \
-        server anyway and lose the newer writes, add `--force`.";
+        server anyway and lose the newer writes, add `--force`. For `quorate restore`, the message gives the override.";
     ResetElsewhere "reset-elsewhere" Refused
         "Another server has already reset or restored the cluster, or has announced that it will. Doing so on this \
         server too would create two separate clusters.",

@@ -70,7 +70,8 @@ pub struct SurveyAnswer {
     /// The last entry of the responder's Raft log, if it was requested.
     #[serde(default)]
     pub last_entry: Option<LogPosition>,
-    /// The revision of the responder's database, if `last_entry` was requested. Versions up to 0.4.0 do not send it.
+    /// The revision of the responder's database, if `last_entry` was requested and its etcd has been started. Versions
+    /// up to 0.4.0 do not send it.
     #[serde(default)]
     pub revision: Option<i64>,
     /// The free space on the responder's data disk in bytes, if known.

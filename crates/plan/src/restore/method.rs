@@ -14,6 +14,8 @@ use crate::command::{listed, service};
 pub enum RestoreGoal {
     /// The newest state, which may be a server's own data.
     Newest,
+    /// The newest state in the backups.
+    NewestBackup,
     /// A particular snapshot or moment.
     Backup,
     /// The data from before the last reset or restore.
@@ -193,9 +195,10 @@ pub fn choose(goal: RestoreGoal, situation: &RestoreSituation) -> Result<Restore
         // Only a running server can take part in the vote, and a start settles everything else.
         _ if situation.is_unfinished && !is_running => Err(MethodRefusal::Interrupted),
         RestoreGoal::Newest if situation.is_unfinished => Ok(RestoreMethod::Resume),
-        RestoreGoal::Backup if situation.is_unfinished => Err(MethodRefusal::Undecided),
+        RestoreGoal::NewestBackup | RestoreGoal::Backup if situation.is_unfinished => Err(MethodRefusal::Undecided),
         RestoreGoal::Undo if situation.is_unfinished => Ok(RestoreMethod::RollBack),
         RestoreGoal::Newest => recover_newest(situation),
+        RestoreGoal::NewestBackup => restore_newest_backup(situation),
         RestoreGoal::Backup => restore_backup(situation),
         RestoreGoal::Undo => undo(situation),
     }
@@ -246,6 +249,12 @@ fn can_restore_online(situation: &RestoreSituation) -> bool {
 fn restore_backup(situation: &RestoreSituation) -> Result<RestoreMethod, MethodRefusal> {
     check_no_other_quorum(RestoreGoal::Backup, situation)?;
     Ok(if can_restore_online(situation) { RestoreMethod::Online } else { RestoreMethod::Offline })
+}
+
+fn restore_newest_backup(situation: &RestoreSituation) -> Result<RestoreMethod, MethodRefusal> {
+    let method = restore_backup(situation)?;
+    let fresher = situation.fresher.clone().filter(|_| situation.activity != ServerActivity::Serving);
+    fresher.map_or(Ok(method), |node| Err(MethodRefusal::Fresher(node)))
 }
 
 fn undo(situation: &RestoreSituation) -> Result<RestoreMethod, MethodRefusal> {
@@ -399,6 +408,16 @@ mod tests {
             prop_assert!(situation.activity != ServerActivity::Serving && situation.fresher.is_none());
             prop_assert!(situation.database.is_none_or(|database| database == DatabaseStanding::Behind));
             prop_assert_eq!(method == Reset, situation.data == LocalData::Intact && !situation.has_newer_backup);
+        }
+
+        #[test]
+        fn newest_backup_never_replaces_a_fresher_server_after_an_outage(situation in any_situation()) {
+            let chosen = choose(RestoreGoal::NewestBackup, &situation);
+            if situation.fresher.is_some() && situation.activity != ServerActivity::Serving {
+                prop_assert!(chosen.is_err());
+            } else {
+                prop_assert_eq!(chosen, choose(RestoreGoal::Backup, &situation));
+            }
         }
 
         #[test]

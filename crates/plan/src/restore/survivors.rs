@@ -18,30 +18,40 @@ pub struct BackupPosition<'a> {
     pub revision: i64,
 }
 
+/// In each variant, `all` lists every survivor that the operator would have to exclude.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SurvivorRefusal {
+    #[error("the cluster still has quorum on {node}, so a restore would create a second cluster; nothing was changed")]
+    Serving { node: String, url: String, all: Vec<String> },
     #[error(
-        "the cluster still has quorum on {}, so a restore would create a second cluster; nothing was changed",
-        names(nodes)
+        "{node} still has the cluster's data, up to revision {revision}, and no backup is newer; nothing was changed"
     )]
-    Serving { nodes: Vec<String>, url: String },
-    #[error("the cluster's data has survived on {}, and may be newer than the backups; nothing was changed", names(.0))]
-    HasData(Vec<String>),
+    HasData { node: String, revision: i64, all: Vec<String> },
+    #[error(
+        "the data on {} may be newer than the backups, which end at revision {backup_revision}; nothing was changed",
+        names(all)
+    )]
+    UnknownRevision { backup_revision: i64, all: Vec<String> },
 }
 
 diagnostic! { SurvivorRefusal {
-    Self::Serving { nodes, url } => ClusterHasQuorum(
+    Self::Serving { url, all, .. } => ClusterHasQuorum(
         "to join that cluster, remove any `cluster-init` from this server's configuration, set `server: {url}` and the \
          token, and run: {}. To rehearse a recovery, add --copy. To create a second cluster anyway, add{}",
         service("restart"),
-        exclusions(nodes)
+        exclusions(all)
     ),
-    Self::HasData(nodes) => NewerDataElsewhere(
-        "if this server's data is damaged, leave this server stopped. Run this on {} instead: {}. To restore the backup \
-         here and discard the surviving data, add{}",
-        nodes.join(" or "),
+    Self::HasData { node, all, .. } => NewerDataElsewhere(
+        "stop this server if its data is damaged, and run this on {node} instead: {}. To restore the backup here and \
+         discard the surviving data, add{}",
         VerbatimCommand("quorate restore"),
-        exclusions(nodes)
+        exclusions(all)
+    ),
+    Self::UnknownRevision { all, .. } => NewerDataElsewhere(
+        "a server cannot report its revision if it is starting, is damaged or runs an earlier version. Compare the plan \
+         there: {}. If its data is damaged or older, add{}",
+        VerbatimCommand("quorate restore --dry-run"),
+        exclusions(all)
     ),
 }}
 
@@ -53,16 +63,20 @@ fn exclusions(nodes: &[String]) -> String {
     nodes.iter().map(|node| format!(" --exclude {}", quote(node))).collect()
 }
 
-/// Checks whether `answer` comes from a survivor. A server that cannot report its revision is assumed to be one.
+/// Checks whether `answer` comes from a survivor. The server must have proved that it has the cluster's CAs. If it
+/// cannot report its revision, it is assumed to be a survivor.
 #[must_use]
 pub fn is_survivor(backup: BackupPosition<'_>, answer: &SurveyAnswer) -> bool {
-    let has_data = answer.has_quorum || answer.last_entry.is_some();
+    if answer.has_quorum {
+        return true;
+    }
+    let has_data = answer.last_entry.is_some();
     // After a reset or a restore, a lower revision can be the newer state.
     let is_later = answer.lives.iter().any(|earlier| Some(earlier.cluster_id.as_str()) == backup.cluster_id);
     if backup.cluster_id.is_some_and(|cluster_id| cluster_id != answer.cluster_id) {
         return has_data && is_later;
     }
-    answer.has_quorum || (has_data && answer.revision.is_none_or(|revision| revision >= backup.revision))
+    has_data && answer.revision.is_none_or(|revision| revision >= backup.revision)
 }
 
 /// Fails if a survivor is not in `excluded`. Otherwise, returns the survivors, which the restore leaves behind.
@@ -76,12 +90,17 @@ pub fn check(
     let mut all: Vec<String> = survivors().map(|(_, answer)| answer.node.clone()).collect();
     all.sort();
     all.dedup();
-    let nodes: Vec<String> = all.iter().filter(|node| !excluded.contains(node)).cloned().collect();
-    match survivors().find(|(_, answer)| answer.has_quorum && nodes.contains(&answer.node)) {
-        Some((url, _)) => Err(SurvivorRefusal::Serving { nodes, url: url.clone() }),
-        None if nodes.is_empty() => Ok(all),
-        None => Err(SurvivorRefusal::HasData(nodes)),
-    }
+    let remaining = survivors().filter(|(_, answer)| !excluded.contains(&answer.node));
+    let best = remaining
+        .max_by_key(|(_, answer)| (answer.has_quorum, answer.revision.map(|revision| (answer.epoch, revision))));
+    let Some((url, best)) = best else { return Ok(all) };
+    all.retain(|node| !excluded.contains(node));
+    let node = best.node.clone();
+    Err(match best.revision {
+        _ if best.has_quorum => SurvivorRefusal::Serving { node, url: url.clone(), all },
+        Some(revision) => SurvivorRefusal::HasData { node, revision, all },
+        None => SurvivorRefusal::UnknownRevision { backup_revision: backup.revision, all },
+    })
 }
 
 #[cfg(test)]
@@ -89,6 +108,7 @@ mod tests {
     use proptest::prelude::*;
     use quorate_base::raft::LogPosition;
 
+    use super::SurvivorRefusal::{HasData, Serving, UnknownRevision};
     use super::*;
     use crate::incarnation::Incarnation;
 
@@ -111,10 +131,19 @@ mod tests {
             ("joining", SurveyAnswer { last_entry: None, ..member(None) }, false),
             ("older, but serving", SurveyAnswer { has_quorum: true, ..member(Some(49)) }, true),
             ("reset since the backup", SurveyAnswer { lives, ..other.clone() }, true),
-            ("another cluster", SurveyAnswer { has_quorum: true, revision: Some(99), ..other }, false),
+            ("replaced, but serving", SurveyAnswer { has_quorum: true, ..other.clone() }, true),
+            ("replaced", SurveyAnswer { revision: Some(99), ..other }, false),
         ] {
             assert_eq!(is_survivor(BACKUP, &answer), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn only_a_server_with_readable_data_is_recommended() {
+        let answers = [("damaged", None), ("behind", Some(55)), ("newest", Some(58))]
+            .map(|(node, revision)| (String::new(), SurveyAnswer { node: node.into(), ..member(revision) }));
+        assert!(matches!(check(BACKUP, &answers, &[]), Err(HasData { node, revision: 58, .. }) if node == "newest"));
+        assert!(matches!(check(BACKUP, &answers[..1], &[]), Err(UnknownRevision { .. })));
     }
 
     proptest! {
@@ -134,7 +163,7 @@ mod tests {
             }
             let named = match check(BACKUP, &answers, &excluded) {
                 Ok(_) => Vec::new(),
-                Err(SurvivorRefusal::Serving { nodes, .. } | SurvivorRefusal::HasData(nodes)) => nodes,
+                Err(Serving { all, .. } | HasData { all, .. } | UnknownRevision { all, .. }) => all,
             };
             prop_assert_eq!(&named, &missing);
             prop_assert!(check(BACKUP, &answers, &[excluded, named].concat()).is_ok());

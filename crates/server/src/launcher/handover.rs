@@ -203,8 +203,8 @@ fn not_restored(cause: ErrorReport) -> AppError {
             Some("set token or token-file to the cluster's newest token on every server, and restart them")
         }
         ErrorCode::ClusterHasQuorum | ErrorCode::NewerDataElsewhere => Some(
-            "check the status on the surviving servers, and list them in `server` so that this server joins them. To \
-             restore here anyway, stop them first",
+            "list the surviving servers in `server`, so that this server joins them. If they have no quorum, recover it on \
+             one of them first. To discard their data instead, stop them",
         ),
         _ => None,
     };

@@ -53,7 +53,8 @@ impl StartingServer {
             applied: known.and_then(|server| server.applied).map(|applied| applied.index),
             committed: None,
             last_entry: last_entry(&self.data, request).await?,
-            revision: revision(&self.data, request).await?,
+            // After a crash, the database lacks the last writes until etcd has applied the WAL.
+            revision: None,
             free: host::free_bytes(&self.data.storage()),
             maintenance_until: None,
             clock: Some(clock::unix_seconds(clock::now())),
