@@ -19,12 +19,9 @@ crate::matrix!(no_task_route_or_command_changes_the_cluster: v3_5);
 fn request(node: &Node, method: &str, path: &str) -> String {
     let mut socket = UnixStream::connect(node.server_dir().join("quorate.sock")).unwrap();
     let body = r#"{"name":"by-route","node":"m1","seconds":60,"top":1}"#;
-    write!(
-        socket,
-        "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    )
-    .unwrap();
+    let head = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}", body.len());
+    // Use a single write, because a second write would fail if the server has already responded.
+    socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
     let mut response = Vec::new();
     // A refusal may close the connection before the body has been read.
     let _ = socket.read_to_end(&mut response);

@@ -97,7 +97,7 @@ fn comparison_by_the_server_records_only_the_corrupt_snapshot() {
     let body = serde_json::json!({ "name": intact, "with": saved["name"] }).to_string();
     let mut socket = UnixStream::connect(node.server_dir().join("quorate.sock")).unwrap();
     let head = "POST /v1/snapshots/contents HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    socket.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).unwrap();
     let mut response = String::new();
     socket.read_to_string(&mut response).unwrap();
     assert!(response.contains(ErrorCode::ArchiveInvalid.name()), "{response}");

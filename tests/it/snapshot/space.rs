@@ -141,11 +141,13 @@ fn it_is_defragmented_automatically_where_it_is_worth_it() {
     assert!(write_history(&node, "one", 100));
     let revision = space(&node)["revision"].to_string();
     node.etcdctl(&["compact", "--physical=true", &revision]);
-    // What a transaction has freed counts as free when the next one is committed.
-    node.etcdctl(&["put", "after", "1"]);
     fs::write(node.config_path(), "etcd-defrag-threshold: 5MiB\n").unwrap();
     node.signal(Signal::SIGHUP);
-    node.wait_event("defragmented", &[]);
+    // etcd only counts pages as free at a later commit, once no reader such as a snapshot still needs them.
+    crate::kit::eventually("the defragmentation", || {
+        node.etcdctl(&["put", "after", "1"]);
+        node.has_event("defragmented").then_some(())
+    });
     assert!(space(&node)["size"].as_u64() < Some(1 << 20));
     node.stop();
 }
