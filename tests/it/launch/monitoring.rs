@@ -142,9 +142,14 @@ fn a_start_is_a_few_lines_that_say_what_it_starts_on() {
             // On a slow disk etcd has something to say, too.
             let lines: Vec<serde_json::Value> =
                 lines.filter(|line: &serde_json::Value| line["target"] == "quorate").collect();
-            lines.iter().any(|line| line["event"] == "snapshot-scheduled").then_some(lines)
+            // Background tasks begin to log once etcd is ready, so their lines are not part of the start.
+            let has_schedule = lines.iter().any(|line| line["event"] == "snapshot-scheduled");
+            let ready = lines.iter().position(|line| line["event"] == "etcd-ready").filter(|_| has_schedule)?;
+            Some(lines[..=ready].to_vec())
         });
-        let is_usual = |line: &&serde_json::Value| line["event"] != "disk-slow";
+        // The warnings depend on the machine, and the seal can be stored before the readiness is logged.
+        let optional = ["disk-slow", "data-in-memory", "bootstrap-stored"];
+        let is_usual = |line: &&serde_json::Value| optional.iter().all(|event| line["event"] != *event);
         assert!(lines.iter().filter(is_usual).count() <= 5, "{lines:#?}");
         let has = |event: &str| lines.iter().any(|line| line["event"] == event);
         assert!(has("new-cluster") == is_first && has("data-resumed") != is_first, "{lines:#?}");
