@@ -93,6 +93,7 @@ fn explain_not_running(target: &ControlTarget, error: ControlError) -> AppError 
                     quorate_base::error::ErrorReport {
                         because,
                         next: refusal.next,
+                        actions: refusal.actions,
                         ..quorate_base::error::ErrorReport::of(&error)
                     }
                     .into()

@@ -229,7 +229,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
             if config.log_format == quorate_config::LogFormat::Json {
                 output::print_failures_as_json();
             }
-            return Err(ErrorReport { next: Some(next.to_owned()), ..ErrorReport::of(&in_use) }.into());
+            return Err(ErrorReport::of(&in_use).with_next(next.to_owned()).into());
         }
     }
     if is_reset {

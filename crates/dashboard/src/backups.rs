@@ -151,6 +151,7 @@ mod tests {
             condition: HealthCondition::Degraded,
             message: String::new(),
             next: None,
+            actions: Vec::new(),
             about: None,
         };
         let failed = |failures| SnapshotsStatus { failures, ..SnapshotsStatus::default() };

@@ -153,7 +153,7 @@ impl DeletionScope {
 /// Replaces advice to add a flag, which a browser cannot follow.
 fn without_flag_advice(report: ErrorReport) -> ErrorReport {
     match report.code {
-        ErrorCode::LastGoodSnapshot => ErrorReport { next: Some("take another snapshot first".into()), ..report },
+        ErrorCode::LastGoodSnapshot => report.with_next("take another snapshot first"),
         _ => report,
     }
 }

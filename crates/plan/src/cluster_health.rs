@@ -7,12 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_base::error::{Diagnostic as _, ErrorCode};
-use quorate_base::shell::quote;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, Diagnostic as _, ErrorCode, ServiceVerb};
 use quorate_base::version::EtcdVersion;
 
-use crate::command;
-use crate::command::{CliInvocation, listed, on, service};
+use crate::command::advise;
+use crate::command::{CliInvocation, listed, on};
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::membership::{ClusterSize, Member, check_names};
 
@@ -169,7 +168,7 @@ fn local_fault_problem(own: &ObservedServer, invocation: &CliInvocation) -> Heal
     let why = own.member.reason.as_deref().unwrap_or("no response");
     let message =
         format!("this server cannot query any member, including its own etcd, although that etcd has a leader: {why}");
-    let next = format!("diagnose this server: {}", invocation.command("doctor"));
+    let next = advise("diagnose this server", invocation.action(&["doctor"]));
     problem(HealthCondition::Degraded, ErrorCode::MemberUnreachable, message, next).about(own.node())
 }
 
@@ -198,11 +197,11 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
         (1, _) => (
             "the cluster cannot tolerate a failure: it has only one voting member, and the other members are learners"
                 .to_owned(),
-            third.to_owned(),
+            third.into(),
         ),
         (2, _) => (
             "the cluster cannot tolerate a failure: it has two voting members, and quorum requires both".to_owned(),
-            third.to_owned(),
+            third.into(),
         ),
         (_, Some(first)) if !size.has_quorum() => (
             format!(
@@ -212,9 +211,9 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
                 listed(&names),
                 singular_or_plural(&names, "is", "are")
             ),
-            format!(
-                "check whether each of these servers is running, for example {}",
-                on(first.node(), &service("status"))
+            advise(
+                &format!("check whether each of these servers is running, for example on {}", first.node()),
+                check_service(first.node()),
             ),
         ),
         (_, Some(_)) => (
@@ -232,10 +231,14 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
                 "the cluster cannot tolerate another failure: {reachable} of {voters} voting members are serving, \
                  and this server is not"
             ),
-            format!("check this server's log: {}", command::SHOW_LOG),
+            advise("check this server's log", AdvisedAction::service(ServiceVerb::Log)),
         ),
     };
     Some(problem(HealthCondition::Degraded, ErrorCode::NoFailureTolerated, message, next))
+}
+
+fn check_service(node: &str) -> AdvisedAction {
+    AdvisedAction::service_on(node, ServiceVerb::Status)
 }
 
 /// Returns `one` if there is exactly one node, and `several` otherwise.
@@ -260,14 +263,14 @@ fn split_by_launcher_reachability<'a>(down: &[&'a ObservedServer]) -> (Vec<&'a s
 fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> HealthProblem {
     let (silent, running) = split_by_launcher_reachability(down);
     let (names, in_words) = (listed(&silent), |one, several| singular_or_plural(&silent, one, several));
-    let reset = invocation.command("restore");
-    let (seen, next) = match silent.first().map(|first| on(first, &service("status"))) {
+    let reset = invocation.action(&["restore"]).when(ActionCondition::ServersLost);
+    let log = AdvisedAction::service(ServiceVerb::Log);
+    let (seen, next) = match silent.first().map(|first| format!("on {first}: {}", check_service(first))) {
         None => (
             format!("the other servers that respond ({}) have no leader either", listed(&running)),
             format!(
                 "wait a few seconds for a leader election. If there is still no leader, check the log on each \
-                 server: {}",
-                command::SHOW_LOG
+                 server: {log}"
             ),
         ),
         Some(look) if down.iter().all(|server| matches!(server.launcher, LauncherReachability::Waits)) => (
@@ -289,22 +292,27 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
         ),
     };
     let message = format!("this server has no quorum and cannot serve requests: etcd has no leader, and {seen}");
-    problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, next)
+    let actions = silent.iter().map(|node| check_service(node)).chain([if silent.is_empty() { log } else { reset }]);
+    problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, Advice::new(next, actions))
 }
 
 /// Returns the next step that lets the cluster tolerate a failure again. `down` must not be empty.
-fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation) -> String {
+fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation) -> Advice {
     let (silent, _) = split_by_launcher_reachability(down);
     if let Some(foreign) = down.iter().find(|server| matches!(server.launcher, LauncherReachability::Foreign(_))) {
         return rejoin_step(foreign.node(), invocation);
     }
     match silent.first() {
-        Some(first) => format!(
-            "start {}, or restore network connectivity ({}). If the server is permanently lost, remove it: {}",
-            listed(&silent),
-            on(first, &service("status")),
-            invocation.command(&format!("member remove {}", quote(first)))
-        ),
+        Some(first) => {
+            let remove = invocation.action(&["member", "remove", first]).when(ActionCondition::ServersLost);
+            let text = format!(
+                "start {}, or restore network connectivity (on {first}: {}). If the server is permanently lost, remove \
+                 it: {remove}",
+                listed(&silent),
+                check_service(first)
+            );
+            Advice::new(text, silent.iter().map(|node| check_service(node)).chain([remove]))
+        }
         // The launcher is running, so the server's own problem needs to be fixed.
         None => down.first().map(|server| unhealthy_etcd_step(server, invocation)).unwrap_or_default(),
     }
@@ -312,26 +320,28 @@ fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation)
 
 /// Returns the next step for a server that now belongs to another cluster. This happens if the first server loses its
 /// disk while `cluster-init` is still in its configuration.
-fn rejoin_step(node: &str, invocation: &CliInvocation) -> String {
-    format!(
+fn rejoin_step(node: &str, invocation: &CliInvocation) -> Advice {
+    let rejoin = AdvisedAction::quorate_on(node, ["server", "--rejoin"]);
+    let rejoin = rejoin.when(ActionCondition::Reconfigured).while_stopped();
+    let text = format!(
         "if {node} has lost its data, make it rejoin this cluster. In its configuration, replace `cluster-init` with \
          `server`, set to the URL of another server. Set `token` to the output of this command on this server: {}. \
-         Then, adjusting the paths if it uses a different `data-dir`, run {}",
-        invocation.command("token show"),
-        on(
-            node,
-            "systemctl stop quorate-server && mv /var/lib/quorate/server /var/lib/quorate/server-other && systemctl start quorate-server"
-        )
-    )
+         Then run on {node}: {rejoin}",
+        invocation.action(&["token", "show"]),
+    );
+    Advice::new(text, rejoin.actions)
 }
 
 /// Returns the next step for a server whose launcher responds, but whose etcd is unhealthy.
-fn unhealthy_etcd_step(server: &ObservedServer, invocation: &CliInvocation) -> String {
-    let next = server.own_problem.as_ref().and_then(|found| found.next.as_ref());
-    match (next, &server.control_url) {
-        (Some(next), _) => on(server.node(), next),
-        (None, Some(url)) => format!("check its status: {}", invocation.status_of(url)),
-        (None, None) => on(server.node(), &service("status")),
+fn unhealthy_etcd_step(server: &ObservedServer, invocation: &CliInvocation) -> Advice {
+    let node = server.node();
+    match (&server.own_problem, &server.control_url) {
+        (Some(HealthProblem { next: Some(next), actions, .. }), _) => {
+            let there = |one: AdvisedAction| AdvisedAction { server: one.server.or(Some(node.to_owned())), ..one };
+            Advice { text: on(node, next), actions: actions.iter().cloned().map(there).collect() }
+        }
+        (_, Some(url)) => advise("check its status", invocation.action(&["status", &format!("--etcd-server={url}")])),
+        (_, None) => advise(&format!("on {node}"), check_service(node)),
     }
 }
 
@@ -352,13 +362,16 @@ fn unreachable_member_problem(server: &ObservedServer, invocation: &CliInvocatio
         ),
         (LauncherReachability::Waits, _) => (
             format!("{node} is running but has not started etcd"),
-            format!("check what it is waiting for: {}", on(node, &service("status"))),
+            advise(&format!("check what it is waiting for on {node}"), check_service(node)),
         ),
         (LauncherReachability::Silent(_) | LauncherReachability::Unknown, _) => (
             format!("{node} is unreachable: {why}"),
-            format!(
-                "check whether quorate is running {}. If it is, check the network connection to that server",
-                on(node, &service("status"))
+            Advice::new(
+                format!(
+                    "check whether quorate is running on {node}: {}. If it is, check the network connection to that server",
+                    check_service(node)
+                ),
+                [check_service(node)],
             ),
         ),
     };
@@ -389,7 +402,13 @@ fn unreachable_launcher_problem(server: &ObservedServer) -> Option<HealthProblem
         HealthCondition::Degraded,
         ErrorCode::LauncherUnreachable,
         format!("quorate on {node} is not responding, although its etcd is serving: {why}"),
-        format!("{}. Also check that its supervisor-port is reachable from this server", on(node, &service("status"))),
+        Advice::new(
+            format!(
+                "on {node}: {}. Also check that its supervisor-port is reachable from this server",
+                check_service(node)
+            ),
+            [check_service(node)],
+        ),
     );
     Some(found.about(node))
 }
@@ -397,6 +416,8 @@ fn unreachable_launcher_problem(server: &ObservedServer) -> Option<HealthProblem
 fn stuck_learner_problem(server: &ObservedServer, invocation: &CliInvocation) -> Option<HealthProblem> {
     let waited = server.learner_for.filter(|waited| *waited > STUCK_LEARNER_THRESHOLD)?;
     let node = server.node();
+    let log = AdvisedAction::service_on(node, ServiceVerb::Log);
+    let remove = invocation.action(&["member", "remove", node]).when(ActionCondition::ServersLost);
     let found = problem(
         HealthCondition::Degraded,
         ErrorCode::LearnerPresent,
@@ -404,10 +425,9 @@ fn stuck_learner_problem(server: &ObservedServer, invocation: &CliInvocation) ->
             "{node} has been a learner for {} s; it cannot vote, and no other server can join until it is promoted",
             waited.as_secs()
         ),
-        format!(
-            "check the log {}. If the learner makes no progress, remove it: {}",
-            on(node, command::SHOW_LOG),
-            invocation.command(&format!("member remove {}", quote(node)))
+        Advice::new(
+            format!("check the log on {node}: {log}. If the learner makes no progress, remove it: {remove}"),
+            [log, remove],
         ),
     );
     Some(found.about(node))

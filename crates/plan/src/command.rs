@@ -1,5 +1,6 @@
 //! Builds the shell commands that messages suggest. Each command must work on this server exactly as printed.
 
+use quorate_base::error::{Advice, AdvisedAction};
 use quorate_base::shell::quote;
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +41,25 @@ impl CliInvocation {
     /// service again. It stops at the first failure.
     #[must_use]
     pub fn while_stopped(&self, more: &str) -> String {
-        format!("{} && {} && {}", service("stop"), self.server(more), service("start"))
+        stopped(&self.server(more))
+    }
+
+    /// Returns the action that runs `quorate ARGS` with the common flags.
+    #[must_use]
+    pub fn action(&self, args: &[&str]) -> AdvisedAction {
+        AdvisedAction::with_flags(args, &self.common, &[])
+    }
+
+    /// Returns the action that runs `quorate server ARGS` with all of this server's flags.
+    #[must_use]
+    pub fn server_action(&self, args: &[&str]) -> AdvisedAction {
+        AdvisedAction::with_flags(&["server"], &(self.common.clone() + &self.server_flags()), args)
+    }
+
+    /// Returns the action that runs `quorate restore ARGS` with all of this server's flags.
+    #[must_use]
+    pub fn restore_action(&self, args: &[&str]) -> AdvisedAction {
+        AdvisedAction::with_flags(&["restore"], &(self.common.clone() + &self.server_flags()), args)
     }
 
     /// Returns the command that deletes old data directories. `dirs` must be quoted for a shell.
@@ -82,6 +101,24 @@ pub const SHOW_LOG: &str = "journalctl -u quorate-server -e";
 #[must_use]
 pub fn service(verb: &str) -> String {
     format!("systemctl {verb} quorate-server")
+}
+
+/// Returns the shell line that runs `command`, which begins with `quorate server`, while etcd is stopped.
+#[must_use]
+pub fn stopped(command: &str) -> String {
+    AdvisedAction { command: command.to_owned(), ..AdvisedAction::quorate(["server"]) }.while_stopped().text
+}
+
+/// Returns advice that consists of one action, and the words that introduce it.
+#[must_use]
+pub fn advise(introduction: &str, action: AdvisedAction) -> Advice {
+    Advice::new(format!("{introduction}: {action}"), [action])
+}
+
+/// Returns the arguments with which a restore continues without `nodes`.
+#[must_use]
+pub fn exclusions(nodes: &[String]) -> Vec<&str> {
+    nodes.iter().flat_map(|node| ["--exclude", node]).collect()
 }
 
 /// Prefixes `step` with the name of the node on which the operator must run it.

@@ -1,6 +1,6 @@
 //! The types in which health is reported: a server's overall condition, and the problems that cause it.
 
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{Advice, AdvisedAction, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 /// The overall health of a server, ordered from best to worst.
@@ -40,6 +40,9 @@ pub struct HealthProblem {
     pub message: String,
     /// The suggested next step, usually with a command to run.
     pub next: Option<String>,
+    /// The actions that `next` describes.
+    #[serde(default)]
+    pub actions: Vec<AdvisedAction>,
     /// The node that the problem concerns, if the problem is about one particular server in the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<String>,
@@ -60,12 +63,13 @@ impl HealthProblem {
     }
 }
 
-/// Creates a problem that does not name a particular node.
+/// Creates a problem that does not name a particular node. `next` is empty if there is nothing to do.
 pub(super) fn problem(
     condition: HealthCondition,
     code: ErrorCode,
     message: String,
-    next: impl Into<Option<String>>,
+    next: impl Into<Advice>,
 ) -> HealthProblem {
-    HealthProblem { code, condition, message, next: next.into(), about: None }
+    let Advice { text, actions } = next.into();
+    HealthProblem { code, condition, message, next: (!text.is_empty()).then_some(text), actions, about: None }
 }

@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn backups_are_restored_unless_that_could_use_the_wrong_data() {
         let (name, place, taken) = ("@latest".into(), "s3://backups/prod/".into(), String::new());
-        let newest = KnownSnapshot { name, place, taken, revision: None, is_verified: true };
+        let newest = KnownSnapshot { name, place, taken, revision: None, is_verified: true, is_newest_state: true };
         for (backup, has_backups, is_cluster_init, expected) in [
             (NewestState, true, false, Ok(Some("@latest"))),
             (NewestState, false, false, Ok(None)),

@@ -2,7 +2,7 @@
 //!
 //! The operation is refused if another server has a quorum or newer data, or has announced or completed its own reset.
 
-use quorate_base::error::{Diagnostic, ErrorCode};
+use quorate_base::error::{ActionCondition, AdvisedAction, Diagnostic, ErrorCode, ServiceVerb};
 use quorate_base::raft::LogPosition;
 use serde::{Deserialize, Serialize};
 
@@ -68,8 +68,21 @@ impl Diagnostic for ResetRefusal {
         }
     }
 
+    fn actions(&self) -> Vec<AdvisedAction> {
+        let start = AdvisedAction::service(ServiceVerb::Start);
+        match self {
+            Self::HasQuorum { .. } | Self::Followed { .. } => vec![start],
+            Self::Undone { .. } => {
+                let rejoin = AdvisedAction::quorate(["server", "--rejoin"]);
+                [rejoin, start].map(|action| action.when(ActionCondition::KeepOtherSide)).into()
+            }
+            Self::Fresher { node, .. } => vec![AdvisedAction::quorate_on(node, ["restore"]), start],
+            Self::Announced { node, .. } => vec![AdvisedAction::service_on(node, ServiceVerb::Start), start],
+        }
+    }
+
     fn next_step(&self) -> Option<String> {
-        let start = "systemctl start quorate-server";
+        let start = AdvisedAction::service(ServiceVerb::Start);
         Some(match self {
             Self::HasQuorum { is_restore: false, again, .. } => format!(
                 "start this server normally to rejoin the cluster: {start}. To abandon the other servers, stop \

@@ -6,13 +6,14 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use quorate_base::error::diagnostic;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, diagnostic};
 use quorate_base::shell;
 use quorate_base::version::EtcdVersion;
 
 use crate::archive::moment::is_moment;
 use crate::cluster_record::{ClusterRecord, ServerRecord};
 use crate::command::CliInvocation;
+use crate::command::advise;
 
 /// The state of etcd's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +39,18 @@ pub struct KnownSnapshot {
     pub taken: String,
     pub revision: Option<i64>,
     pub is_verified: bool,
+    /// False for a snapshot that belongs to no history, so that it can only be restored by its name.
+    pub is_newest_state: bool,
+}
+
+impl KnownSnapshot {
+    /// Returns the action that restores this backup. It avoids the name, because a restore of a named backup does not
+    /// look for newer data.
+    #[must_use]
+    pub fn restore_action(&self, invocation: &CliInvocation) -> AdvisedAction {
+        let name = if self.is_newest_state { "@latest" } else { &self.name };
+        invocation.restore_action(&[name]).when(ActionCondition::DataLost)
+    }
 }
 
 impl fmt::Display for KnownSnapshot {
@@ -185,26 +198,35 @@ pub enum StartRefusal {
     MemberMismatch { found: String, remembered: String, data_dir: PathBuf },
 }
 
+/// Returns the advice for a server without data. `introduction` leads up to the command that restores `newest`.
+#[must_use]
+pub fn restore_or_create(introduction: &str, newest: &KnownSnapshot, invocation: &CliInvocation) -> Advice {
+    let restore = newest.restore_action(invocation);
+    let create = invocation.server_action(&["--new-cluster"]).when(ActionCondition::LossAccepted);
+    Advice::new(format!("{introduction}: {restore}; or create an empty cluster: {create}"), [restore, create])
+}
+
 diagnostic! { StartRefusal {
-    Self::DataLost { invocation, newest: Some(newest), .. } => DataLost(
-        "check that the data disk is mounted. If the data is lost, the newest backup is {newest}. Restore it: {}; \
-         or create an empty cluster: {}",
-        invocation.restore(&newest.name),
-        invocation.server("--new-cluster")
-    ),
+    Self::DataLost { invocation, newest: Some(newest), .. } => DataLost(restore_or_create(
+        &format!("check that the data disk is mounted. If the data is lost, the newest backup is {newest}. Restore it"),
+        newest,
+        invocation
+    )),
     Self::DataLost { invocation, newest: None, .. } => DataLost(
         "check that the data disk is mounted. No backup of this cluster was found; restore a snapshot from \
          elsewhere: {}; or create an empty cluster: {}",
         invocation.restore("PATH"),
         invocation.server("--new-cluster")
     ),
-    Self::SnapshotsExist { invocation, newest, .. } => SnapshotsExist(
-        "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and start \
-         this server again. Otherwise, check that the data disk is mounted. The newest backup is {newest}. \
-         Restore it on one server only: {}; or create an empty cluster: {}",
-        invocation.restore(&newest.name),
-        invocation.server("--new-cluster")
-    ),
+    Self::SnapshotsExist { invocation, newest, .. } => SnapshotsExist(restore_or_create(
+        &format!(
+            "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and \
+             start this server again. Otherwise, check that the data disk is mounted. The newest backup is {newest}. \
+             Restore it on one server only"
+        ),
+        newest,
+        invocation
+    )),
     Self::HasServed { invocation, .. } => DataLost(
         "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and start \
          this server again. Otherwise, check that the data disk is mounted. Restore a snapshot from elsewhere: {}; \
@@ -220,11 +242,13 @@ diagnostic! { StartRefusal {
         "set it to the URL of a server in the cluster, or omit it to create a new cluster"
     ),
     Self::DataIncomplete { database: Some(database), invocation, .. } => DataIncomplete(
-        "restore from the database file, which has all but the most recent writes: {} --skip-hash-check",
-        invocation.restore(database)
+        advise(
+            "restore from the database file, which has all but the most recent writes",
+            invocation.restore_action(&[database, "--skip-hash-check"]).when(ActionCondition::LossAccepted)
+        )
     ),
     Self::DataIncomplete { newest: Some(newest), invocation, .. } => DataIncomplete(
-        "restore the newest backup, {newest}: {}", invocation.restore(&newest.name)
+        advise(&format!("restore the newest backup, {newest}"), newest.restore_action(invocation))
     ),
     Self::DataIncomplete { invocation, .. } => DataIncomplete(
         "restore a snapshot: {}; or create an empty cluster: {}",
@@ -450,7 +474,7 @@ mod tests {
         }
         let refused = |seen: &StartFacts| plan(seen).unwrap_err();
         let cut = StartFacts { database: Some("/d/db".into()), ..observed(None, DataState::MissingWal) };
-        assert!(refused(&cut).next_step().unwrap().ends_with(" /d/db --skip-hash-check"), "without a record");
+        assert!(refused(&cut).next_step().unwrap().contains(" /d/db --skip-hash-check"), "without a record");
         // A server that has served before may only create a new cluster on request, even if its record is gone.
         let wiped = StartFacts { has_served: true, ..observed(None, DataState::Absent) };
         assert!(matches!(refused(&wiped), StartRefusal::HasServed { .. }));
@@ -461,6 +485,7 @@ mod tests {
     #[test]
     fn snapshots_of_a_server_without_data_are_restored_or_discarded_on_purpose() {
         let newest = KnownSnapshot {
+            is_newest_state: false,
             name: "s-node-7".into(),
             place: "s3://b/f/".into(),
             taken: "12s ago".into(),
@@ -485,6 +510,7 @@ mod tests {
     #[test]
     fn founders_do_not_bootstrap_beside_backups() {
         let newest = KnownSnapshot {
+            is_newest_state: false,
             name: "@latest".into(),
             place: "s3://b/f/".into(),
             taken: "12s ago".into(),

@@ -137,6 +137,7 @@ mod tests {
             condition: HealthCondition::Unhealthy,
             message: "full".into(),
             next: None,
+            actions: Vec::new(),
             about: None,
         };
         let refusal = Some(UpgradeRefusal { message: "too new".into(), next: None });
@@ -172,6 +173,7 @@ mod tests {
             condition: HealthCondition::Degraded,
             message: "the cluster stops serving if one more voter fails".into(),
             next: None,
+            actions: Vec::new(),
             about: None,
         };
         let results = |nodes: &[&str], next| -> Vec<(&'static str, CheckResult)> {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use quorate_base::error::{AppExitCode, Diagnostic, ErrorCode, ErrorReport};
+use quorate_base::error::{AdvisedAction, AppExitCode, Diagnostic, ErrorCode, ErrorReport};
 use quorate_base::host::disk::du_command;
 use quorate_base::shell;
 use quorate_base::text::format_bytes;
@@ -103,6 +103,16 @@ impl Diagnostic for ResetError {
         }
     }
 
+    fn actions(&self) -> Vec<AdvisedAction> {
+        match self {
+            Self::NoData { others, invocation, newest: Some(newest), .. } if others.is_empty() => {
+                vec![newest.restore_action(invocation)]
+            }
+            Self::Untouched { why, .. } | Self::RolledBack { why, .. } => why.actions(),
+            _ => Vec::new(),
+        }
+    }
+
     fn next_step(&self) -> Option<String> {
         Some(match self {
             Self::NoData { others, .. } if !others.is_empty() => format!(
@@ -114,7 +124,7 @@ impl Diagnostic for ResetError {
             Self::NoData { invocation, newest: Some(newest), .. } => format!(
                 "check that the data disk is mounted. If the data is lost, the newest snapshot is {newest}. Restore \
                  it: {}",
-                invocation.restore(&newest.name)
+                newest.restore_action(invocation)
             ),
             Self::NoData { invocation, newest: None, .. } => format!(
                 "check that the data disk is mounted. No snapshot of this server was found, so if the data is lost, \

@@ -10,6 +10,7 @@ use quorate_base::error::{AppError, ErrorReport, diagnostic, verbatim};
 use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
+use quorate_plan::start::restore_or_create;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::list::SnapshotStatus;
@@ -65,23 +66,21 @@ impl KnownSnapshots {
         report.because.extend(skipped.map(|why| why.to_string()));
         report.because.extend(self.source.iter().map(|source| format!("the newest backup is from {source}")));
         if let Some(newest) = self.newest.as_ref().filter(|_| config.shared.is_some()) {
-            report.next = Some(verbatim(&format!(
+            let introduction = format!(
                 "check that datastore-endpoint names the right database. If its data is lost, the newest backup is \
-                 {newest}. Restore it on one server only, and then start all servers: {}; or create an empty \
-                 cluster: {}",
-                config.invocation.restore(&newest.name),
-                config.invocation.server("--new-cluster")
-            )));
+                 {newest}. Restore it on one server only, and then start all servers"
+            );
+            report = report.with_next(restore_or_create(&introduction, newest, &config.invocation));
         }
         if !self.candidates.is_empty() {
             report.because.extend(self.candidates.iter().cloned());
             let (restore, create) = (config.invocation.restore("NAME"), config.invocation.server("--new-cluster"));
-            report.next = Some(verbatim(&format!(
+            report = report.with_next(format!(
                 "check that the data disk is mounted. There are backups of several timelines, so list them: {}. \
                  Restore the newest state of the right timeline by its name: {restore}; or create an empty cluster: \
                  {create}",
                 config.invocation.command("backups")
-            )));
+            ));
         }
         report
     }
@@ -140,6 +139,7 @@ fn newest_unplaced(catalog: &Catalog, locator: &SnapshotLocator) -> Option<Known
     let now = clock::unix_seconds(clock::now());
     let (listed, is_here) = all.swap_remove(select::expected(&all, &locator.owner, now)?);
     Some(KnownSnapshot {
+        is_newest_state: false,
         taken: format_ago(listed.created, now),
         revision: listed.manifest.as_ref().map(|manifest| manifest.revision).filter(|revision| *revision > 0),
         is_verified: listed.status == SnapshotStatus::Good,

@@ -50,7 +50,7 @@ fn nodes_with_serve_verb(nodes: &[String]) -> String {
 }
 
 diagnostic! { ClusterConflict {
-    Self::Separate { other, invocation, .. } | Self::BothServe { other, invocation } => ClusterConflict(verbatim(&other.remedies(invocation))),
+    Self::Separate { other, invocation, .. } | Self::BothServe { other, invocation } => ClusterConflict(other.advice(invocation)),
 }}
 
 /// The error for `--rejoin` if there is no other cluster for this server to join.

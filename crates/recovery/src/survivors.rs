@@ -134,7 +134,7 @@ impl RecoveryOperation<'_> {
             }
             let plan = self.config.invocation.recover();
             let next = format!("see how to keep that data: {plan} --dry-run. To restore anyway, add --force");
-            ErrorReport { next: Some(next), ..failure.to_report() }.into()
+            failure.to_report().with_next(next).into()
         })
     }
 }

@@ -101,7 +101,7 @@ fn with_offline_restore_hint(
     let s3 = if context::cli_overrides(given).is_empty() { "" } else { ", using the same S3 settings" };
     let offline = format!("To restore without a running server{s3}: {}", invocation.restore(snapshot));
     let next = report.next.as_ref().map_or_else(|| offline.clone(), |next| format!("{next}. {offline}"));
-    ErrorReport { next: Some(next), ..report }.into()
+    report.with_next(next).into()
 }
 
 fn restore(

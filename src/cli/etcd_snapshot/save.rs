@@ -8,7 +8,7 @@ use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::snapshots::{SAVING_STEP, SaveSnapshotRequest, SaveSnapshotResponse};
 use quorate_base::compression::Compression;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::external::ExternalEtcdConfig;
 use quorate_config::options::ETCD_S3_BUCKET;
@@ -195,7 +195,7 @@ fn without_server_hint(failure: AppError) -> AppError {
         ErrorCode::Cancelled => "run the same command again",
         _ => return failure,
     };
-    ErrorReport { next: Some(next.to_owned()), ..failure.to_report() }.into()
+    failure.to_report().with_next(next.to_owned()).into()
 }
 
 /// Prints the result of a save, with the file's full path if `is_elsewhere` is set. `removed` is added to the line if

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use quorate_base::clock;
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic};
 use quorate_base::text::{escape_control, format_ago};
-use quorate_plan::command::listed;
+use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::fetch::BackupOrigin;
@@ -20,16 +20,23 @@ use crate::cli::output::{self, OutputFormat};
 #[derive(Debug, thiserror::Error)]
 enum ConfirmationError {
     #[error("a restore must be confirmed, and there is no terminal to ask on; nothing was changed")]
-    Unconfirmed { exclusions: String },
-    #[error("{nodes} did not respond, and --yes does not leave a server behind; nothing was changed")]
-    NotExcluded { nodes: String, exclusions: String },
+    Unconfirmed { silent: Vec<String> },
+    #[error("{} did not respond, and --yes does not leave a server behind; nothing was changed", sentence_list(silent))]
+    NotExcluded { silent: Vec<String> },
 }
 
 diagnostic! { ConfirmationError {
-    Self::Unconfirmed { exclusions } => Usage("to carry out the plan, run this command again with --yes{exclusions}"),
-    Self::NotExcluded { exclusions, .. } => ServerUnreachable(
-        "check that each such server is really down, and not only cut off from this server. Then add{exclusions}"
-    ),
+    Self::Unconfirmed { silent } => Usage({
+        let condition = (!silent.is_empty()).then_some(ActionCondition::ServersLost);
+        let again = AdvisedAction::repeat_with([vec!["--yes"], exclusions(silent)].concat());
+        let text = format!("to carry out the plan, run this command again with {again}");
+        Advice::new(text, [AdvisedAction { condition, ..again }])
+    }),
+    Self::NotExcluded { silent } => ServerUnreachable({
+        let again = AdvisedAction::repeat_with(exclusions(silent)).when(ActionCondition::ServersLost);
+        let text = "check that each such server is really down, and not only cut off from this server";
+        Advice::new(format!("{text}. Then add {again}"), [again])
+    }),
 }}
 
 /// What `quorate restore` will do or has done. Fields may be added, but are never renamed.
@@ -205,15 +212,12 @@ impl RestoreSummary {
         if will_prompt || args.output == OutputFormat::Table {
             output::print_stderr(&self.to_text());
         }
-        let unnamed: Vec<&str> =
-            self.excluded.iter().filter(|node| !args.exclude.contains(node)).map(String::as_str).collect();
-        let exclusions =
-            unnamed.iter().map(|node| format!(" --exclude {}", quorate_base::shell::quote(node))).collect();
+        let silent: Vec<String> = self.excluded.iter().filter(|node| !args.exclude.contains(node)).cloned().collect();
         if !args.yes && !will_prompt {
-            return Err(ConfirmationError::Unconfirmed { exclusions }.into());
+            return Err(ConfirmationError::Unconfirmed { silent }.into());
         }
-        if args.yes && !unnamed.is_empty() {
-            return Err(ConfirmationError::NotExcluded { nodes: listed(&unnamed), exclusions }.into());
+        if args.yes && !silent.is_empty() {
+            return Err(ConfirmationError::NotExcluded { silent }.into());
         }
         confirm::confirm(self.question(), args.yes).map(|()| true)
     }

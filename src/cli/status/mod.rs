@@ -217,13 +217,25 @@ mod tests {
         |o| o.other_life = Some(DivergedCluster { nodes: vec!["node2".into()], ..DivergedCluster::default() }),
         |o| {
             let (message, next) = ("the data is also that of node2".into(), Some("stop one of them".into()));
-            o.copied =
-                Some(ErrorReport { code: ErrorCode::MemberCloned, message, because: Vec::new(), next, exit_code: 4 });
+            o.copied = Some(ErrorReport {
+                code: ErrorCode::MemberCloned,
+                message,
+                because: Vec::new(),
+                next,
+                actions: Vec::new(),
+                exit_code: 4,
+            });
         },
         |o| {
             let (message, next) = ("the name leads nowhere".into(), Some("correct the name".into()));
-            let report =
-                ErrorReport { code: ErrorCode::HostNotSwitched, message, because: Vec::new(), next, exit_code: 1 };
+            let report = ErrorReport {
+                code: ErrorCode::HostNotSwitched,
+                message,
+                because: Vec::new(),
+                next,
+                actions: Vec::new(),
+                exit_code: 1,
+            };
             o.root_setup_failure = Some(ErrorReport { code: ErrorCode::RootNotSetUp, ..report.clone() });
             o.host_not_switched = Some(report);
         },

@@ -475,7 +475,7 @@ mod tests {
 
     fn problem(code: ErrorCode, message: &str, next: &str) -> HealthProblem {
         let (message, next) = (message.to_owned(), Some(next.to_owned()));
-        HealthProblem { code, condition: HealthCondition::Degraded, message, next, about: None }
+        HealthProblem { code, condition: HealthCondition::Degraded, message, next, actions: Vec::new(), about: None }
     }
 
     #[test]

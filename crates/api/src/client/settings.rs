@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic, verbatim};
-use quorate_plan::command::{on, service};
+use quorate_base::error::{AdvisedAction, AppError, ErrorCode, ErrorReport, ServiceVerb, diagnostic, verbatim};
+use quorate_plan::command::on;
 
 use crate::client::other_servers;
 use crate::client::other_servers::display_name;
@@ -36,7 +36,10 @@ fn describe_refusal(why: &ErrorReport) -> String {
 fn next_step_for(node: &str, why: &ErrorReport) -> String {
     match (why.code, &why.next) {
         (ErrorCode::ServerUnreachable, _) => {
-            format!("start {node} and save again. Run this {}", on(node, &service("start")))
+            format!(
+                "start {node} and save again. Run this {}",
+                on(node, &AdvisedAction::service_on(node, ServiceVerb::Start).command)
+            )
         }
         (_, Some(next)) => next.clone(),
         (_, None) => format!("check the status {}", on(node, "quorate status")),

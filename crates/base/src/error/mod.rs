@@ -7,6 +7,7 @@
 //! Start with [`Diagnostic`]. [`AppError`] boxes any such error on its way to `main`, and [`ErrorReport`] is the form
 //! that is sent between processes. Always return an error instead of logging and discarding it.
 
+mod advice;
 mod code;
 mod commands;
 mod container_commands;
@@ -17,9 +18,10 @@ use std::fmt::{self, Write as _};
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use advice::{ActionCondition, ActionKind, Advice, AdvisedAction};
 pub use code::ErrorCode;
 pub use commands::{VerbatimCommand, repeat_flags, repeat_snapshot_flag, verbatim, with_given_flags};
-pub use container_commands::for_this_host;
+pub use container_commands::{ServiceVerb, for_this_host};
 pub use exit::AppExitCode;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +56,9 @@ pub struct ErrorReport {
     pub because: Vec<String>,
     /// The suggested next step for the operator.
     pub next: Option<String>,
+    /// The actions that `next` describes. Only advice about recovery and health has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub actions: Vec<AdvisedAction>,
     pub exit_code: u8,
 }
 
@@ -68,7 +73,14 @@ impl ErrorReport {
             None => (error.to_string(), causes(error).map(ToString::to_string).collect()),
         };
         let next = error.next_step().map(|step| with_given_flags(&step));
-        Self { code: error.code(), message, because, next, exit_code: error.exit() as u8 }
+        Self { code: error.code(), message, because, next, actions: error.actions(), exit_code: error.exit() as u8 }
+    }
+
+    /// Replaces the next step and its actions.
+    #[must_use]
+    pub fn with_next(self, advice: impl Into<Advice>) -> Self {
+        let Advice { text, actions } = advice.into();
+        Self { next: Some(text), actions, ..self }
     }
 
     /// Joins the causes into one line. Returns `None` if there are no causes.
@@ -141,6 +153,10 @@ impl Diagnostic for ErrorReport {
         self.next.as_deref().map(verbatim)
     }
 
+    fn actions(&self) -> Vec<AdvisedAction> {
+        self.actions.clone()
+    }
+
     fn reported(&self) -> Option<(&str, &[String])> {
         Some((&self.message, &self.because))
     }
@@ -201,7 +217,7 @@ impl AppError {
     /// Formats the error as a JSON log line.
     #[must_use]
     pub fn json_line(&self) -> String {
-        let ErrorReport { code, message, because, next, exit_code } = self.to_report();
+        let ErrorReport { code, message, because, next, actions, exit_code } = self.to_report();
         json_line([
             ("time", clock::rfc3339_millis(clock::now()).into()),
             ("level", "error".into()),
@@ -210,6 +226,7 @@ impl AppError {
             ("target", "quorate".into()),
             ("because", because.into()),
             ("next", next.into()),
+            ("actions", serde_json::to_value(actions).unwrap_or_default()),
             ("exit_code", exit_code.into()),
         ])
     }
@@ -309,6 +326,11 @@ pub trait Diagnostic: Error + Send + Sync + 'static {
         None
     }
 
+    /// Returns the actions that the next step describes.
+    fn actions(&self) -> Vec<AdvisedAction> {
+        Vec::new()
+    }
+
     /// Returns the message and the causes if the error came from another process as text, and so has no chain of
     /// sources.
     fn reported(&self) -> Option<(&str, &[String])> {
@@ -324,7 +346,7 @@ pub trait Diagnostic: Error + Send + Sync + 'static {
 /// Implements `Diagnostic` for an error type, from a table that maps each pattern to a code and an optional next step.
 ///
 /// - `pattern => CodeName("next step")` sets the code and the next step. The parentheses contain either arguments for
-///   `format!` or an expression.
+///   `format!` or an expression. If the expression is an [`Advice`], it also sets the actions.
 /// - `pattern => (error)` uses the code and the next step of the wrapped `error`.
 /// - `pattern => {code}` computes the code from an expression.
 /// - Variants that are listed in square brackets after the type name wrap another error, and use its code and next
@@ -341,6 +363,10 @@ macro_rules! diagnostic {
     (@next $code:ident) => { None };
     (@next $code:tt $text:literal $($rest:tt)*) => { Some(format!($text $($rest)*)) };
     (@next $code:tt $($text:tt)+) => { Some(String::from($($text)+)) };
+    (@actions ($error:ident)) => { $error.actions() };
+    (@actions $code:ident) => { Vec::new() };
+    (@actions $code:tt $text:literal $($rest:tt)*) => { Vec::new() };
+    (@actions $code:tt $($text:tt)+) => { $crate::error::Advice::from($($text)+).actions };
     ($error:ident => $code:ident $(($($next:tt)+))?) => {
         $crate::error::diagnostic! { $error { _ => $code $(($($next)+))?, } }
     };
@@ -360,6 +386,14 @@ macro_rules! diagnostic {
                 match self {
                     $($(Self::$inner(error) => error.next_step(),)+)?
                     $($pattern $(if $guard)? => $crate::error::diagnostic!(@next $code $($($next)+)?),)*
+                }
+            }
+
+            fn actions(&self) -> Vec<$crate::error::AdvisedAction> {
+                use $crate::error::Diagnostic as _;
+                match self {
+                    $($(Self::$inner(error) => error.actions(),)+)?
+                    $($pattern $(if $guard)? => $crate::error::diagnostic!(@actions $code $($($next)+)?),)*
                 }
             }
 

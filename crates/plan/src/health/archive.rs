@@ -1,36 +1,46 @@
 //! Reports an archive that is not keeping up, or is not being pruned. These problems never make a server unhealthy,
 //! because etcd does not depend on the archive.
 
-use quorate_base::error::{ErrorCode, ErrorReport, in_one_line};
+use quorate_base::error::{Advice, AdvisedAction, ErrorCode, ErrorReport, ServiceVerb, in_one_line};
 use quorate_base::text::short_age;
 
-use crate::command::SHOW_LOG;
+use crate::command::advise;
 use crate::condition::HealthCondition::Degraded;
 use crate::condition::{HealthProblem, problem};
 use crate::health::facts::{ArchiveDelay, ServerFacts};
 
 pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
     let archive = &seen.archive;
-    let report = |code, delay: &Option<ArchiveDelay>, what: &str, otherwise: String| {
+    let report = |code, delay: &Option<ArchiveDelay>, what: &str, otherwise: Advice| {
         let ArchiveDelay { seconds, failure } = delay.as_ref()?;
         let why = failure.as_ref().map(|failure| format!(": {}", in_one_line(&without_next(failure).to_string())));
         let message = format!("the changes of the last {} {what}{}", short_age(*seconds), why.unwrap_or_default());
-        Some(problem(Degraded, code, message, failure.as_ref().and_then(|one| one.next.clone()).unwrap_or(otherwise)))
+        Some(problem(
+            Degraded,
+            code,
+            message,
+            failure.as_ref().and_then(|one| one.next.clone()).map_or(otherwise, Advice::from),
+        ))
     };
-    let log = format!("read the log: {SHOW_LOG}");
+    let log = advise("read the log", AdvisedAction::service(ServiceVerb::Log));
     let local = report(ErrorCode::ArchiveBehind, &archive.local, "have not been archived", log.clone());
-    let check = format!("check the bucket: {}", seen.invocation.command("etcd-snapshot s3-check"));
+    let check = advise("check the bucket", seen.invocation.action(&["etcd-snapshot", "s3-check"]));
     let bucket = report(ErrorCode::ArchiveBehind, &archive.bucket, "cannot be restored from the bucket", check.clone());
-    let save = format!("take a snapshot: {}", seen.invocation.command("etcd-snapshot save"));
+    let save = advise("take a snapshot", seen.invocation.action(&["etcd-snapshot", "save"]));
     let baseless = "cannot be restored from this server's disk, because no snapshot there reaches them";
     let base = report(ErrorCode::ArchiveGap, &archive.base, baseless, save);
     // A failure to record also holds back the base and the bucket, so report only the cause.
     let delays = if local.is_some() { [local, None] } else { [base, bucket] };
-    let unpruned = |failure: &Option<ErrorReport>, place: &str, otherwise: String| {
+    let unpruned = |failure: &Option<ErrorReport>, place: &str, otherwise: Advice| {
         let failure = failure.as_ref()?;
         let why = in_one_line(&without_next(failure).to_string());
         let message = format!("old files cannot be deleted from the archive {place}: {why}");
-        Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, failure.next.clone().unwrap_or(otherwise)))
+        Some(problem(
+            Degraded,
+            ErrorCode::ArchiveNotPruned,
+            message,
+            failure.next.clone().map_or(otherwise, Advice::from),
+        ))
     };
     let prunes = [
         unpruned(&archive.local_prune_failure, "on disk", log),

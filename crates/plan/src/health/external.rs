@@ -14,9 +14,14 @@ pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<Health
     let etcdctl = seen.invocation.command("etcdctl");
     let mut problems = Vec::new();
     if let Some(failure) = &external.failure {
-        problems.push(problem(Unhealthy, failure.code, failure.message.clone(), failure.next.clone()));
+        problems.push(problem(
+            Unhealthy,
+            failure.code,
+            failure.message.clone(),
+            failure.next.clone().unwrap_or_default(),
+        ));
     } else if let Some(why) = &seen.not_serving {
-        problems.push(problem(Unhealthy, ErrorCode::EtcdNotServing, why.clone(), None));
+        problems.push(problem(Unhealthy, ErrorCode::EtcdNotServing, why.clone(), ""));
     }
     problems.extend(seen.alarms.iter().map(|alarm| {
         let (code, next) = match alarm.as_str() {

@@ -38,8 +38,7 @@ mod storage;
 
 use std::time::Duration;
 
-use quorate_base::error::{ErrorCode, in_one_line};
-use quorate_base::shell;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb, in_one_line};
 use quorate_base::text::{format_bytes, short_age};
 
 pub use self::facts::{
@@ -49,7 +48,8 @@ pub use self::facts::{
 pub use self::storage::{is_of_open_files, stops_etcd};
 use crate::check_row::{EXPIRY_WARNING_DAYS, max_snapshot_age};
 use crate::client_access::refusal_problem;
-use crate::command::{listed, service};
+use crate::command::advise;
+use crate::command::listed;
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::defrag::has_room;
 use crate::restore::lacking;
@@ -98,16 +98,17 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
     let reported = [&seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
-    problems.extend(
-        reported.map(|why| problem(HealthCondition::Degraded, why.code, why.message.clone(), why.next.clone())),
-    );
+    problems.extend(reported.map(|why| {
+        let advice = Advice { text: why.next.clone().unwrap_or_default(), actions: why.actions.clone() };
+        problem(HealthCondition::Degraded, why.code, why.message.clone(), advice)
+    }));
     let of_cluster = cluster_health::assess(&seen.servers, seen.heartbeat, &seen.invocation);
     // A lost quorum already explains why etcd is not serving.
     let is_explained = seen.is_running && of_cluster.iter().any(|problem| problem.code == ErrorCode::NoQuorum);
     // The usual advice for a lost quorum does not apply until the restore has been decided.
     let is_undecided = problems.iter().any(|problem| problem.code == ErrorCode::OperationUndecided);
     problems.extend(of_cluster.into_iter().map(|found| match found.code {
-        ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, ..found },
+        ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, actions: Vec::new(), ..found },
         _ => found,
     }));
     if let Some(facts) = &seen.external {
@@ -137,7 +138,7 @@ fn undecided_restore_problem(seen: &ServerFacts) -> Option<HealthProblem> {
         "start quorate on {nodes}. If the majority is permanently lost, continue on this server with the previous \
          data: {reset}"
     );
-    (!nodes.is_empty()).then(|| problem(HealthCondition::Unhealthy, ErrorCode::OperationUndecided, message, Some(next)))
+    (!nodes.is_empty()).then(|| problem(HealthCondition::Unhealthy, ErrorCode::OperationUndecided, message, next))
 }
 
 /// Reports that two incarnations of the cluster are serving, because one side was reset or restored while the other
@@ -150,49 +151,55 @@ fn diverged_cluster_problem(seen: &ServerFacts) -> Option<HealthProblem> {
         "{nodes} {verb} a diverged copy of this cluster: one side was reset or restored, so writes to this server do \
          not reach the other side"
     );
-    Some(problem(
-        HealthCondition::Degraded,
-        ErrorCode::ClusterConflict,
-        message,
-        Some(other.remedies(&seen.invocation)),
-    ))
+    Some(problem(HealthCondition::Degraded, ErrorCode::ClusterConflict, message, other.advice(&seen.invocation)))
 }
 
 /// Reports a missing certificate file. Connected clients keep working, but etcd rejects new clients.
 fn lost_certificate_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let path = seen.lost_certificate.as_ref().filter(|_| seen.is_running)?;
     let message = format!("{} is missing, so etcd rejects all new clients", path.display());
-    Some(problem(HealthCondition::Unhealthy, ErrorCode::CertificateLost, message, service("restart")))
+    Some(problem(
+        HealthCondition::Unhealthy,
+        ErrorCode::CertificateLost,
+        message,
+        AdvisedAction::service(ServiceVerb::Restart),
+    ))
 }
 
 /// Reports that the host has a new address, on which this server does not listen until it is restarted.
 fn lost_address_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let message = format!("this server listens on {}, but the host no longer has that address", seen.lost_address?);
-    let next = format!("correct node-ip if it is set, and restart this server: {}", service("restart"));
+    let next = advise(
+        "correct node-ip if it is set, and restart this server",
+        AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured),
+    );
     Some(problem(HealthCondition::Unhealthy, ErrorCode::AddressUnavailable, message, next))
 }
 
 /// Returns the next step for a database that has reached, or is close to, its quota.
-fn reclaim_space_step(seen: &ServerFacts) -> String {
-    let (look, free) = (seen.invocation.command("space"), seen.invocation.command("space --free"));
-    format!("see what is using the space: {look}. Then reclaim it: {free}")
+fn reclaim_space_step(seen: &ServerFacts) -> Advice {
+    let (look, free) = (seen.invocation.action(&["space"]), seen.invocation.action(&["space", "--free"]));
+    Advice::new(format!("see what is using the space: {look}. Then reclaim it: {free}"), [look, free])
 }
 
 /// Reports that etcd is not serving or, if it is, reports its alarms.
 fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     if let Some(why) = &seen.not_serving {
+        let log = AdvisedAction::service(ServiceVerb::Log);
         let next = if seen.is_settling {
-            None
-        } else if seen.database_remedy.is_some() {
-            seen.database_remedy.clone()
-        } else if seen.others_serve && !seen.shares_database {
-            Some(format!(
-                "the other servers are serving clients. Check the network connection to them, and this server's log: \
-                 {}",
-                command::SHOW_LOG
-            ))
+            Advice::default()
+        } else if let Some(remedy) = &seen.database_remedy {
+            remedy.into()
+        } else if !seen.others_serve || seen.shares_database {
+            advise("diagnose the problem", seen.invocation.action(&["doctor"]))
+        } else if seen.is_running {
+            let text =
+                "the other servers are serving clients. Check the network connection to them, and this server's log";
+            advise(text, log)
         } else {
-            Some(format!("diagnose the problem: {}", seen.invocation.command("doctor")))
+            let text = "the other servers are serving clients. If etcd keeps exiting because its data is damaged, this \
+                        server copies their data by itself. To see why etcd has exited";
+            advise(text, log)
         };
         return vec![problem(HealthCondition::Unhealthy, ErrorCode::EtcdNotServing, why.clone(), next)];
     }
@@ -216,9 +223,12 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
                      the wrong data, remove that member: {}",
                     seen.invocation.command("etcdctl"),
                     seen.invocation.command("member remove NAME")
-                ),
+                )
+                .into(),
             ),
-            other => (ErrorCode::AlarmOther, other, format!("{} alarm list", seen.invocation.command("etcdctl"))),
+            other => {
+                (ErrorCode::AlarmOther, other, format!("{} alarm list", seen.invocation.command("etcdctl")).into())
+            }
         };
         let message = format!("etcd has raised an alarm: {what}");
         problem(HealthCondition::Unhealthy, code, message, next)
@@ -239,7 +249,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
                 seen.recent_exits,
                 CRASH_LOOP_WINDOW.as_secs() / 60
             ),
-            format!("check the log: {}", command::SHOW_LOG),
+            advise("check the log", AdvisedAction::service(ServiceVerb::Log)),
         ));
     }
     let is_near = seen.db_quota > 0 && seen.db_size >= seen.db_quota / 100 * QUOTA_WARNING_PERCENT;
@@ -261,7 +271,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             HealthCondition::Degraded,
             ErrorCode::SnapshotsFailing,
             format!("the last {} snapshots failed: {}", seen.snapshot_failures, in_one_line(why)),
-            format!("try saving a snapshot manually: {}", seen.invocation.command("etcd-snapshot save")),
+            advise("try saving a snapshot manually", seen.invocation.action(&["etcd-snapshot", "save"])),
         ));
     }
     problems.extend(upload_problem(seen));
@@ -286,11 +296,14 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
 
 /// Reports that snapshots are not reaching S3.
 fn upload_problem(seen: &ServerFacts) -> Option<HealthProblem> {
-    let check = seen.invocation.command("etcd-snapshot s3-check");
+    let check = seen.invocation.action(&["etcd-snapshot", "s3-check"]);
     let (message, next) = match (&seen.s3_unusable, &seen.upload_failure) {
         (Some(why), _) => {
-            let next = format!(
-                "fix the problem, then reload and test the settings: systemctl reload quorate-server && {check}"
+            let [reload, check] =
+                [AdvisedAction::service(ServiceVerb::Reload), check].map(|one| one.when(ActionCondition::Reconfigured));
+            let next = Advice::new(
+                format!("fix the problem, then reload and test the settings: {reload} && {check}"),
+                [reload, check],
             );
             (format!("snapshots are not being uploaded: {}", in_one_line(why)), next)
         }
@@ -299,15 +312,18 @@ fn upload_problem(seen: &ServerFacts) -> Option<HealthProblem> {
                 1 => String::new(),
                 count => format!(" ({count} attempts)"),
             };
-            (format!("{}{attempts}", in_one_line(why)), format!("find the cause: {check}"))
+            (format!("{}{attempts}", in_one_line(why)), advise("find the cause", check))
         }
         _ => {
-            let save = seen.invocation.command("etcd-snapshot save");
+            let save = seen.invocation.action(&["etcd-snapshot", "save"]);
             match (&seen.abandoned_upload, &seen.failed_s3_check) {
-                (Some(why), _) => (in_one_line(why), format!("save and upload another snapshot: {save}")),
+                (Some(why), _) => (in_one_line(why), advise("save and upload another snapshot", save)),
                 (None, Some(why)) => (
                     format!("the bucket failed its last check: {}", in_one_line(why)),
-                    format!("find the cause: {check}. After you have fixed it, upload a snapshot: {save}"),
+                    Advice::new(
+                        format!("find the cause: {check}. After you have fixed it, upload a snapshot: {save}"),
+                        [check, save],
+                    ),
                 ),
                 (None, None) => return None,
             }
@@ -351,14 +367,16 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
             short_age(seen.snapshot_age),
             short_age(interval)
         );
-        let next = format!("save a snapshot manually: {}", seen.invocation.command("etcd-snapshot save"));
+        let next = advise("save a snapshot manually", seen.invocation.action(&["etcd-snapshot", "save"]));
         problem(HealthCondition::Degraded, ErrorCode::SnapshotOverdue, message, next)
     });
     let certificate = seen.certificate.as_ref().filter(|(_, days)| *days < EXPIRY_WARNING_DAYS).map(|(name, days)| {
         let next = match name.ends_with("-ca") {
-            true => seen.invocation.command("certificate rotate-ca"),
-            false if name.ends_with("-old") => seen.invocation.command("certificate rotate-ca --drop-old"),
-            false => format!("check the log to see why it was not renewed: {}", command::SHOW_LOG),
+            true => seen.invocation.action(&["certificate", "rotate-ca"]).into(),
+            false if name.ends_with("-old") => {
+                seen.invocation.action(&["certificate", "rotate-ca", "--drop-old"]).into()
+            }
+            false => advise("check the log to see why it was not renewed", AdvisedAction::service(ServiceVerb::Log)),
         };
         problem(
             HealthCondition::Degraded,
@@ -373,13 +391,14 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
 fn differing_copies_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let others = listed(&seen.differing_copies.iter().map(String::as_str).collect::<Vec<_>>());
     let message = format!("this server and {others} have different data at the same revision");
+    let rejoin = seen.invocation.server_action(&["--rejoin"]).when(ActionCondition::KeepOtherSide).while_stopped();
     let next = format!(
         "replace the local copy on the server that differs from the majority, or on each server in turn. The old copy \
-         is kept: {}",
-        seen.invocation.while_stopped("--rejoin")
+         is kept: {rejoin}"
     );
-    (!seen.differing_copies.is_empty())
-        .then(|| problem(HealthCondition::Degraded, ErrorCode::CopiesDiffer, message, next))
+    (!seen.differing_copies.is_empty()).then(|| {
+        problem(HealthCondition::Degraded, ErrorCode::CopiesDiffer, message, Advice::new(next, rejoin.actions))
+    })
 }
 
 /// Reports two servers of a shared database that have the same member ID. Both serve correct data, but the member list
@@ -397,16 +416,17 @@ fn duplicate_member_id_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 /// Reports retired data that has writes missing from the cluster. Only an operator may delete it.
 fn retired_writes_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> + '_ {
     seen.kept.iter().map(|(path, writes)| {
-        let path_word = shell::quote_path(path);
-        let next = format!(
-            "see which keys differ (+ marks keys that are only in the old data): {} && {}. To copy back the keys \
-             that no longer exist: {}. Neither command covers changes to users and roles. If you are sure that you will \
-             never return to the old data, delete it: {}",
-            seen.invocation.command("etcd-snapshot save"),
-            seen.invocation.command(&format!("etcd-snapshot diff latest {path_word}")),
-            seen.invocation.command(&format!("etcd-snapshot copy-back {path_word} --all")),
-            seen.invocation.delete_old(&path_word),
+        let (old, invocation) = (&path.to_string_lossy(), &seen.invocation);
+        let save = invocation.action(&["etcd-snapshot", "save"]);
+        let diff = invocation.action(&["etcd-snapshot", "diff", "latest", old]);
+        let copy = invocation.action(&["etcd-snapshot", "copy-back", old, "--all"]);
+        let delete = invocation.action(&["space", "--delete-old", old]).when(ActionCondition::LossAccepted);
+        let text = format!(
+            "see which keys differ (+ marks keys that are only in the old data): {save} && {diff}. To copy back the \
+             keys that no longer exist: {copy}. Neither command covers changes to users and roles. If you are sure \
+             that you will never return to the old data, delete it: {delete}"
         );
+        let next = Advice::new(text, [save, diff, copy.when(ActionCondition::KeysWanted), delete]);
         let message =
             format!("{} contains {} missing from the data that replaced it", path.display(), lacking(*writes));
         problem(HealthCondition::Degraded, ErrorCode::WritesNotInCluster, message, next)

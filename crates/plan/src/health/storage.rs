@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb};
 use quorate_base::host::disk::DiskUsage;
 use quorate_base::shell;
 
-use crate::command::service;
+use crate::command::advise;
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::disk_space::{ObservedDisk, space_problem};
 use crate::health::facts::{FilePresence, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk};
@@ -32,28 +32,7 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             ([ErrorCode::LogMissing, ErrorCode::LogMoved, ErrorCode::LogReplaced], "write-ahead log", of_log, log),
         ]
     };
-    let save = format!("{} --wait --dir=/var/tmp", seen.invocation.command("etcd-snapshot save"));
-    let rescue = match &seen.rescued {
-        _ if seen.shares_database => format!(
-            "check that the data disk is mounted. The shared database has all the data, so restart this server to \
-             fetch a new copy: {}",
-            service("restart")
-        ),
-        _ if seen.others_serve => format!(
-            "check that the data disk is mounted. The other servers have the data, so restart this server to copy it \
-             from them: {}",
-            service("restart")
-        ),
-        None => format!(
-            "do not stop the server: etcd still has the data open, but will exit within 30 s. Save a snapshot to \
-             another disk now: {save}"
-        ),
-        Some(RescueSnapshot { snapshot, revision }) => format!(
-            "the data was saved up to revision {revision}, and etcd has rejected writes since then. Restore that \
-             snapshot: {}",
-            seen.invocation.restore_while_stopped(&snapshot.display().to_string())
-        ),
-    };
+    let rescue = rescue_step(seen);
     let lost = if seen.shares_database {
         "no data is lost, because it is only a copy of the shared database"
     } else if seen.others_serve {
@@ -93,12 +72,48 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             FilePresence::Moved { from, to } => {
                 let above = shell::quote_path(from.parent().unwrap_or(Path::new("/")));
                 format!("move it back: mkdir -p {above} && mv {} {}", shell::quote_path(to), shell::quote_path(from))
+                    .into()
             }
             _ => rescue.clone(),
         };
         problems.push(problem(HealthCondition::Unhealthy, code, message, next));
     }
     problems
+}
+
+/// Returns the advice for a server whose files are gone while etcd still has them open.
+fn rescue_step(seen: &ServerFacts) -> Advice {
+    let restart = AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::DataLost);
+    match &seen.rescued {
+        _ if seen.shares_database => advise(
+            "check that the data disk is mounted. The shared database has all the data, so restart this server to \
+             fetch a new copy",
+            restart,
+        ),
+        _ if seen.others_serve => advise(
+            "check that the data disk is mounted. The other servers have the data, so restart this server to copy it \
+             from them",
+            restart,
+        ),
+        None => advise(
+            "do not stop the server: etcd still has the data open, but will exit within 30 s. Save a snapshot to \
+             another disk now",
+            AdvisedAction::with_flags(
+                &["etcd-snapshot", "save"],
+                &seen.invocation.common,
+                &["--wait", "--dir=/var/tmp"],
+            ),
+        ),
+        Some(RescueSnapshot { snapshot, revision }) => {
+            let path = format!("--cluster-reset-restore-path={}", snapshot.display());
+            let restore = seen.invocation.server_action(&["--cluster-reset", &path]).while_stopped();
+            let text = format!(
+                "the data was saved up to revision {revision}, and etcd has rejected writes since then. Restore that \
+                 snapshot: {restore}"
+            );
+            Advice::new(text, restore.actions)
+        }
+    }
 }
 
 /// Reports data and snapshot disks that are unresponsive, read-only or running out of space.

@@ -2,6 +2,8 @@
 //!
 //! quorate never chooses a side. It only tells the operator how to keep the data of either side.
 
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction};
+
 use crate::command::CliInvocation;
 use crate::incarnation::Incarnation;
 use crate::rejoin::survey::{LocalMemberState, SurveyAnswer};
@@ -40,23 +42,36 @@ impl DivergedCluster {
     /// own data is then retired rather than deleted.
     #[must_use]
     pub fn remedies(&self, invocation: &CliInvocation) -> String {
+        self.advice(invocation).text
+    }
+
+    /// Like [`Self::remedies`], with the actions.
+    #[must_use]
+    pub fn advice(&self, invocation: &CliInvocation) -> Advice {
         let nodes = self.nodes.join(" and ");
-        let of_others = CliInvocation::default();
+        let on_node = |node: &str, flag| {
+            AdvisedAction::quorate_on(node, ["server", flag]).when(ActionCondition::KeepThisSide).while_stopped()
+        };
         if self.later.len() > 1 {
-            return format!(
+            let text = format!(
                 "choose which of {nodes} keeps its data. On each of the remaining servers, run: {}. Then start this \
                  server, which also joins",
-                stopped(&of_others.server("--undo-reset"))
+                on_node(&nodes, "--undo-reset")
             );
+            return Advice::new(text, []);
         }
         // The server that was reset can go back with an undo, which needs no action on any other server.
         let here = if self.is_earlier && self.later.is_empty() { "--undo-reset" } else { "--rejoin" };
         let there = if self.later.is_empty() || !self.is_next { "--rejoin" } else { "--undo-reset" };
-        format!(
+        let here = invocation.server_action(&[here]).when(ActionCondition::KeepOtherSide).while_stopped();
+        let text = format!(
             "choose which side's data to keep; the other side's data is moved aside. To keep the data of {nodes}, run \
-             this on each server on this side: {}. To keep this side's data, run this on {nodes}: {}",
-            stopped(&invocation.server(here)),
-            stopped(&of_others.server(there))
+             this on each server on this side: {here}. To keep this side's data, run this on {nodes}: {}",
+            on_node(&nodes, there)
+        );
+        Advice::new(
+            text,
+            here.actions.into_iter().chain(self.nodes.iter().flat_map(|node| on_node(node, there).actions)),
         )
     }
 }
@@ -64,10 +79,4 @@ impl DivergedCluster {
 /// Returns true if the most recent of these incarnations has the given ID, so that an undo would return to it.
 fn is_direct_predecessor(lives: &[Incarnation], cluster_id: &str) -> bool {
     lives.last().is_some_and(|last| last.cluster_id == cluster_id)
-}
-
-/// Wraps `command` in the commands that stop the service before it and start the service after it.
-#[must_use]
-pub fn stopped(command: &str) -> String {
-    format!("systemctl stop quorate-server && {command} && systemctl start quorate-server")
 }

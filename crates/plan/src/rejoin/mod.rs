@@ -18,9 +18,10 @@ use std::time::Duration;
 
 use quorate_base::raft::LogPosition;
 
-pub use self::divergence::{DivergedCluster, stopped};
+pub use self::divergence::DivergedCluster;
 pub use self::survey::{LocalMemberState, SurveyAnswer, SurveyRequest};
 use crate::cluster_record::MemberRemoval;
+pub use crate::command::stopped;
 use crate::incarnation::Incarnation;
 
 /// How long a starting server keeps waiting for a later incarnation after its server stops responding. The operator may

@@ -4,10 +4,10 @@
 //! Without an argument, a restore never replaces data that may be newer than the backups. No method leaves a server
 //! behind that is still serving the cluster.
 
-use quorate_base::error::{ErrorCode, VerbatimCommand, diagnostic};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb, diagnostic};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{listed, service};
+use crate::command::listed;
 
 /// What the operator has asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,41 +146,56 @@ pub enum MethodRefusal {
 
 const TO_EARLIER_STATE: &str = "return to an earlier state, name it: quorate restore --to TIME";
 
+fn start() -> AdvisedAction {
+    AdvisedAction::service(ServiceVerb::Start)
+}
+
 diagnostic! { MethodRefusal {
     Self::Serving => RestoreNotNeeded(
         "to bring back deleted keys, run: quorate undelete PREFIX. To {TO_EARLIER_STATE}. To see what can be \
          restored: quorate backups"
     ),
     Self::Intact | Self::DatabaseCurrent => RestoreNotNeeded(
-        "start the server: {}. To {TO_EARLIER_STATE}", service("start")
+        Advice::new(format!("start the server: {}. To {TO_EARLIER_STATE}", start()), [start()])
     ),
     Self::DatabaseUnreachable => {ErrorCode::DatabaseUnreachable}(
         "repair the database, or set datastore-endpoint to a new, empty database and run this command again"
     ),
-    Self::DatabaseDiverged => NewerDataElsewhere(
-        "check datastore-endpoint. To accept the database's data, and keep this server's writes so that you can copy \
-         them back: quorate server --rejoin --yes. To use this server's data instead: quorate server --cluster-reset \
-         --force --yes"
-    ),
-    Self::OthersServe { goal: RestoreGoal::Newest, .. } => ClusterHasQuorum(
-        "start this server, which then gets the cluster's data: {}. If it is running, check its network: quorate \
-         status",
-        service("start")
-    ),
+    Self::DatabaseDiverged => NewerDataElsewhere({
+        let accept = AdvisedAction::quorate(["server", "--rejoin", "--yes"]).when(ActionCondition::KeepOtherSide);
+        let reset = AdvisedAction::quorate(["server", "--cluster-reset", "--force", "--yes"]);
+        let text = format!(
+            "check datastore-endpoint. To accept the database's data, and keep this server's writes so that you can \
+             copy them back: {accept}. To use this server's data instead: {reset}"
+        );
+        Advice::new(text, [accept, reset.when(ActionCondition::KeepThisSide)])
+    }),
+    Self::OthersServe { goal: RestoreGoal::Newest | RestoreGoal::NewestBackup, .. } => ClusterHasQuorum({
+        let text = format!(
+            "start this server, which then gets the cluster's data: {}. If it is running, check its network: quorate \
+             status",
+            start()
+        );
+        Advice::new(text, [start()])
+    }),
     Self::OthersServe { nodes, .. } => ClusterHasQuorum("run this command on one of those servers: {nodes}"),
-    Self::Fresher(node) => NewerDataElsewhere(
-        "run this on {node} instead: {}. To discard that data: quorate restore --to latest --exclude {}",
-        VerbatimCommand("quorate restore"),
-        quorate_base::shell::quote(node)
-    ),
-    Self::Undecided => OperationUndecided(
-        "to complete it, run: quorate restore. To roll it back: quorate restore --undo"
-    ),
-    Self::Interrupted => OperationUndecided(
-        "start this server, which then completes the operation or rolls it back: {}. Then check the result: quorate \
-         status",
-        service("start")
-    ),
+    Self::Fresher(node) => NewerDataElsewhere({
+        let there = AdvisedAction::quorate_on(node, ["restore"]);
+        let discard = AdvisedAction::repeat_with(["--exclude", node]).when(ActionCondition::LossAccepted);
+        Advice::new(format!("run this on {node} instead: {there}. To discard that data, add {discard}"), [there, discard])
+    }),
+    Self::Undecided => OperationUndecided({
+        let complete = AdvisedAction::quorate(["restore"]);
+        Advice::new(format!("to complete it, run: {complete}. To roll it back: quorate restore --undo"), [complete])
+    }),
+    Self::Interrupted => OperationUndecided({
+        let text = format!(
+            "start this server, which then completes the operation or rolls it back: {}. Then check the result: \
+             quorate status",
+            start()
+        );
+        Advice::new(text, [start()])
+    }),
     Self::NothingToUndo => NoEarlierData(
         "if the reset or restore was run on another server, undo it there. To {TO_EARLIER_STATE}"
     ),

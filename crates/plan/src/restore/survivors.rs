@@ -4,10 +4,9 @@
 //! revision, because a restore drops leases and may lack changes to users. A backup that the operator has named is
 //! never checked here.
 
-use quorate_base::error::{VerbatimCommand, diagnostic};
-use quorate_base::shell::quote;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ServiceVerb, diagnostic};
 
-use crate::command::{listed, service};
+use crate::command::{exclusions, listed};
 use crate::rejoin::SurveyAnswer;
 
 /// The state that a backup would restore.
@@ -35,32 +34,42 @@ pub enum SurvivorRefusal {
 }
 
 diagnostic! { SurvivorRefusal {
-    Self::Serving { url, all, .. } => ClusterHasQuorum(
-        "to join that cluster, remove any `cluster-init` from this server's configuration, set `server: {url}` and the \
-         token, and run: {}. To rehearse a recovery, add --copy. To create a second cluster anyway, add{}",
-        service("restart"),
-        exclusions(all)
-    ),
-    Self::HasData { node, all, .. } => NewerDataElsewhere(
-        "stop this server if its data is damaged, and run this on {node} instead: {}. To restore the backup here and \
-         discard the surviving data, add{}",
-        VerbatimCommand("quorate restore"),
-        exclusions(all)
-    ),
-    Self::UnknownRevision { all, .. } => NewerDataElsewhere(
-        "a server cannot report its revision if it is starting, is damaged or runs an earlier version. Compare the plan \
-         there: {}. If its data is damaged or older, add{}",
-        VerbatimCommand("quorate restore --dry-run"),
-        exclusions(all)
-    ),
+    Self::Serving { url, all, .. } => ClusterHasQuorum({
+        let restart = AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured);
+        let text = format!(
+            "to join that cluster, remove any `cluster-init` from this server's configuration, set `server: {url}` and \
+             the token, and run: {restart}. To rehearse a recovery, add --copy. To create a second cluster anyway, add {}",
+            exclude(all)
+        );
+        Advice::new(text, [restart, exclude(all)])
+    }),
+    Self::HasData { node, all, .. } => NewerDataElsewhere({
+        let there = AdvisedAction::quorate_on(node, ["restore"]);
+        let text = format!(
+            "stop this server if its data is damaged, and run this on {node} instead: {there}. To restore the backup \
+             here and discard the surviving data, add {}",
+            exclude(all)
+        );
+        Advice::new(text, [there, exclude(all)])
+    }),
+    Self::UnknownRevision { all, .. } => NewerDataElsewhere({
+        let compare = |node: &String| AdvisedAction::quorate_on(node, ["restore", "--dry-run"]);
+        let text = format!(
+            "a server cannot report its revision if it is starting, is damaged or runs an earlier version. Compare the \
+             plan there: {}. If its data is damaged or older, add {}",
+            compare(&names(all)),
+            exclude(all)
+        );
+        Advice::new(text, all.iter().map(compare).chain([exclude(all)]))
+    }),
 }}
 
 fn names(nodes: &[String]) -> String {
     listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn exclusions(nodes: &[String]) -> String {
-    nodes.iter().map(|node| format!(" --exclude {}", quote(node))).collect()
+fn exclude(nodes: &[String]) -> AdvisedAction {
+    AdvisedAction::repeat_with(exclusions(nodes)).when(ActionCondition::LossAccepted)
 }
 
 /// Checks whether `answer` comes from a survivor. The server must have proved that it has the cluster's CAs. If it

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::{log_failure, shell};
 use quorate_config::Config;
@@ -285,7 +285,7 @@ pub(crate) async fn prepare_to_leave(
         Err(failure) => {
             let force = "To migrate this server's copy as it is, add --force";
             let next = failure.next.as_ref().map_or(force.to_owned(), |next| format!("{next}. {force}"));
-            Err(ErrorReport { next: Some(next), ..failure }.into())
+            Err(failure.with_next(next).into())
         }
     }
 }

@@ -211,6 +211,7 @@ fn not_restored(cause: ErrorReport) -> AppError {
     ErrorReport {
         message: "cannot restore the backup that restore-if-new selects, so no cluster was created".to_owned(),
         because: std::iter::once(cause.message).chain(cause.because).collect(),
+        actions: if next.is_some() { Vec::new() } else { cause.actions },
         next: next.map(str::to_owned).or(cause.next),
         ..cause
     }

@@ -6,7 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error};
+use quorate_base::error::{
+    ActionCondition, Advice, AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error,
+};
 use quorate_base::{clock, faults, log_failure, systemd};
 use quorate_config::{Config, MaintenanceConfig, SnapshotConfig};
 use quorate_etcd::binary;
@@ -440,7 +442,7 @@ impl Launcher {
     fn with_recovery_commands(&self, failure: ErrorReport) -> ErrorReport {
         let ServerContext { config, data, .. } = &*self.state.context;
         if failure.code == ErrorCode::DatabaseWentBack {
-            let failure = ErrorReport { next: Some(recovery_options(&config.invocation)), ..failure };
+            let failure = failure.with_next(recovery_options(&config.invocation));
             if let Err(error) = quorate_etcd::cluster::last_refusal::write(data, &failure) {
                 tracing::warn!(%error, "cannot record why this server is stopping");
             }
@@ -454,12 +456,12 @@ impl Launcher {
             let command = config.invocation.restore(&database.display().to_string());
             format!(". Alternatively, restore from its database file: {command} --skip-hash-check")
         });
+        let restore = config.invocation.restore_action(&["@latest"]).when(ActionCondition::DataLost);
         let next = format!(
-            "check etcd's log lines above for the cause. If its data is damaged, restore the newest backup: {}{}",
-            config.invocation.restore("@latest"),
+            "check etcd's log lines above for the cause. If its data is damaged, restore the newest backup: {restore}{}",
             database.unwrap_or_default()
         );
-        ErrorReport { next: Some(next), ..failure }
+        failure.with_next(Advice::new(next, [restore]))
     }
 
     /// Counts a run of etcd that ended before it became ready, and checks the data after too many such runs. This

@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_api::endpoints;
 use quorate_api::restore_all::{NewClusterMember, RestoreRequest, SnapshotHeader};
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, with_given_flags};
+use quorate_base::error::{AppError, ErrorCode, with_given_flags};
 use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
 use quorate_base::{host, shell};
@@ -114,5 +114,5 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
             export("--token-file")
         )
     };
-    ErrorReport { next: Some(with_given_flags(&next)), ..failure.to_report() }.into()
+    failure.to_report().with_next(with_given_flags(&next)).into()
 }

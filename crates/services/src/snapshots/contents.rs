@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use quorate_api::archive_search::parse_utc_moment;
 use quorate_api::snapshots::{ChangedKey, ContentsRequest, ContentsResponse, SnapshotDifferences, VerifyResponse};
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic, system_error, with_given_flags};
+use quorate_base::error::{AppError, ErrorCode, diagnostic, system_error, with_given_flags};
 use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
 use quorate_base::{durable, shell};
@@ -99,7 +99,7 @@ pub(crate) fn with_key_hint(failure: AppError, name: &str) -> AppError {
         "the dashboard never takes a private key, so read the snapshot on the command line: quorate etcd-snapshot ls \
          {name} --identity FILE. If the snapshot needs another token, pass --token-file FILE instead"
     );
-    ErrorReport { next: Some(with_given_flags(&next)), ..failure.to_report() }.into()
+    failure.to_report().with_next(with_given_flags(&next)).into()
 }
 
 /// Finds a snapshot that is going to be opened. It is not downloaded if no key here opens it.

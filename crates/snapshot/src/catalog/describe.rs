@@ -251,6 +251,7 @@ impl Catalog {
                 .any(|found| found.listed.name == *name && found.listed.status == SnapshotStatus::Good)
         };
         Some(KnownSnapshot {
+            is_newest_state: self.choice.chosen() == Some(history),
             name: self.advised_name(history, &newest),
             place: if is_local { self.places.first() } else { self.places.last() }.cloned().unwrap_or_default(),
             taken: format_ago(newest.time_ms / 1000, clock::unix_seconds(clock::now())),

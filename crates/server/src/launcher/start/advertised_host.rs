@@ -51,7 +51,8 @@ struct HostNotSwitched {
 diagnostic! { HostNotSwitched {
     Self { wanted, invocation, .. } => HostNotSwitched(
         "check that all servers are running, and that {} leads to this server from each of them. Then restart the \
-         servers one at a time: {}",
+         servers one at a time: {}. If the previous names no longer resolve, restore their DNS records first, or \
+         recover the cluster on one server: quorate restore",
         wanted.host,
         invocation.command("rolling-restart")
     ),

@@ -226,7 +226,7 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, incarnation:
                     other.url
                 );
                 let found = clone_error_report(&context, &record, other);
-                report_clone(&context, Some(ErrorReport { next: Some(next), ..found }), &mut last);
+                report_clone(&context, Some(found.with_next(next)), &mut last);
                 tokio::time::sleep(OTHER_STOP_TIMEOUT).await;
                 original = find_original_via_peers(config, data, &record, &own).await;
             }

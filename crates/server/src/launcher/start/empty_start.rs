@@ -65,7 +65,7 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
         if waiting.should_log(report.code.name()) {
             let what = "waiting to create the cluster, because the bucket may have backups of it";
             systemd::waiting_for(&format!("{what}: {}", in_one_line(&report.to_string())), Some(&next));
-            log_failure!(warn, ErrorReport { next: Some(next), ..report }, event = "bucket-waiting", "{what}");
+            log_failure!(warn, report.with_next(next), event = "bucket-waiting", "{what}");
         }
         backoff.wait().await;
         known = known_backups::newest(config, data).await;

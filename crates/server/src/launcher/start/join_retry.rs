@@ -92,7 +92,14 @@ mod tests {
     #[test]
     fn the_reason_for_a_rejected_join_has_its_own_line() {
         let (message, next) = ("the name is taken".to_owned(), Some("choose another name".to_owned()));
-        let report = ErrorReport { code: ErrorCode::NodeNameTaken, message, because: Vec::new(), next, exit_code: 4 };
+        let report = ErrorReport {
+            code: ErrorCode::NodeNameTaken,
+            message,
+            because: Vec::new(),
+            next,
+            actions: Vec::new(),
+            exit_code: 4,
+        };
         let url = "https://10.0.0.1:9345".parse().unwrap();
         let shown = join_failure(RemoteError::Refused { url, report: Box::new(report) }).report();
         let expected = ["  because: the name is taken", "  next: choose another name", "  code: node-name-taken"];
@@ -104,7 +111,14 @@ mod tests {
     fn a_reset_is_only_suggested_if_quorum_may_be_lost() {
         let reason = |code| {
             let next = Some("fix the cause".to_owned());
-            RetryReason::of(ErrorReport { code, message: "rejected".into(), because: Vec::new(), next, exit_code: 1 })
+            RetryReason::of(ErrorReport {
+                code,
+                message: "rejected".into(),
+                because: Vec::new(),
+                next,
+                actions: Vec::new(),
+                exit_code: 1,
+            })
         };
         for code in [ErrorCode::PeerUnreachable, ErrorCode::Busy, ErrorCode::JoinTimeout] {
             assert_eq!(reason(code).hint(Some("Restore")).unwrap(), "fix the cause");
