@@ -13,6 +13,7 @@ use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions};
 use quorate_etcd::rehearsal;
+use quorate_recovery::offline::is_newest_state;
 use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_server::launcher;
 use quorate_server::launcher::ExitAction;
@@ -208,11 +209,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         no_pre_restore_snapshot: args.no_pre_restore_snapshot,
         new_identity: args.new_identity,
         force: args.force,
-        is_newest: !args.force
-            && config
-                .cluster_reset_restore_path
-                .as_ref()
-                .is_some_and(|name| name.trim().eq_ignore_ascii_case("@latest")),
+        is_newest: !args.force && config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

@@ -46,11 +46,14 @@ pub struct AssessRequest {
     pub needs_backups: bool,
     /// Whether to check the server's own data, and compare it with the backups and any shared database.
     pub needs_comparison: bool,
+    /// Whether to skip the wait for an election, because another check makes or has made it.
+    pub is_quick: bool,
 }
 
 /// The response to `POST /v1/recovery/assess`, which describes a server, its cluster and its backups.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 pub struct RecoveryAssessment {
     pub situation: RestoreSituation,
     pub node: String,
@@ -68,6 +71,16 @@ pub struct RecoveryAssessment {
     pub newest: Option<String>,
     /// The revision of that state.
     pub newest_revision: i64,
+    /// The ID of that state's cluster, in hexadecimal.
+    pub newest_cluster_id: String,
+    /// True if `@latest` refers to that state.
+    pub is_archive_end: bool,
+    /// Set if the backups prove that there was a newer state than `newest`.
+    pub shortfall: Option<ErrorReport>,
+    /// Set if they prove that there was a newer state than this server's intact data.
+    pub own_shortfall: Option<ErrorReport>,
+    /// Set if this server's intact data is newer than `newest`.
+    pub newer_own_data: Option<ErrorReport>,
     /// Why the newest state is unknown.
     pub backups_failure: Option<ErrorReport>,
     /// True if the server is configured to upload its backups.

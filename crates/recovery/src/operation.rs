@@ -343,7 +343,7 @@ impl RecoveryOperation<'_> {
     /// Fails if the reset flag exists. The server must start normally before it can be reset or restored again.
     pub(crate) fn check_reset_flag(&self) -> Result<(), plan::RestoreRefusal> {
         let flag = self.data.reset_flag();
-        if !flag.exists() || self.options.ignores_reset_flag {
+        if !flag.exists() || self.options.is_planned {
             return Ok(());
         }
         let set_in = self.config.cluster_reset_in.clone();

@@ -68,8 +68,8 @@ pub struct RecoveryOptions {
     pub force: bool,
     /// Keep this server's CAs and token, regardless of what the snapshot contains.
     pub keeps_identity: bool,
-    /// Proceed even if the server has not been started since the last reset or restore.
-    pub ignores_reset_flag: bool,
+    /// True if `quorate restore` or `restore-if-new` has planned the operation. The reset flag then does not block it.
+    pub is_planned: bool,
     /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
     /// in `excluded` has survived.
     pub is_newest: bool,
@@ -105,7 +105,7 @@ impl RecoveryOptions {
             new_identity: request.new_identity,
             force: request.force,
             keeps_identity: false,
-            ignores_reset_flag: request.is_planned,
+            is_planned: request.is_planned,
             is_newest: request.is_newest,
             excluded: request.excluded.clone(),
             caller,

@@ -68,8 +68,11 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
     // This server's CAs may be newer than the backup's CAs, or belong to another cluster.
     let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));
     let (mut answers, mut rejected_by) = (Vec::new(), None);
-    for tls in own_cas.iter().chain(backup.cas).filter_map(|cas| ClientTls::temporary_launcher(cas, data).ok()) {
-        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::default());
+    // Damaged or expired CAs on this server only matter if the backup has none either.
+    let own_tls = own_cas.filter(|_| !urls.is_empty()).map(|cas| ClientTls::temporary_launcher(&cas, data));
+    let own_tls = own_tls.filter(|tls| tls.is_ok() || backup.cas.is_none());
+    for tls in own_tls.into_iter().chain(backup.cas.map(|cas| ClientTls::temporary_launcher(cas, data))) {
+        let (credentials, mut survey) = (ControlCredentials::Launcher(tls?), ClusterSurvey::default());
         survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
         if survey.is_incomplete {
             survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
@@ -96,8 +99,9 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
             unknown.join(", ")
         ));
     } else if urls.is_empty() && config.cluster_init && !record.was_healthy() {
-        notes.push("the backup names no other servers. If any have joined since and are still running, this restore creates a \
-             second cluster".to_owned());
+        let note = "the backup names no other servers. If any have joined since and are still running, this restore \
+                    creates a second cluster";
+        notes.push(note.to_owned());
     }
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
@@ -129,7 +133,7 @@ impl RecoveryOperation<'_> {
         };
         Box::pin(check(self.config, backup, &self.options.excluded)).await.map_err(|failure| {
             // Only `quorate restore` has the flags that the refusals suggest.
-            if self.options.ignores_reset_flag || failure.exit() != AppExitCode::Refused {
+            if self.options.is_planned || failure.exit() != AppExitCode::Refused {
                 return failure;
             }
             let plan = self.config.invocation.recover();

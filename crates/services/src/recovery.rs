@@ -87,7 +87,8 @@ impl RecoveryService {
     ) -> Result<RecoveryReport, AppError> {
         let permit = self.slot.clone().try_acquire_owned().map_err(|_| HandoverError::Busy)?;
         let (config, job) = (self.config().await?, CancelOnDrop(JobControl::default()));
-        let assessment = AssessRequest { access: request.access.clone(), ..AssessRequest::default() };
+        let assessment =
+            AssessRequest { access: request.access.clone(), is_quick: request.is_planned, ..AssessRequest::default() };
         check(&request, &offline::assess(&config, &assessment).await?.situation)?;
         if request.dry_run {
             return offline::run_request(&config, &request, RecoveryProcess::Server, &job.0, progress).await;

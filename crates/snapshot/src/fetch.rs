@@ -9,10 +9,12 @@ use std::time::Duration;
 use quorate_base::clock;
 use quorate_base::durable::{self, PendingDir};
 use quorate_base::error::AppError;
+use quorate_base::error::ErrorReport;
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::is_moment;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
+use quorate_plan::history::shortfall::Shortfall;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
 use quorate_plan::snapshot_select::LATEST;
 
@@ -121,6 +123,8 @@ pub struct Provenance {
     /// The end of the history that the data is part of.
     pub history_end: Option<ArchivePoint>,
     pub later: LaterSeals,
+    /// Set if `latest` has selected a snapshot whose data a restore has discarded.
+    pub discarded: Option<ErrorReport>,
     /// Names the timeline, its servers, and who began it.
     pub timeline: Option<String>,
     /// Names the timeline and its servers, and any newer data that `latest` has passed over.
@@ -195,6 +199,10 @@ impl Provenance {
             let revision = catalog.graph.summary(&history.head).last_revision;
             found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });
             found.later = catalog.later_seals(&history, &point);
+            if is_latest && catalog.graph.shortfall(&catalog.facts, &history, &point) == Some(Shortfall::Discarded) {
+                found.discarded = catalog.shortfall(&history, &point, "the data in the newest snapshot");
+                found.notes.extend(found.discarded.as_ref().map(|report| report.message.clone()));
+            }
             found.notes.extend(catalog.newer_point_note(&history, &point).filter(|_| is_latest));
         }
         Self { point: Some(point), ..found }

@@ -9,6 +9,7 @@ use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
+use quorate_plan::history::shortfall::Shortfall;
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
@@ -29,6 +30,8 @@ struct HistoryItem {
     /// The timelines that it has replaced, newest first.
     replaced: Vec<Timeline>,
     newest: Option<PointItem>,
+    /// Set if the cluster is known to have had a newer state than `newest`.
+    shortfall: Option<Shortfall>,
     /// The newest state that would survive the loss of this server.
     newest_in_bucket: Option<PointItem>,
     /// The periods in which any moment can be restored, newest first.
@@ -107,6 +110,7 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
         servers: catalog.graph.nodes(history).into_iter().map(str::to_owned).collect(),
         replaced: history.past.iter().skip(1).cloned().collect(),
         newest: catalog.newest(history).as_ref().map(PointItem::of),
+        shortfall: catalog.newest(history).and_then(|one| catalog.graph.shortfall(&catalog.facts, history, &one.point)),
         newest_in_bucket: catalog.newest_in_bucket(history).as_ref().map(PointItem::of),
         windows,
         snapshots,
@@ -149,6 +153,8 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
         text += &labelled_row("newest", &newest.name);
         text += &labelled_row("written", &format!("{} ({})", zoned_second(newest.time), newest.age()));
     }
+    let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));
+    text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
     text.extend(bucket_row(catalog, item));
     let windows =
         item.windows.iter().map(|window| format!("{} to {}", zoned_second(window.from), zoned_second(window.to)));

@@ -45,6 +45,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// Continue without the server NODE; may be repeated. With --yes, each server that does not respond must be named
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     pub(super) exclude: Vec<String>,
+    /// Continue with the newest data that is available, even if quorate knows of newer data
+    #[arg(long, conflicts_with = "undo", hide_short_help = true)]
+    pub(super) accept_loss: bool,
     /// For an etcd that quorate does not run, build a data directory for each member in DIR
     #[arg(long, value_name = "DIR", conflicts_with_all = ["undo", "copy", "exclude"])]
     pub(super) members_out: Option<PathBuf>,
@@ -73,4 +76,24 @@ pub(in crate::cli) struct RestoreArgs {
     pub(super) keys: KeyOptions,
     #[command(flatten)]
     pub(super) options: RestoreOptions,
+}
+
+impl RestoreArgs {
+    /// Returns the arguments that repeat this command, apart from the server's options and any secrets.
+    pub(super) fn repeated(&self) -> Vec<String> {
+        let mut args = Vec::from_iter(self.source.clone());
+        args.extend(self.to.iter().map(|to| format!("--to={to}")));
+        args.extend(self.exclude.iter().map(|node| format!("--exclude={node}")));
+        args.extend(self.members_out.iter().map(|dir| format!("--members-out={}", dir.display())));
+        let flags = [
+            (self.copy, "--copy"),
+            (self.dry_run, "--dry-run"),
+            (self.yes, "--yes"),
+            (self.keep_leases, "--keep-leases"),
+            (self.allow_empty, "--allow-empty"),
+            (self.new_identity, "--new-identity"),
+        ];
+        args.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned()));
+        args
+    }
 }

@@ -5,24 +5,13 @@ use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod, ServerActivity};
 use quorate_plan::restore::survivors::BackupPosition;
+use quorate_recovery::offline;
 use quorate_recovery::survivors::{self, NewestBackup};
 
 use super::args::RestoreArgs;
 use super::source::RequestedData;
 use crate::cli::recovery_host::RecoveryHost;
 use crate::cli::request::block_on;
-
-#[derive(Debug, thiserror::Error)]
-#[error("this server's own data, at revision {revision}, is newer than the backups; nothing was changed")]
-struct OwnDataIsNewer {
-    revision: i64,
-    keep: String,
-    discard: String,
-}
-
-diagnostic! { OwnDataIsNewer {
-    Self { keep, discard, .. } => NewerDataElsewhere("to keep it, run: {keep}. To discard it, name the backup: {discard}"),
-}}
 
 /// Everything that is known once the method has been chosen.
 pub(super) struct RestoreContext<'a> {
@@ -42,22 +31,8 @@ impl RestoreContext<'_> {
         if let RequestedData::Named(name) = &self.data {
             return Ok(name.clone());
         }
-        let (newest, failure) = (self.found.newest.clone(), self.found.backups_failure.clone());
-        if failure.is_some() {
-            // The advice below names a backup, which would skip this check.
-            self.check_survivors(None)?;
-        }
-        match (newest, failure) {
-            (Some(newest), None) => Ok(newest),
-            // There may be newer backups, so only the operator can choose this backup.
-            (Some(newest), Some(failure)) => {
-                let local =
-                    format!("To use the newest backup that is available: {}", self.config.invocation.restore(&newest));
-                let next = Some(failure.next.as_ref().map_or(local.clone(), |next| format!("{next}. {local}")));
-                Err(ErrorReport { next, ..failure }.into())
-            }
-            (None, failure) => Err(failure.map_or_else(|| MethodRefusal::Serving.into(), Into::into)),
-        }
+        let failure = self.found.backups_failure.clone();
+        self.found.newest.clone().ok_or_else(|| failure.map_or_else(|| MethodRefusal::Serving.into(), Into::into))
     }
 
     /// Checks whether quorate chooses the data for the real cluster, so that it must not pass over a surviving server.
@@ -65,37 +40,36 @@ impl RestoreContext<'_> {
         matches!(self.data, RequestedData::Newest | RequestedData::NewestBackup) && !self.args.copy
     }
 
-    /// Checks whether quorate chooses the data after an outage of servers that store it themselves.
-    fn is_recovery(&self) -> bool {
-        let situation = &self.found.situation;
-        self.wants_newest()
-            && situation.activity != ServerActivity::Serving
-            && situation.database.is_none()
-            && !situation.is_external
-    }
-
-    /// Fails if a server that this server knows has at least the newest backup of the cluster `cluster_id`. Returns
-    /// notes for the plan. An offline restore makes this check itself, and also asks the servers in the backup.
-    pub(super) fn check_survivors(&self, cluster_id: Option<&str>) -> Result<Vec<String>, AppError> {
-        if !self.is_recovery() {
-            return Ok(Vec::new());
-        }
-        let position = BackupPosition { cluster_id, revision: self.found.newest_revision };
-        block_on(survivors::check(
-            &self.config,
-            NewestBackup { position, cas: None, servers: &[] },
-            &self.args.exclude,
-        ))?
-    }
-
-    /// Fails if the newest backup lacks revisions of this server's intact data.
-    pub(super) fn check_own_data(&self, lost_revisions: Option<i64>) -> Result<(), AppError> {
-        if !self.is_recovery() || self.found.situation.has_newer_backup || lost_revisions.unwrap_or(0) == 0 {
+    /// Fails if quorate chooses the data for `method`, and knows of newer data or cannot rule it out. With
+    /// `--accept-loss`, the findings become notes of the plan instead.
+    pub(super) fn check_choice(&mut self, method: RestoreMethod) -> Result<(), AppError> {
+        let found = &self.found;
+        let (data, obstacles) = match (method, &self.data) {
+            (RestoreMethod::Reset, RequestedData::Newest) => (Some("this server's data"), vec![&found.own_shortfall]),
+            (RestoreMethod::Resume, _) | (_, RequestedData::Named(_) | RequestedData::Previous) => return Ok(()),
+            _ => (found.newest.as_deref(), vec![&found.newer_own_data, &found.backups_failure, &found.shortfall]),
+        };
+        let obstacles: Vec<&ErrorReport> = obstacles.into_iter().flatten().collect();
+        // A gap in a rehearsal copy costs no data.
+        let is_accepted = self.args.accept_loss || (self.args.copy && found.backups_failure.is_none());
+        let Some(&obstacle) = obstacles.first().filter(|_| !is_accepted) else {
+            let notes: Vec<String> = obstacles.iter().map(|one| one.message_with_causes()).collect();
+            self.found.notes.extend(notes);
             return Ok(());
+        };
+        if method == RestoreMethod::Offline && self.wants_newest() && found.newer_own_data.is_none() {
+            // A surviving server is a better way out than accepting a loss.
+            let position = BackupPosition { cluster_id: None, revision: found.newest_revision };
+            let backup = NewestBackup { position, cas: None, servers: &[] };
+            block_on(survivors::check(&self.config, backup, &self.args.exclude))??;
         }
-        let (invocation, revision) = (&self.config.invocation, self.found.revision);
-        Err(OwnDataIsNewer { revision, keep: invocation.recover(), discard: invocation.restore(&self.backup()?) }
-            .into())
+        let Some(data) = data else { return Err(obstacle.clone().into()) };
+        let args = self.args.repeated();
+        let args: Vec<&str> = args.iter().map(String::as_str).chain(["--accept-loss"]).collect();
+        let accept = self.config.invocation.restore_action(&args);
+        let mut report = offline::with_override(obstacle.clone(), data, accept);
+        report.because.extend(obstacles.iter().skip(1).map(|other| format!("also, {}", other.message)));
+        Err(report.into())
     }
 
     /// Returns the servers that do not take part in `method`.

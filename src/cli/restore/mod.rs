@@ -21,7 +21,7 @@ use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
 use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
 use quorate_config::RawOptions;
-use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod};
+use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use source::{RequestedData, SourceReading};
 
 use crate::cli::interrupt;
@@ -50,9 +50,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
         context = assess(&given, args, second)?;
     }
-    if context.data == RequestedData::NewestBackup {
-        context.found.situation.fresher.take_if(|node| args.exclude.contains(node));
-    }
+    context.found.situation.fresher.take_if(|node| args.exclude.contains(node));
     let situation = &context.found.situation;
     let is_known = |node: &&String| context.found.other_nodes.contains(node) || context.found.responding.contains(node);
     let chosen = method::choose(context.data.goal(), situation);
@@ -67,6 +65,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         new_machine::check_rehearsal(&context)?;
     }
     let method = chosen.map_err(|refusal| explain(&refusal, &context.found))?;
+    context.check_choice(method)?;
     match method {
         RestoreMethod::BuildMembers => external::build_members(&context),
         RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
@@ -101,16 +100,20 @@ fn assess<'a>(
         context.found = external::assess(&context)?;
         return Ok(context);
     }
-    if context.data == RequestedData::NewestBackup {
-        // If this fails, the server is not serving, so it has no changes that it could still archive.
-        let _ = query_server(&ControlTarget::Local(data), endpoints::FLUSH_ARCHIVE, &());
-    }
+    let is_flushed = context.data == RequestedData::NewestBackup
+        && query_server(&ControlTarget::Local(data), endpoints::FLUSH_ARCHIVE, &())
+            .is_ok_and(|done| done.is_current == Some(true));
     context.found = context.host.assess(&AssessRequest {
         access: context.access.clone(),
         needs_backups: is_bucket_only || context.data == RequestedData::NewestBackup,
         needs_comparison: context.data.goal() == RestoreGoal::Newest
             || (context.wants_newest() && context.config.shared.is_none()),
+        is_quick: false,
     })?;
+    if is_flushed && !is_bucket_only && context.found.situation.activity == ServerActivity::Serving {
+        // The archive only lacks what clients have written since this command began.
+        context.found.newer_own_data = None;
+    }
     Ok(context)
 }
 

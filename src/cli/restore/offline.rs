@@ -48,7 +48,6 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     }
     let planned = context.host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
     let mut plan = describe(&context, method, &planned);
-    context.check_own_data(plan.lost_revisions)?;
     if let Some(configuration) = &configuration {
         plan.writes = configuration.paths();
         plan.add_notes(configuration.notes.iter().cloned());

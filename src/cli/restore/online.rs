@@ -81,9 +81,6 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         (origin.name, origin.location) = (file.shown.clone(), None);
     }
     let mut plan = RestoreSummary::new(context, method, source);
-    context.check_own_data(plan.lost_revisions)?;
-    let cluster_id = plan.source.as_ref().and_then(|origin| origin.cluster_id.clone());
-    plan.add_notes(context.check_survivors(cluster_id.as_deref())?);
     let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);
     let sharing = planned.sharing.clone().unwrap_or_default();
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
@@ -97,8 +94,6 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     if !plan.review(context.args)? {
         return Ok(());
     }
-    // A server may have returned during the prompt.
-    context.check_survivors(cluster_id.as_deref())?;
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
     let (started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;

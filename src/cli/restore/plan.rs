@@ -129,7 +129,7 @@ impl RestoreSummary {
             (format!("this server's own data, at revision {}", found.revision), loses)
         };
         let is_newest = matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup);
-        Self {
+        let mut plan = Self {
             method,
             dry_run: context.args.dry_run,
             restores,
@@ -140,11 +140,13 @@ impl RestoreSummary {
             excluded,
             effect: String::new(),
             writes: Vec::new(),
-            notes: if is_newest { found.notes.clone() } else { Vec::new() },
+            notes: Vec::new(),
             keys: None,
             revision: None,
             needs_start: false,
-        }
+        };
+        plan.add_notes(found.notes.iter().filter(|_| is_newest).cloned());
+        plan
     }
 
     /// Adds the notes that the plan does not have yet, and returns them.

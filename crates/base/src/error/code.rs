@@ -464,6 +464,11 @@ codes! {
         server too would create two separate clusters.",
         "Start the other server first, then start this server so that it joins the new cluster. If the other server is \
         permanently gone, run the command again with `--force`.";
+    NewestStateMissing "newest-state-missing" Refused
+        "The backups prove that the cluster had a newer state than any that can be restored. A file is missing, or a \
+        restore has discarded the data that is left. Nothing was changed.",
+        "Recover on a server that still has its disk, or bring the missing files back. To continue with the data that \
+        is left, add `--accept-loss` to `quorate restore`.";
     ClusterConflict "cluster-conflict" Refused
         "This server and other servers have conflicting data. Either the cluster was reset on more than one server, or \
         the servers belong to different clusters. Nothing was changed.",

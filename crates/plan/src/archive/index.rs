@@ -1,6 +1,7 @@
 //! Lists the segments and bases of an archive, and derives the restorable windows from them.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +61,13 @@ pub struct SegmentRun {
     pub last: i64,
     /// When the last revision was received, in Unix milliseconds.
     pub last_ms: u64,
+}
+
+/// The segments for a range of revisions, and the parts of that range that no segment has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SegmentCover<'a> {
+    pub segments: Vec<&'a StoredSegment>,
+    pub missing: Vec<RangeInclusive<i64>>,
 }
 
 /// The segments and bases in one or more stores, in any order. Segments may overlap.
@@ -178,12 +186,12 @@ impl ArchiveIndex {
     }
 
     /// Chooses few segments that cover the revisions from `first` to `last`, in ascending order, and prefers local
-    /// copies. Revisions that no segment has are skipped.
+    /// copies.
     #[must_use]
-    pub fn cover(&self, timeline: &Timeline, first: i64, last: i64) -> Vec<&StoredSegment> {
+    pub fn cover(&self, timeline: &Timeline, first: i64, last: i64) -> SegmentCover<'_> {
         let mut sorted: Vec<&StoredSegment> = self.segments_of(timeline).collect();
         sorted.sort_unstable_by_key(|segment| segment.name.first);
-        let (mut chosen, mut next) = (Vec::new(), first);
+        let (mut cover, mut next) = (SegmentCover::default(), first);
         let (mut rest, mut open) = (sorted.as_slice(), Vec::new());
         while next <= last {
             let (begun, later) = rest.split_at(rest.partition_point(|segment| segment.name.first <= next));
@@ -192,14 +200,23 @@ impl ArchiveIndex {
             open.retain(|segment: &&StoredSegment| segment.name.last >= next);
             match (open.iter().max_by_key(|segment| (segment.is_local, segment.name.last)), rest.first()) {
                 (Some(best), _) => {
-                    chosen.push(*best);
+                    cover.segments.push(*best);
                     next = best.name.last + 1;
                 }
-                (None, Some(later)) => next = later.name.first,
-                (None, None) => break,
+                (None, later) => {
+                    cover.missing.push(next..=later.map_or(last, |later| last.min(later.name.first - 1)));
+                    let Some(later) = later else { break };
+                    next = later.name.first;
+                }
             }
         }
-        chosen
+        cover
+    }
+
+    /// Returns a segment that has `revision`, and prefers a local copy.
+    #[must_use]
+    pub fn segment_with(&self, timeline: &Timeline, revision: i64) -> Option<&StoredSegment> {
+        self.cover(timeline, revision, revision).segments.pop()
     }
 }
 
@@ -239,11 +256,12 @@ mod tests {
 
         #[test]
         fn a_cover_has_every_stored_revision_in_its_range(index in any_index(), first in 1i64..60, length in 0i64..40) {
-            let cover = index.cover(&timeline(), first, first + length);
+            let super::SegmentCover { segments: cover, missing } = index.cover(&timeline(), first, first + length);
             prop_assert!(cover.is_sorted_by(|one, next| one.name.last < next.name.last));
             for revision in first..=first + length {
                 let is_stored = index.segments.iter().any(|segment| segment.name.contains(revision));
                 prop_assert_eq!(cover.iter().any(|segment| segment.name.contains(revision)), is_stored);
+                prop_assert_eq!(missing.iter().any(|gap| gap.contains(&revision)), !is_stored);
             }
         }
     }

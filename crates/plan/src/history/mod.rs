@@ -29,4 +29,5 @@ pub mod newest;
 pub mod prune;
 pub mod record;
 pub mod served;
+pub mod shortfall;
 pub mod time;

@@ -10,6 +10,7 @@ use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::{BackupFacts, SnapshotFacts};
 use crate::history::graph::{History, TimelineGraph};
+use crate::history::shortfall::TimelineSpan;
 
 /// A state that can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,20 +108,36 @@ impl TimelineGraph {
         self.restorable(facts, &ArchivePoint { timeline: timeline.clone(), revision })
     }
 
+    /// Returns the newest state in one span of `history`.
+    fn newest_in(&self, facts: &BackupFacts, history: &History, span: &TimelineSpan) -> Option<RestorablePoint> {
+        let ArchivePoint { timeline, revision: last } = &span.end;
+        let is_parent = *timeline != history.head && history.past.iter().any(|one| self.parent(one) == Some(&span.end));
+        let exact = self.restorable(facts, &span.end).filter(|_| is_parent);
+        if exact.is_some() || !span.is_cut {
+            return exact.or_else(|| self.newest_on(facts, timeline));
+        }
+        let ends = facts.index.all_windows(timeline).into_iter().map(|window| window.last_revision);
+        let all = self.snapshots_on(facts, timeline).map(|one| one.revision).chain(ends);
+        let revision = all.filter(|revision| revision <= last).max()?;
+        self.restorable(facts, &ArchivePoint { timeline: timeline.clone(), revision })
+    }
+
     /// Returns the point that the data of `timeline` came from, if a record names it.
     #[must_use]
     pub fn parent(&self, timeline: &Timeline) -> Option<&ArchivePoint> {
         self.summary(timeline).origin.as_ref()?.parent.as_ref()
     }
 
-    /// Returns the newest state of `history`. Until a timeline has backups, that is the point that it came from. A
-    /// snapshot from just before a restore only counts if there is nothing else.
+    /// Returns the newest state of `history`. Until a timeline has backups, that is the point that it came from, or
+    /// the closest state before it. Discarded data only counts if there is nothing else, so check [`Self::shortfall`]
+    /// before you restore the result.
     #[must_use]
     pub fn newest(&self, facts: &BackupFacts, history: &History) -> Option<RestorablePoint> {
         let of_timeline = |timeline: &Timeline| {
             self.newest_on(facts, timeline).or_else(|| self.restorable(facts, self.parent(timeline)?))
         };
-        history.past.iter().find_map(of_timeline).or_else(|| {
+        let kept = self.spans(history).into_iter().find_map(|span| self.newest_in(facts, history, &span));
+        kept.or_else(|| history.past.iter().find_map(of_timeline)).or_else(|| {
             let copies = history.past.iter().flat_map(|timeline| self.snapshots_on(facts, timeline));
             let copy = copies.max_by_key(|one| self.position_in(history, one))?;
             self.restorable(
@@ -143,9 +160,9 @@ impl TimelineGraph {
         let period = facts.index.last_written_ms(&end.timeline) / 1000..=at_ms / 1000;
         let is_newer = |one: &&SnapshotFacts| {
             let timeline = self.placement.timeline_of(one);
-            history.contains(&timeline)
+            let point = ArchivePoint { timeline: timeline.clone(), revision: one.revision };
+            self.write_order(history, &point) > self.write_order(history, end)
                 && period.contains(&(one.created_ms / 1000))
-                && (timeline != end.timeline || one.revision > end.revision)
                 && (timeline == end.timeline || !one.is_safety_copy)
         };
         let unarchived = facts.snapshots.iter().filter(|one| one.timeline.is_none() && !one.is_damaged);
@@ -155,8 +172,18 @@ impl TimelineGraph {
 
 #[cfg(test)]
 mod tests {
-    use crate::history::fixtures::{Folder, timeline};
+    use crate::history::fixtures::{Folder, point, timeline};
     use crate::history::record::RecordReason::Restored;
+
+    #[test]
+    fn a_snapshot_of_a_replaced_timeline_is_never_newer_whatever_its_date() {
+        let folder = Folder::default().snapshot("a", 10, 900).record("b", Restored, 5, &[("a", 10)]);
+        let mut folder = folder.snapshot("b", 50, 6);
+        folder.facts.snapshots[0].timeline = None;
+        let graph = folder.graph();
+        let history = graph.history(&timeline("b"));
+        assert_eq!(graph.unarchived_snapshot(&folder.facts, &history, &point("b", 50), u64::MAX), None);
+    }
 
     #[test]
     fn the_newest_point_follows_the_history_and_not_the_clock() {

@@ -182,7 +182,8 @@ diagnostic! { MethodRefusal {
     Self::Fresher(node) => NewerDataElsewhere({
         let there = AdvisedAction::quorate_on(node, ["restore"]);
         let discard = AdvisedAction::repeat_with(["--exclude", node]).when(ActionCondition::LossAccepted);
-        Advice::new(format!("run this on {node} instead: {there}. To discard that data, add {discard}"), [there, discard])
+        let text = format!("run this on {node} instead: {there}. To discard that data, add {discard}");
+        Advice::new(text, [there, discard])
     }),
     Self::Undecided => OperationUndecided({
         let complete = AdvisedAction::quorate(["restore"]);
@@ -267,9 +268,13 @@ fn restore_backup(situation: &RestoreSituation) -> Result<RestoreMethod, MethodR
 }
 
 fn restore_newest_backup(situation: &RestoreSituation) -> Result<RestoreMethod, MethodRefusal> {
-    let method = restore_backup(situation)?;
-    let fresher = situation.fresher.clone().filter(|_| situation.activity != ServerActivity::Serving);
-    fresher.map_or(Ok(method), |node| Err(MethodRefusal::Fresher(node)))
+    check_no_other_quorum(RestoreGoal::NewestBackup, situation)?;
+    match &situation.fresher {
+        _ if situation.activity == ServerActivity::Serving => Ok(RestoreMethod::Online),
+        Some(node) => Err(MethodRefusal::Fresher(node.clone())),
+        // Only this method asks the servers that the backup names.
+        None => Ok(RestoreMethod::Offline),
+    }
 }
 
 fn undo(situation: &RestoreSituation) -> Result<RestoreMethod, MethodRefusal> {

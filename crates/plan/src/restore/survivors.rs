@@ -22,9 +22,7 @@ pub struct BackupPosition<'a> {
 pub enum SurvivorRefusal {
     #[error("the cluster still has quorum on {node}, so a restore would create a second cluster; nothing was changed")]
     Serving { node: String, url: String, all: Vec<String> },
-    #[error(
-        "{node} still has the cluster's data, up to revision {revision}, and no backup is newer; nothing was changed"
-    )]
+    #[error("{node} still has the cluster's data, up to revision {revision}; nothing was changed")]
     HasData { node: String, revision: i64, all: Vec<String> },
     #[error(
         "the data on {} may be newer than the backups, which end at revision {backup_revision}; nothing was changed",

@@ -11,7 +11,7 @@ use quorate_api::retired::RetiredData;
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::datadir::{DataDir, Datastore, datastore_of};
 use quorate_base::durable::DirError;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::error::{AdvisedAction, AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::{clock, durable};
 use quorate_boltdb::database::LengthCheck;
@@ -20,8 +20,10 @@ use quorate_etcd::binary;
 use quorate_etcd::client::EtcdClient;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::{data_state, log_end};
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::membership::quorum;
 use quorate_plan::reset_check;
@@ -31,6 +33,7 @@ use quorate_plan::start::DataState;
 use quorate_snapshot::archive::listing::IgnoredFile;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
+use quorate_snapshot::catalog::served;
 use quorate_snapshot::inspect;
 use quorate_snapshot::pinned_database::PinnedDatabase;
 use quorate_snapshot::verify::VerifyError;
@@ -68,6 +71,18 @@ struct NewerToken;
 
 diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
 
+#[derive(Debug, thiserror::Error)]
+#[error("this server's own data, at revision {revision}, is newer than the backups")]
+struct OwnDataIsNewer {
+    revision: i64,
+    is_serving: bool,
+}
+
+diagnostic! { OwnDataIsNewer {
+    Self { is_serving: true, .. } => NewerDataElsewhere("to return to an earlier state, select it with --to TIME"),
+    Self { .. } => NewerDataElsewhere(advise("to keep it, run", AdvisedAction::quorate(["restore"]))),
+}}
+
 /// Describes the server that uses `config`.
 pub async fn assess(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
     let (config, request) = (config.clone(), request.clone());
@@ -90,7 +105,7 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
         ..RecoveryAssessment::default()
     };
     if !is_external {
-        Box::pin(assess_cluster(config, data, status.as_ref(), &mut found)).await?;
+        Box::pin(assess_cluster(config, data, status.as_ref(), !request.is_quick, &mut found)).await?;
     }
     let RestoreSituation { activity, is_unfinished, .. } = found.situation;
     let compares = request.needs_comparison && !is_external && !is_unfinished && activity != ServerActivity::Serving;
@@ -103,6 +118,9 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                 describe_newest(&catalog, &mut found);
                 if compares && found.situation.data == LocalData::Intact {
                     Box::pin(compare_with_backups(config, &catalog, &mut found)).await;
+                }
+                if request.needs_comparison && !is_external {
+                    found.newer_own_data = newer_own_data(data, &found)?;
                 }
             }
             Err(failure) => found.backups_failure = Some(failure.to_report()),
@@ -121,17 +139,21 @@ async fn assess_cluster(
     config: &Config,
     data: &DataDir,
     status: Option<&ServerStatus>,
+    is_patient: bool,
     found: &mut RecoveryAssessment,
 ) -> Result<(), AppError> {
     let is_shared = binary::datastore(config, data).is_shared();
     let record = record_file::load(data)?.unwrap_or_default();
     let members = if is_shared { 1 } else { record.member_count().max(1) };
-    let peers =
-        if is_shared { PeerCheck::default() } else { PeerCheck::survey(config, data, status.is_none()).await? };
+    let peers = if is_shared {
+        PeerCheck::default()
+    } else {
+        PeerCheck::survey(config, data, is_patient && status.is_none()).await?
+    };
     let mut responding = peers.members_that_respond();
     let activity = match status {
         None => ServerActivity::Stopped,
-        Some(status) if has_quorum(data, status, responding.len() + 1 >= quorum(members)).await => {
+        Some(status) if has_quorum(data, status, is_patient && responding.len() + 1 >= quorum(members)).await => {
             ServerActivity::Serving
         }
         Some(_) => ServerActivity::WithoutQuorum,
@@ -270,6 +292,9 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     }
     found.settings = catalog.saved_settings(history).cloned();
     (found.newest, found.newest_revision) = (Some(exact_name(&newest)), newest.point.revision);
+    found.newest_cluster_id.clone_from(&newest.point.timeline.cluster_id);
+    found.is_archive_end = newest.is_archived && newest.point.timeline == history.head;
+    found.shortfall = catalog.shortfall(history, &newest.point, "the newest usable backup");
     found.has_archive = catalog.archived_timelines().iter().any(|timeline| history.contains(timeline));
     found.is_protected = catalog.is_enforced;
 }
@@ -278,8 +303,14 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
 async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut RecoveryAssessment) {
     let data = &config.data();
     let may_lag = found.situation.activity == ServerActivity::Stopped && data.datastore() == Some(Datastore::Etcd);
+    let own = catalog.viewer.timeline.as_ref().and_then(|own| Some((own, catalog.history_with(own)?)));
+    let shortfall = |revision| {
+        let (timeline, history) = own.as_ref()?;
+        catalog.shortfall(history, &ArchivePoint { timeline: (*timeline).clone(), revision }, "this server's data")
+    };
+    let may_be_behind = catalog.newer_than_own(found.revision).is_some() || shortfall(found.revision).is_some();
     // After a crash, the last writes are only in the WAL.
-    if may_lag && catalog.newer_than_own(found.revision).is_some() {
+    if may_lag && may_be_behind {
         match Box::pin(revision_with_wal(config, data)).await {
             Ok(revision) => found.revision = found.revision.max(revision),
             Err(failure) => found.notes.push(format!(
@@ -297,6 +328,25 @@ async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut Re
     };
     let newer = catalog.newer_than_own(found.revision);
     found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
+    if own.as_ref().is_some_and(|(_, history)| !is_undone(&history.head.cluster_id)) {
+        found.own_shortfall = shortfall(found.revision);
+    }
+}
+
+/// Returns the reason not to restore the newest backup, if this server's intact data is newer.
+fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Result<Option<ErrorReport>, AppError> {
+    let is_newer = if found.newest_cluster_id == found.cluster_id {
+        found.revision > found.newest_revision
+    } else {
+        // Restored data that has never been served has no writes of its own.
+        let is_unserved = served::load(data).is_restore_unrecorded(&found.cluster_id) && data.reset_flag().exists();
+        let lives = record_file::load(data)?.unwrap_or_default().lives;
+        !is_unserved && lives.iter().any(|life| life.cluster_id == found.newest_cluster_id)
+    };
+    let RestoreSituation { data, has_newer_backup, activity, .. } = found.situation;
+    let refusal = OwnDataIsNewer { revision: found.revision, is_serving: activity == ServerActivity::Serving };
+    let is_refused = is_newer && found.newest.is_some() && data == LocalData::Intact && !has_newer_backup;
+    Ok(is_refused.then(|| ErrorReport::of(&refusal)))
 }
 
 /// Applies the WAL in a copy of the data, and returns the resulting revision.

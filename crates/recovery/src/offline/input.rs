@@ -6,6 +6,7 @@ use quorate_base::durable;
 use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
 use quorate_config::Config;
+use quorate_plan::command::advise;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::fetch::{
     BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
@@ -18,7 +19,9 @@ use crate::error::ResetError;
 use crate::isolated_etcd::IsolatedEtcdError;
 use crate::journal::OperationKind;
 use crate::known_backups;
+use crate::offline::newest;
 use crate::operation::RecoveryOperation;
+use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
 
 /// The label in the name of the temporary directory for a replay.
@@ -33,12 +36,23 @@ pub(super) struct RestoredBackup {
 }
 
 impl RestoredBackup {
-    pub(super) async fn find(config: &Config, data: &DataDir, named: &str, job: &JobControl) -> Result<Self, AppError> {
-        let locator = known_backups::locator(config, data);
+    pub(super) async fn find(
+        config: &Config,
+        options: &RecoveryOptions,
+        named: &str,
+        job: &JobControl,
+    ) -> Result<Self, AppError> {
+        let locator = known_backups::locator(config, &config.data());
         tracing::info!(snapshot = named, "looking for the snapshot");
         let search = async {
+            let named = &newest::choose(config, options, named).await?;
             let resolved = locator.resolve(named, async { ArchiveFreshness::Unknown }).await?;
-            Ok(Self { provenance: resolved.provenance(&locator).await, resolved })
+            let provenance = resolved.provenance(&locator).await;
+            if let Some(discarded) = provenance.discarded.clone().filter(|_| options.is_newest) {
+                let newest = config.invocation.restore_action(&[]);
+                return Err(discarded.with_next(advise("restore the newest state instead", newest)).into());
+            }
+            Ok(Self { resolved, provenance })
         };
         tokio::select! {
             found = Box::pin(search) => found,

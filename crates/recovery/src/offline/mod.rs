@@ -11,9 +11,11 @@ mod assess;
 mod backups;
 mod input;
 mod kine_import;
+mod newest;
 mod peers;
 
 pub use assess::{assess, describe_newest, is_restore_unfinished};
+pub use newest::{is_newest_state, with_override};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::{DataDir, datastore_of};
@@ -115,7 +117,7 @@ async fn run_operation(
         RecoveryAction::Undo { .. } => (OperationKind::Undo, None),
         RecoveryAction::Migrate { .. } => (OperationKind::Migration, None),
         RecoveryAction::Restore { backup } => {
-            let backup = RestoredBackup::find(config, data, backup, control).await?;
+            let backup = RestoredBackup::find(config, options, backup, control).await?;
             (OperationKind::Restore, Some(RestoreInput::Backup(Box::new(backup))))
         }
         RecoveryAction::Import { source, .. } => {

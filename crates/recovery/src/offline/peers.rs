@@ -145,7 +145,12 @@ impl PeerCheck {
         if let Some(newer) = peers.newer_cas.take().filter(|_| !force) {
             return Err(newer.into());
         }
-        match reset_check::check(&peers.own, &peers.answers, is_restore, &again) {
+        // The operator has given up any newer data on an excluded server.
+        let mut answers = peers.answers.clone();
+        for answer in answers.iter_mut().filter(|answer| options.excluded.contains(&answer.node)) {
+            answer.last_entry = None;
+        }
+        match reset_check::check(&peers.own, &answers, is_restore, &again) {
             Err(refusal) if !force => return Err(refusal.into()),
             Err(refusal) => {
                 tracing::warn!(because = %refusal, "continuing despite the other servers, because --force was given");

@@ -158,12 +158,6 @@ pub(super) async fn restore_new_cluster(
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
     let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
-    if wants_newest {
-        let Some(checked) = stay_alive(config, signals, Box::pin(check_newest_is_known(config))).await else {
-            return Ok(NextStep::Exit);
-        };
-        checked.map_err(not_restored)?;
-    }
     let request = RecoverRequest {
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
@@ -187,14 +181,6 @@ pub(super) async fn restore_new_cluster(
             Ok(next)
         }
     }
-}
-
-/// Makes the same check as `quorate restore`, which fails if newer backups exist but cannot be used. That is the case
-/// if the configured token predates a rotation.
-async fn check_newest_is_known(config: &Config) -> Result<(), ErrorReport> {
-    let request = AssessRequest { needs_backups: true, ..AssessRequest::default() };
-    let assessed = offline::assess(config, &request).await.map_err(|failure| failure.to_report())?;
-    assessed.backups_failure.map_or(Ok(()), Err)
 }
 
 fn not_restored(cause: ErrorReport) -> AppError {

@@ -237,7 +237,7 @@ impl ArchiveReader {
         search: &mut Search<'_>,
         first: i64,
     ) -> Result<Option<(StoredSegment, SegmentDamage)>, AppError> {
-        let cover = self.index().cover(search.timeline, first, search.next).into_iter().rev();
+        let cover = self.index().cover(search.timeline, first, search.next).segments.into_iter().rev();
         let cover: Vec<_> = cover.filter(|one| one.name.first_ms <= *search.filter.times.end()).cloned().collect();
         let fetches = stream::iter(cover).map(|stored| async move { (self.fetch(&stored).await, stored) });
         let mut fetches = fetches.buffered(MAX_CONCURRENT_READS);

@@ -43,7 +43,9 @@ diagnostic! { ArchiveError {
         "check that etcd-archive is on. On a new machine, configure the bucket and the token. To use a snapshot \
          instead, run: quorate etcd-snapshot ls"
     ),
-    Self::Gap { nearest, .. } => ArchiveGap(nearest_moments(nearest)),
+    Self::Gap { nearest, .. } => ArchiveGap(
+        "{}. In a cluster, another server may have these changes", nearest_moments(nearest)
+    ),
     Self::Outdated { snapshot, nearest, .. } => ArchiveGap("use {snapshot}. Otherwise, {}", nearest_moments(nearest)),
     Self::Ambiguous { revision, timelines } => SnapshotAmbiguous(
         "use {}. To see when each timeline was written, run: quorate etcd-snapshot changes --windows",

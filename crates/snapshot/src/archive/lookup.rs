@@ -128,6 +128,7 @@ impl ArchiveReader {
         if end.timeline != query.history.head {
             let head = self.catalog.describe_timeline(&query.history.head);
             self.notes.push(format!("nothing has been archived yet of the newest {head}"));
+            self.notes.extend(self.catalog.shortfall(&query.history, &end, "this data").map(|report| report.message));
         }
         Ok(end)
     }
@@ -237,7 +238,7 @@ impl ArchiveReader {
             return Err(self.gap(shown, why, nearest));
         }
         let next = point.revision + 1;
-        if let Some(following) = index.cover(&timeline, next, next).first() {
+        if let Some(following) = index.segment_with(&timeline, next) {
             let time = self.read_times(following).await?.and_then(|segment| Some(segment.revision(next)?.time));
             if is_dated_ahead(index, following) {
                 self.notes.push(format!(

@@ -198,7 +198,7 @@ impl ArchiveReader {
 
     /// Returns when a revision was received, if a segment has it.
     async fn time_of(&self, point: &ArchivePoint) -> Option<RevisionTime> {
-        let stored = *self.index().cover(&point.timeline, point.revision, point.revision).first()?;
+        let stored = self.index().segment_with(&point.timeline, point.revision)?;
         let segment = self.decode(stored, self.fetch(stored).await.ok()?).await.ok()?.ok()?;
         Some(segment.revision(point.revision)?.time)
     }
@@ -219,7 +219,10 @@ impl ArchiveReader {
         }
         let signed_sha256 = self.catalog.is_enforced.then(|| found.manifest.sha256.clone());
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
-        let cover: Vec<StoredSegment> = cover.into_iter().cloned().collect();
+        if !cover.missing.is_empty() {
+            return Err(self.unreachable(&point.to_string(), point).into());
+        }
+        let cover: Vec<StoredSegment> = cover.segments.into_iter().cloned().collect();
         let size =
             |is_wanted: fn(&&StoredSegment) -> bool| cover.iter().filter(is_wanted).map(|one| one.size).sum::<u64>();
         check_space(&options.dir, size(|segment| !segment.is_local))?;

@@ -10,6 +10,7 @@ use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::record::RecordReason;
+use quorate_plan::history::shortfall::Shortfall;
 use quorate_plan::start::KnownSnapshot;
 
 use crate::archive::describe::zoned_second;
@@ -40,6 +41,20 @@ diagnostic! { SeveralHistories {
     ),
 }}
 
+/// Some data is not the newest state that the backups prove to have existed.
+#[derive(Debug, thiserror::Error)]
+enum NotNewest {
+    #[error("{data} ends at revision {revision}, but the cluster reached {known}, and {why}")]
+    Gap { data: String, revision: i64, known: String, why: String },
+    #[error("{data} was discarded by a restore, and the cluster continued on {head}")]
+    Discarded { data: String, head: String },
+}
+
+diagnostic!(NotNewest => NewestStateMissing(
+    "if another server still has its disk, recover on that server. If files were deleted from a versioned bucket, \
+     bring them back"
+));
+
 /// Returns a name that always refers to `point`: the name of a snapshot, or `@REVISION:TIMELINE`.
 #[must_use]
 pub fn exact_name(point: &RestorablePoint) -> String {
@@ -56,6 +71,29 @@ impl Catalog {
     #[must_use]
     pub fn newest(&self, history: &History) -> Option<RestorablePoint> {
         self.graph.newest(&self.facts, history)
+    }
+
+    /// Explains why `point`, which messages call `data`, is not the newest state of `history`. Returns `None` if
+    /// nothing newer is known.
+    #[must_use]
+    pub fn shortfall(&self, history: &History, point: &ArchivePoint, data: &str) -> Option<ErrorReport> {
+        let (data, revision) = (data.to_owned(), point.revision);
+        Some(ErrorReport::of(&match self.graph.shortfall(&self.facts, history, point)? {
+            Shortfall::Discarded => NotNewest::Discarded { data, head: self.describe_timeline(&history.head) },
+            Shortfall::Gap { known } if known.timeline == point.timeline => {
+                let cover = self.facts.index.cover(&known.timeline, revision + 1, known.revision);
+                let why = match cover.missing.first() {
+                    Some(gap) if gap.start() == gap.end() => format!("revision {} is missing", gap.end()),
+                    Some(gap) => format!("revisions {} to {} are missing", gap.start(), gap.end()),
+                    None => "no snapshot reaches those changes".to_owned(),
+                };
+                NotNewest::Gap { data, revision, known: format!("revision {}", known.revision), why }
+            }
+            Shortfall::Gap { known } => {
+                let known = format!("revision {} of the later timeline {}", known.revision, known.timeline);
+                NotNewest::Gap { data, revision, known, why: "no snapshot reaches that revision".to_owned() }
+            }
+        }))
     }
 
     /// Names a timeline, its servers, and who began it.
@@ -233,14 +271,10 @@ impl Catalog {
         let newest = self.newest(history)?;
         let is_local = newest.snapshot.as_ref().map_or_else(
             || {
-                self.facts
-                    .index
-                    .cover(&newest.point.timeline, newest.point.revision, newest.point.revision)
-                    .first()
-                    .map_or_else(
-                        || self.facts.index.bases_of(&newest.point.timeline).any(|base| base.is_local),
-                        |segment| segment.is_local,
-                    )
+                self.facts.index.segment_with(&newest.point.timeline, newest.point.revision).map_or_else(
+                    || self.facts.index.bases_of(&newest.point.timeline).any(|base| base.is_local),
+                    |segment| segment.is_local,
+                )
             },
             |snapshot| snapshot.is_local,
         );

@@ -291,7 +291,15 @@ impl Catalog {
     async fn complete(&mut self) -> Result<(), AppError> {
         let count = self.facts.index.segments.len();
         self.list_tails().await?;
-        let has_keyless = self.graph.histories().len() > 1 && self.find_keyless_timelines().await;
+        let histories = self.graph.histories();
+        // Segments without a base are only a loss if a client has written in them.
+        let lacks_base = |history: &History| {
+            history.past.len() > 1
+                && self.graph.summary(&history.head).has_backups
+                && self.graph.newest_on(&self.facts, &history.head).is_none()
+        };
+        let has_keyless =
+            (histories.len() > 1 || histories.iter().any(lacks_base)) && self.find_keyless_timelines().await;
         if has_keyless || self.facts.index.segments.len() != count {
             self.graph = TimelineGraph::new(&self.facts);
         }

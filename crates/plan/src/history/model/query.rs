@@ -83,7 +83,7 @@ impl ModelCatalog {
             return TimeAnswer::Unavailable;
         }
         let next = point.revision + 1;
-        let has_note = index.cover(&timeline, next, next).first().is_none_or(|following| {
+        let has_note = index.segment_with(&timeline, next).is_none_or(|following| {
             let is_late = changes_of(files, following).iter().any(|one| one.revision == next && one.is_late);
             is_late || is_dated_ahead(index, following)
         });

@@ -111,7 +111,7 @@ async fn local_evidence(
     timeline: &Timeline,
     revision: i64,
 ) -> Result<Option<RevisionEvidence>, AppError> {
-    let Some(name) = index.cover(timeline, revision, revision).first().map(|segment| segment.name.clone()) else {
+    let Some(name) = index.segment_with(timeline, revision).map(|segment| segment.name.clone()) else {
         return Ok(None);
     };
     let local = LocalArchive(config.place(&service.context.data));

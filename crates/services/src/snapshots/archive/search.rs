@@ -100,7 +100,7 @@ fn count_by_hour(index: &ArchiveIndex) -> Vec<HourlyRevisions> {
     let mut hours: BTreeMap<u64, u64> = BTreeMap::new();
     for timeline in index.timelines() {
         let mut counted = 0;
-        for segment in index.cover(timeline, 1, index.last_revision(timeline).unwrap_or(0)) {
+        for segment in index.cover(timeline, 1, index.last_revision(timeline).unwrap_or(0)).segments {
             let name = &segment.name;
             let count = name.last.abs_diff(counted.max(name.first - 1));
             counted = name.last;

@@ -1,0 +1,126 @@
+//! Compares a state with the newest state that the backups prove to have existed.
+//!
+//! The data of a history consists of one span of each timeline in its ancestry. A state outside those spans was
+//! discarded by a restore, and a state that lies before their end lacks revisions.
+
+use serde::Serialize;
+
+use crate::archive::name::Timeline;
+use crate::archive::resolve::ArchivePoint;
+use crate::history::facts::BackupFacts;
+use crate::history::graph::{History, TimelineGraph};
+use crate::history::record::RecordReason;
+
+/// The part of a timeline that the head's data includes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TimelineSpan {
+    /// The last revision that is known to be included.
+    pub end: ArchivePoint,
+    /// True if a restore has discarded any revisions after `end`.
+    pub is_cut: bool,
+}
+
+/// How a state falls short of the newest state of its history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Shortfall {
+    /// The cluster has reached `known`, which is newer.
+    Gap { known: ArchivePoint },
+    /// The cluster has since been restored to other data.
+    Discarded,
+}
+
+impl TimelineGraph {
+    /// Returns the spans of `history`, newest first. They end early if some data came from an unknown source.
+    #[must_use]
+    pub fn spans(&self, history: &History) -> Vec<TimelineSpan> {
+        let whole = |timeline: &Timeline| TimelineSpan {
+            end: ArchivePoint { timeline: timeline.clone(), revision: self.summary(timeline).last_revision },
+            is_cut: false,
+        };
+        let before = |span: &TimelineSpan| {
+            let origin = self.summary(&span.end.timeline).origin.as_ref();
+            match (origin.map(|origin| origin.reason), origin.and_then(|origin| origin.parent.clone())) {
+                (reason, Some(end)) => Some(TimelineSpan { end, is_cut: reason == Some(RecordReason::Restored) }),
+                (Some(RecordReason::Created | RecordReason::Restored), None) => None,
+                // Without a record, nothing shows that any data was discarded.
+                (_, None) => history.past.get(history.age_of(&span.end.timeline)? + 1).map(whole),
+            }
+        };
+        std::iter::successors(Some(whole(&history.head)), before).take(history.past.len() + 1).collect()
+    }
+
+    /// Returns how `point` falls short of the newest known state of `history`, or `None` if it is that state.
+    #[must_use]
+    pub fn shortfall(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<Shortfall> {
+        let spans = self.spans(history);
+        let includes = |span: &TimelineSpan| {
+            span.end.timeline == point.timeline && (!span.is_cut || point.revision <= span.end.revision)
+        };
+        let Some(own) = spans.iter().position(includes) else { return Some(Shortfall::Discarded) };
+        // The revision of an external etcd can go back unnoticed, so the highest revision need not be the newest.
+        let is_unordered = facts
+            .snapshots
+            .iter()
+            .any(|one| one.is_external && one.timeline.is_none() && one.cluster_id == point.timeline.cluster_id);
+        let is_newer = |end: &&ArchivePoint| match end.timeline == point.timeline {
+            _ if facts.keyless.contains(&end.timeline) => false,
+            true => end.revision > point.revision && !is_unordered,
+            false => end.revision > 0,
+        };
+        let known = spans.iter().take(own + 1).map(|span| &span.end).find(is_newer)?;
+        Some(Shortfall::Gap { known: known.clone() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::history::fixtures::{Folder, point, timeline};
+    use crate::history::record::RecordReason::{Reset, Restored};
+
+    fn newest(folder: &Folder, head: &str) -> (i64, Option<Shortfall>) {
+        let graph = folder.graph();
+        let history = graph.history(&timeline(head));
+        let newest = graph.newest(&folder.facts, &history).unwrap().point;
+        (newest.revision, graph.shortfall(&folder.facts, &history, &newest))
+    }
+
+    #[test]
+    fn the_newest_backup_is_compared_with_all_evidence() {
+        let gap = |name, revision| Some(Shortfall::Gap { known: point(name, revision) });
+        let first = Folder::default().snapshot("a", 10, 1).snapshot("a", 20, 2);
+        let after = |reason, revision| first.clone().record("b", reason, 5, &[("a", 30)]).parent("b", "a", revision);
+        let imported = first.clone().record("b", Restored, 5, &[("a", 30)]);
+        for (what, folder, head, expected) in [
+            ("nothing is missing", first.clone().segment("a", 21, 25, 3), "a", (25, None)),
+            ("a missing segment", first.clone().segment("a", 25, 26, 3), "a", (20, gap("a", 26))),
+            ("a rollback to a snapshot", after(Restored, 10), "b", (10, None)),
+            ("a rollback between snapshots", after(Restored, 15), "b", (10, gap("a", 15))),
+            ("a rollback before all snapshots", after(Restored, 5), "b", (20, Some(Shortfall::Discarded))),
+            ("data from elsewhere", imported, "b", (20, Some(Shortfall::Discarded))),
+            ("a segment without its base", after(Restored, 20).segment("b", 90, 95, 6), "b", (20, gap("b", 95))),
+            ("a reset with later writes", after(Reset, 30), "b", (20, gap("a", 30))),
+            ("a new snapshot", after(Restored, 5).snapshot("b", 90, 6), "b", (90, None)),
+        ] {
+            assert_eq!(newest(&folder, head), expected, "{what}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn only_the_target_of_a_rollback_has_no_shortfall(
+            stored in prop::collection::btree_set(2..12_i64, 0..10),
+            target in 1..12_i64,
+        ) {
+            let first = Folder::default().snapshot("a", 1, 1);
+            let folder = stored.iter().fold(first, |folder, revision| folder.segment("a", *revision, *revision, 2));
+            let folder = folder.record("b", Restored, 5, &[("a", 12)]).parent("b", "a", target);
+            let (revision, shortfall) = newest(&folder, "b");
+            prop_assert!(revision <= target);
+            prop_assert_eq!(shortfall.is_none(), revision == target);
+        }
+    }
+}
