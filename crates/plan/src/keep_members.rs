@@ -7,6 +7,8 @@ use crate::membership::{Member, RemovalRefusal, plan_removal, select};
 pub enum KeepRefusal {
     /// None of the names is a member, which suggests the wrong cluster or mistyped names.
     NoneNamed,
+    /// This name is not a member, so it may be a mistyped name of the serving member that would be removed.
+    UnknownName { name: String, removed: String },
     /// Removing the member with this ID would not be safe when its turn comes.
     Unsafe(u64, RemovalRefusal),
 }
@@ -22,7 +24,7 @@ fn is_named(member: &Member, names: &[String]) -> bool {
 /// A learner without a name is left alone, because it may be one of the named servers while it joins.
 ///
 /// # Errors
-/// Fails if no member is named, or if any removal would be unsafe. Nothing should be removed in that case.
+/// Fails if a name may be mistyped, or if any removal would be unsafe. Nothing should be removed in that case.
 pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Member>, KeepRefusal> {
     if !members.iter().any(|member| is_named(member, names)) {
         return Err(KeepRefusal::NoneNamed);
@@ -31,6 +33,10 @@ pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Membe
     let mut surplus: Vec<&Member> =
         members.iter().filter(|member| !is_named(member, names) && !is_joining(member)).collect();
     surplus.sort_by_key(|member| (member.is_self, member.serves(), member.votes(), member.id()));
+    let unknown = names.iter().find(|name| !members.iter().any(|member| is_named(member, std::slice::from_ref(name))));
+    if let Some((name, member)) = unknown.zip(surplus.iter().find(|member| member.serves())) {
+        return Err(KeepRefusal::UnknownName { name: name.clone(), removed: member.name().to_owned() });
+    }
     let mut remaining = members.to_vec();
     for member in &surplus {
         plan_removal(&remaining, member.id()).map_err(|refusal| KeepRefusal::Unsafe(member.id(), refusal))?;
@@ -65,6 +71,9 @@ mod tests {
             ("VvvVV", &[1, 2, 3], None),
             ("Vvv", &[1], None),
             ("VVV", &[7, 8], None),
+            // An unknown name may replace a member that is down, but may be a typo if that member is serving.
+            ("VVv", &[1, 2, 33], Some(&[3])),
+            ("VVV", &[1, 2, 33], None),
         ] {
             let all = members(cluster);
             let order = plan(&all, &names(kept)).ok().map(|order| order.iter().map(|one| one.id()).collect::<Vec<_>>());

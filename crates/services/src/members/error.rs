@@ -14,6 +14,8 @@ pub enum MembersError {
     NotFound { name: String, found: String },
     #[error("none of the named servers is a member, so nothing was changed; the members are {0}")]
     NoneKept(String),
+    #[error("{name} is not a member, and {removed} would be removed although it is serving; nothing was changed")]
+    UnknownKept { name: String, removed: String },
     #[error("`{name}` matches several members: {ids}")]
     Ambiguous { name: String, ids: String },
     #[error(
@@ -61,6 +63,9 @@ pub enum MembersError {
 diagnostic! { MembersError [Membership] {
     Self::List(_) => EtcdUnreachable("see quorate status"),
     Self::NotFound { .. } | Self::NoneKept(_) => MemberNotFound("list the members: quorate member list"),
+    Self::UnknownKept { name, removed } => MemberNotFound(
+        "check the names: quorate member list. To remove {removed} anyway, run this command without {name} first"
+    ),
     Self::Ambiguous { .. } => MemberAmbiguous("specify the member by its ID"),
     Self::QuorumLost(_) => QuorumLost(
         verbatim("start the missing servers. If they are permanently lost, reset the cluster on a remaining server: \

@@ -69,6 +69,7 @@ fn plan_removals<'a>(view: &'a MembershipView, request: &KeepMembersRequest) -> 
         KeepRefusal::NoneNamed => {
             MembersError::NoneKept(view.members.iter().map(display_name).collect::<Vec<_>>().join(", "))
         }
+        KeepRefusal::UnknownName { name, removed } => MembersError::UnknownKept { name, removed },
         KeepRefusal::Unsafe(id, refusal) => {
             view.member(id).map_or(MembersError::Changed, |member| refusal_error(refusal, member))
         }

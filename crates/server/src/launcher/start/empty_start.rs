@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use quorate_base::backoff::Backoff;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{ErrorCode, ErrorReport, in_one_line};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, in_one_line};
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{log_failure, systemd};
 use quorate_config::Config;
+use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::start::{self, StartDecision, StartFacts};
 use quorate_recovery::known_backups;
 use quorate_recovery::known_backups::KnownSnapshots;
@@ -34,10 +35,13 @@ pub(in crate::launcher) enum NewClusterSource {
 }
 
 /// Checks whether the decision has to wait for the bucket, because it may have the only backups or the newest backup. A
-/// bucket that does not exist has none.
+/// bucket that does not exist has none, but its name may be mistyped, so `restore-if-new` never relies on that.
 pub(super) fn is_undecided(config: &Config, known: &KnownSnapshots) -> bool {
     let needs_bucket = known.newest.is_none() || config.restore_if_new.is_some();
-    needs_bucket && known.unseen.as_ref().is_some_and(|failure| failure.code() != ErrorCode::S3BucketNotFound)
+    let wants_newest =
+        matches!(config.restore_if_new, Some(InitialBackup::NewestState | InitialBackup::NewestSnapshot));
+    let may_hide_backups = |failure: &AppError| wants_newest || failure.code() != ErrorCode::S3BucketNotFound;
+    needs_bucket && known.unseen.as_ref().is_some_and(may_hide_backups)
 }
 
 /// Returns the backup that `restore-if-new` selects, if only backups keep this server from creating a cluster. An
