@@ -12,6 +12,7 @@ use quorate_base::error::{AppError, AppExitCode, Diagnostic as _, ErrorCode, dia
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::rolling::StepState;
+use quorate_plan::timeout;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::options::ClientOptions;
@@ -24,8 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a server may be unresponsive before the command prints a note.
 const UNRESPONSIVE_NOTE_THRESHOLD: Duration = Duration::from_secs(15);
-/// How long a server may be unresponsive before the command gives up. The operation continues without the command.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Some servers did not complete the operation.
 #[derive(Debug, thiserror::Error)]
@@ -87,16 +86,17 @@ pub(super) fn run_without_report(target: &ControlTarget, act: RollingAction) -> 
 ///
 /// # Errors
 ///
-/// Fails if the operation is rejected or replaced by another operation, or if a server does not respond for
-/// `UNRESPONSIVE_TIMEOUT`.
+/// Fails if the operation is rejected or replaced by another operation, or if a server stops responding.
 fn start_and_wait(target: &ControlTarget, act: RollingAction) -> Result<RollingStatus, AppError> {
+    let own = block_on(target.get(endpoints::OWN_STATUS, REQUEST_TIMEOUT))?.ok().and_then(|status| status.member);
+    let silence = timeout::for_silent_server(own.map_or(0, |member| member.db_size.unsigned_abs()));
     let mut status = send_request(target, &RollingRequest { act, is_dry_run: false })?;
     interrupt::listen();
     interrupt::set_message("the servers continue the operation, one at a time; to check its progress: quorate status");
     let mut shown = BTreeMap::new();
     let (mut heard, mut is_silent) = (clock::monotonic(), false);
     while !all_steps_ended(&status) {
-        if heard.elapsed() >= UNRESPONSIVE_TIMEOUT {
+        if heard.elapsed() >= silence {
             return Err(outcome_unknown_error(&status));
         }
         if heard.elapsed() >= UNRESPONSIVE_NOTE_THRESHOLD && !std::mem::replace(&mut is_silent, true) {

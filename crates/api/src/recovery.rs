@@ -135,6 +135,8 @@ pub struct RecoverRequest {
     /// in `excluded` has survived.
     pub is_newest: bool,
     pub excluded: Vec<String>,
+    /// Whether to roll back an undecided restore of all servers first, provided that it is still stalled.
+    pub leaves_stalled_restore: bool,
 }
 
 /// The kind of operation that replaces a server's data.

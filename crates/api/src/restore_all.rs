@@ -161,6 +161,9 @@ pub struct RestoreOutcome {
     /// The progress of each server, by node name.
     #[serde(default)]
     pub progress: BTreeMap<String, StepProgress>,
+    /// The participants that do not respond, if the remaining servers cannot decide without them.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
     /// Whether the restore was committed or rolled back. It is `None` until the servers have decided.
     pub decision: Option<RestoreDecision>,
     /// The reason for a rollback, if the responding server has one.

@@ -27,6 +27,13 @@ pub fn compaction(bytes: u64) -> Duration {
     2 * BASE_TIMEOUT + Duration::from_secs(bytes / MIN_COMPACTED_BYTES_PER_SECOND)
 }
 
+/// Returns how long a command waits for a server that does not respond at all. That is under a minute, plus the time
+/// that a restart needs for a database of `bytes`.
+#[must_use]
+pub fn for_silent_server(bytes: u64) -> Duration {
+    scaled(Duration::from_secs(40), bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

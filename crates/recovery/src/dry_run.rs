@@ -31,7 +31,7 @@ impl RecoveryOperation<'_> {
         snapshot: Option<&Path>,
     ) -> Result<RecoveryReport, AppError> {
         let is_own_lock = self.options.caller == RecoveryProcess::Server;
-        if is_own_lock && kind == OperationKind::Reset {
+        if (is_own_lock || self.options.leaves_stalled_restore) && kind == OperationKind::Reset {
             return self.outline_reset();
         }
         if matches!(kind, OperationKind::Reset | OperationKind::Migration) && lock::is_taken(self.data) {
@@ -109,7 +109,9 @@ impl RecoveryOperation<'_> {
     /// Describes a reset without reading the database, because etcd may be writing to it.
     fn outline_reset(&self) -> Result<RecoveryReport, AppError> {
         let before = quorate_etcd::cluster::record_file::load(self.data)?;
-        self.check_data(data_state(self.data)?, before.as_ref())?;
+        if !self.options.leaves_stalled_restore {
+            self.check_data(data_state(self.data)?, before.as_ref())?;
+        }
         let (revision, mut notes) = (crate::revision::revision_in_use(self.data), Vec::new());
         let after = self.revision_bump(OperationKind::Reset, revision, &mut notes)?.apply(revision)?;
         Ok(RecoveryReport {

@@ -74,6 +74,8 @@ pub struct RecoveryOptions {
     /// in `excluded` has survived.
     pub is_newest: bool,
     pub excluded: Vec<String>,
+    /// Roll back an undecided restore of all servers first, provided that it is still stalled.
+    pub leaves_stalled_restore: bool,
     pub caller: RecoveryProcess,
 }
 
@@ -108,6 +110,7 @@ impl RecoveryOptions {
             is_planned: request.is_planned,
             is_newest: request.is_newest,
             excluded: request.excluded.clone(),
+            leaves_stalled_restore: request.leaves_stalled_restore,
             caller,
         }
     }

@@ -10,12 +10,14 @@ use std::io;
 use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
+use quorate_base::durable::{DirError, DirHandle};
 use quorate_base::durable::{PRIVATE_FILE_MODE, WriteError};
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::text::json_file;
 use quorate_base::{durable, faults, host, shell};
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
+use quorate_etcd::data_state::{LogEnd, log_end, log_end_of};
 use quorate_plan::restore::JournalPhase;
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, VoteMessage};
 use serde::{Deserialize, Serialize};
@@ -178,6 +180,19 @@ impl VoteRecord {
     }
 }
 
+/// Opens the `member` directory of the previous data, if an undecided restore has moved it aside. The cluster record
+/// still describes that data, so a survey must describe it too.
+#[must_use]
+pub fn previous_member(data: &DataDir) -> Option<DirHandle> {
+    VoteRecord::read(data).ok()?.filter(VoteRecord::is_undecided)?;
+    retired::open_member_dir(&workspace::old(data, &RecoveryJournal::read(data).ok()??).ok()??).ok()
+}
+
+/// Returns the end of the WAL that belongs to the cluster record.
+pub fn recorded_log_end(data: &DataDir) -> Result<Option<LogEnd>, DirError> {
+    previous_member(data).map_or_else(|| log_end(data), |member| log_end_of(&member))
+}
+
 /// Records that etcd has been stopped on the previous data for `operation`. Call this only while no etcd is running.
 ///
 /// # Errors
@@ -279,7 +294,7 @@ pub(crate) fn clear_for_reset(data: &DataDir, is_forced: bool) -> Result<(), App
         tracing::warn!(
             event = "restore-rolled-back",
             operation = record.operation,
-            "--force: abandoned an undecided restore of all servers; the previous data is back in place"
+            "abandoned an undecided restore of all servers; the previous data is back in place"
         );
     }
     reconcile(data).map(drop)

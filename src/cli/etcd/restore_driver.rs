@@ -11,13 +11,15 @@ use quorate_api::members::MemberRole;
 use quorate_api::restore_all::{
     DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers,
 };
-use quorate_api::status::ServerStatus;
+use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic, system_error};
+use quorate_base::error::{
+    AdvisedAction, AppError, AppExitCode, ErrorCode, ErrorReport, ServiceVerb, diagnostic, system_error,
+};
 use quorate_base::job::JobControl;
 use quorate_base::text::escape_control;
-use quorate_plan::command::CliInvocation;
-use quorate_plan::restore_vote::RestoreDecision;
+use quorate_plan::command::{CliInvocation, advise, listed};
+use quorate_plan::restore_vote::{RestoreDecision, VoteStalled};
 use quorate_plan::timeout;
 
 use crate::cli::etcd::progress::RestoreProgressDisplay;
@@ -59,11 +61,17 @@ enum RestoreNotCompleted {
     Undecided(Duration),
     #[error("the snapshot was restored, but some servers are not voting members yet and have made no progress for {} min", .0.as_secs() / 60)]
     Incomplete(Duration),
+    #[error("this server has stopped responding, so the outcome of the restore is unknown")]
+    ServerSilent,
+    #[error("the servers have committed the restore, but there has been no response from {0} since")]
+    ServersLost(String),
 }
 
 diagnostic! { RestoreNotCompleted {
     Self::RolledBack | Self::Discarded => ResetRolledBack("find out which servers are missing, then check their logs: quorate status"),
     Self::Cancelled => Cancelled,
+    Self::ServerSilent => OutcomeUnknown(advise("check the server", AdvisedAction::service(ServiceVerb::Status))),
+    Self::ServersLost(_) => JoinTimeout(advise("do not repeat the restore. Check the cluster", AdvisedAction::quorate(["status"]))),
     Self::Undecided(_) => OperationUndecided("find out which servers are missing, then check their logs: quorate status"),
     Self::TooLate { undo } => OperationUndecided("to return all servers to the previous data: {undo}"),
     Self::Incomplete(_) => JoinTimeout("find out which servers are missing, then check their logs: quorate status"),
@@ -132,7 +140,9 @@ pub(in crate::cli) fn roll_back_if_undecided(target: &ControlTarget, operation: 
     if outcome.decision.is_some() {
         return Ok(false);
     }
-    Ok(wait_for_decision(target, outcome.operation.as_deref(), unknown_size_timeout())?.0 == RestoreDecision::RollBack)
+    Ok(wait_for_decision(target, outcome.operation.as_deref(), unknown_size_timeout(), timeout::for_silent_server(0))?
+        .0
+        == RestoreDecision::RollBack)
 }
 
 /// Returns the timeout for a restore that another command has started. It allows for etcd's largest recommended
@@ -150,6 +160,8 @@ pub(in crate::cli) struct AwaitedRestore {
     progress: Option<RestoreProgressDisplay>,
     /// How long the servers may work without a visible change.
     timeout: Duration,
+    /// How long a server may be unreachable.
+    silence: Duration,
 }
 
 /// Makes a snapshot path absolute, because it is relative to the command's working directory and not the server's.
@@ -179,16 +191,21 @@ fn wait_for_decision(
     target: &ControlTarget,
     operation: Option<&str>,
     timeout: Duration,
+    silence: Duration,
 ) -> Result<(RestoreDecision, Option<ErrorReport>), AppError> {
     let (runtime, begun) = (runtime()?, clock::monotonic());
+    let mut heard = begun;
     while begun.elapsed() < timeout {
-        // Ignore errors, because the server does not respond while it restarts.
         match runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT)) {
             Ok(outcome) if outcome.operation.as_deref() != operation => {
                 return Err(RestoreNotCompleted::Discarded.into());
             }
             Ok(RestoreOutcome { decision: Some(decision), failure, .. }) => return Ok((decision, failure)),
-            Ok(_) | Err(_) => {}
+            Ok(outcome) if outcome.unreachable.is_empty() => heard = clock::monotonic(),
+            // A server does not respond while it restarts.
+            _ if heard.elapsed() < silence => {}
+            Ok(outcome) => return Err(VoteStalled(outcome.unreachable).into()),
+            Err(_) => return Err(RestoreNotCompleted::ServerSilent.into()),
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -202,9 +219,18 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
     let runtime = runtime()?;
     let mut seen = Vec::new();
     let (mut changed, mut has_explained) = (clock::monotonic(), false);
+    let mut heard = changed;
     while changed.elapsed() < timeout {
         std::thread::sleep(POLL_INTERVAL);
-        let Ok(status) = runtime.block_on(target.get(endpoints::STATUS, REQUEST_TIMEOUT)) else { continue };
+        let status = runtime.block_on(target.get(endpoints::STATUS, REQUEST_TIMEOUT)).ok();
+        match silent_voters(status.as_ref(), expected) {
+            Some(nodes) if heard.elapsed() >= awaited.silence => {
+                return Err(RestoreNotCompleted::ServersLost(nodes).into());
+            }
+            Some(_) => {}
+            None => heard = clock::monotonic(),
+        }
+        let Some(status) = status else { continue };
         let now: Vec<(String, MemberRole, bool)> =
             status.servers.iter().map(|server| (server.node.clone(), server.role, server.is_learner)).collect();
         if now != seen {
@@ -239,6 +265,14 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
     Err(RestoreNotCompleted::Incomplete(timeout).into())
 }
 
+/// Names the servers that do not respond, if fewer than `expected` servers do.
+fn silent_voters(status: Option<&ServerStatus>, expected: usize) -> Option<String> {
+    let Some(status) = status else { return Some("this server".to_owned()) };
+    let silent = status.servers.iter().filter(|one| !one.is_self && one.reachable != Reachability::ControlApi);
+    let silent: Vec<&str> = silent.map(|server| server.node.as_str()).collect();
+    (!silent.is_empty() && status.servers.len() - silent.len() < expected).then(|| listed(&silent))
+}
+
 /// Converts a restore ID to its form in the API, where an empty string refers to the most recent restore.
 pub(in crate::cli) fn api_operation_id(id: &str) -> String {
     if id == LAST_RESTORE { String::new() } else { id.to_owned() }
@@ -262,6 +296,7 @@ pub(in crate::cli) fn start(
         sharing: plan.sharing.clone().unwrap_or_default(),
         progress,
         timeout: timeout::scaled(STALL_TIMEOUT, plan.db_size),
+        silence: timeout::for_silent_server(plan.db_size),
     };
     Ok((plan, awaited))
 }
@@ -279,12 +314,14 @@ pub(in crate::cli) fn resume(
         sharing: SharingServers::default(),
         progress: Some(RestoreProgressDisplay::start(target)),
         timeout: unknown_size_timeout(),
+        silence: timeout::for_silent_server(0),
     })
 }
 
 /// Waits until the restore is committed and the servers are serving its data, and returns their status.
 pub(in crate::cli) fn wait(target: &ControlTarget, mut awaited: AwaitedRestore) -> Result<ServerStatus, AppError> {
-    let (decision, failure) = wait_for_decision(target, awaited.operation.as_deref(), awaited.timeout)?;
+    let (decision, failure) =
+        wait_for_decision(target, awaited.operation.as_deref(), awaited.timeout, awaited.silence)?;
     awaited.progress = None;
     if decision == RestoreDecision::RollBack {
         return Err(failure.unwrap_or_else(|| ErrorReport::of(&RestoreNotCompleted::RolledBack)).into());

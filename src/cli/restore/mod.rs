@@ -22,6 +22,7 @@ use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
 use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
 use quorate_config::RawOptions;
 use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
+use quorate_plan::restore_vote::VoteStalled;
 use source::{RequestedData, SourceReading};
 
 use crate::cli::interrupt;
@@ -65,6 +66,10 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         new_machine::check_rehearsal(&context)?;
     }
     let method = chosen.map_err(|refusal| explain(&refusal, &context.found))?;
+    // The servers that are missing from a vote may only be restarting, so not even a prompt leaves them behind.
+    if situation.is_stalled && !args.dry_run && situation.silent.iter().any(|node| !args.exclude.contains(node)) {
+        return Err(VoteStalled(situation.silent.clone()).into());
+    }
     context.check_choice(method)?;
     match method {
         RestoreMethod::BuildMembers => external::build_members(&context),

@@ -35,6 +35,7 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
         is_planned: true,
         is_newest: method == RestoreMethod::Offline && context.wants_newest(),
+        leaves_stalled_restore: context.found.situation.is_stalled,
         excluded: args.exclude.clone(),
         ..RecoverRequest::default()
     })
@@ -108,6 +109,8 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
         _ => None,
     };
     let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());
+    let stalled = "too few servers respond to decide the unfinished restore of all servers, so this server gives it up";
+    plan.add_notes(situation.is_stalled.then(|| stalled.to_owned()));
     plan.add_notes(needless.into_iter().chain(reason).chain(planned.notes.iter().cloned()).chain(controllers));
     plan
 }

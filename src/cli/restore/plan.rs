@@ -126,7 +126,8 @@ impl RestoreSummary {
                 ([], None) => "nothing".to_owned(),
                 (nodes, None) => format!("any writes that only reached {}", sentence_list(nodes)),
             };
-            (format!("this server's own data, at revision {}", found.revision), loses)
+            let from = if found.situation.is_stalled { " from before the unfinished restore" } else { "" };
+            (format!("this server's own data{from}, at revision {}", found.revision), loses)
         };
         let is_newest = matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup);
         let mut plan = Self {

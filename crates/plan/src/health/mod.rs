@@ -53,6 +53,7 @@ use crate::command::listed;
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::defrag::has_room;
 use crate::restore::lacking;
+use crate::restore_vote::VoteStalled;
 use crate::{cluster_health, command};
 
 /// The server is degraded if etcd exits this many times within [`CRASH_LOOP_WINDOW`].
@@ -128,17 +129,9 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
 
 /// Reports a cluster-wide restore that cannot be decided until more servers respond.
 fn undecided_restore_problem(seen: &ServerFacts) -> Option<HealthProblem> {
-    let nodes = seen.undecided_without.join(" and ");
-    let message = format!(
-        "a restore of all servers is undecided, so clients are blocked: {nodes} must respond before a majority can \
-         decide it"
-    );
-    let reset = seen.invocation.while_stopped("--cluster-reset --force");
-    let next = format!(
-        "start quorate on {nodes}. If the majority is permanently lost, continue on this server with the previous \
-         data: {reset}"
-    );
-    (!nodes.is_empty()).then(|| problem(HealthCondition::Unhealthy, ErrorCode::OperationUndecided, message, next))
+    let stalled = Some(VoteStalled(seen.undecided_without.clone())).filter(|stalled| !stalled.0.is_empty())?;
+    let message = format!("clients are blocked, because {stalled}");
+    Some(problem(HealthCondition::Unhealthy, ErrorCode::OperationUndecided, message, stalled.advice()))
 }
 
 /// Reports that two incarnations of the cluster are serving, because one side was reset or restored while the other

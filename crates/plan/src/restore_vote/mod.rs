@@ -11,7 +11,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ServiceVerb, diagnostic};
 use serde::{Deserialize, Serialize};
+
+use crate::command::exclusions;
 
 /// A Paxos ballot, which orders the attempts to reach a decision. No two servers use the same ballot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -182,6 +185,29 @@ pub fn after_interruption<'a>(
 pub const fn can_stay((participants, members): (usize, usize), forgotten: usize) -> bool {
     participants.saturating_sub(forgotten) > members / 2
 }
+
+/// A restore of all servers cannot be decided, because these servers do not respond.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a restore of all servers is undecided: {} must respond before a majority can decide it", .0.join(" and "))]
+pub struct VoteStalled(pub Vec<String>);
+
+impl VoteStalled {
+    /// `restore` builds the action that runs `quorate restore` with more arguments.
+    pub fn advice(&self, restore: impl Fn(&[&str]) -> AdvisedAction) -> Advice {
+        let start = |node: &String| AdvisedAction::service_on(node, ServiceVerb::Start);
+        let recover = restore(&exclusions(&self.0));
+        let text = format!(
+            "start quorate on {}, and here if it is stopped. If the majority is permanently lost, continue on this \
+             server without it: {recover}",
+            self.0.join(" and ")
+        );
+        Advice::new(text, self.0.iter().map(start).chain([recover.when(ActionCondition::ServersLost)]))
+    }
+}
+
+diagnostic! { VoteStalled {
+    stalled => OperationUndecided(stalled.advice(|args| AdvisedAction::quorate([&["restore"], args].concat()))),
+}}
 
 /// The outcome of one phase of a ballot, from the proposer's point of view.
 #[derive(Clone, Debug, PartialEq, Eq)]

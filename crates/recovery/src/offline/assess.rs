@@ -44,6 +44,7 @@ use crate::journal::RecoveryJournal;
 use crate::known_backups::StoreTimeout;
 use crate::offline::access::LentAccess;
 use crate::offline::peers::{ELECTION_TIMEOUT, PeerCheck};
+use crate::offline::stalled;
 use crate::vote::VoteRecord;
 use crate::{build, export, known_backups, retired, revision, shared_database};
 
@@ -108,8 +109,19 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
         Box::pin(assess_cluster(config, data, status.as_ref(), !request.is_quick, &mut found)).await?;
     }
     let RestoreSituation { activity, is_unfinished, .. } = found.situation;
-    let compares = request.needs_comparison && !is_external && !is_unfinished && activity != ServerActivity::Serving;
-    if compares {
+    let stalled =
+        if is_unfinished && activity != ServerActivity::Serving { stalled::find(config, data).await? } else { None };
+    let previous_revision = stalled.as_ref().and_then(|stalled| stalled.previous_revision);
+    if let Some(stalled) = &stalled {
+        let situation = &mut found.situation;
+        situation.is_stalled = true;
+        situation.silent.retain(|node| !stalled.silent.contains(node));
+        situation.silent.extend(stalled.silent.iter().cloned());
+        (found.revision, found.previous) = (previous_revision.unwrap_or(found.revision), None);
+    }
+    let can_compare = !is_external && (!is_unfinished || stalled.is_some()) && activity != ServerActivity::Serving;
+    let compares = request.needs_comparison && can_compare;
+    if compares && previous_revision.is_none() {
         Box::pin(check_data(config, data, &mut found)).await?;
     }
     if request.needs_backups || compares {
@@ -119,6 +131,10 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                 if compares && found.situation.data == LocalData::Intact {
                     Box::pin(compare_with_backups(config, &catalog, &mut found)).await;
                 }
+                // A timeline only gets files once it is served, so the other servers must have committed the restore.
+                let restored = stalled.and_then(|stalled| stalled.cluster_id);
+                found.situation.has_newer_backup |=
+                    catalog.graph.timelines().any(|one| Some(&one.cluster_id) == restored.as_ref());
                 if request.needs_comparison && !is_external {
                     found.newer_own_data = newer_own_data(data, &found)?;
                 }
@@ -310,7 +326,7 @@ async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut Re
     };
     let may_be_behind = catalog.newer_than_own(found.revision).is_some() || shortfall(found.revision).is_some();
     // After a crash, the last writes are only in the WAL.
-    if may_lag && may_be_behind {
+    if may_lag && may_be_behind && !found.situation.is_stalled {
         match Box::pin(revision_with_wal(config, data)).await {
             Ok(revision) => found.revision = found.revision.max(revision),
             Err(failure) => found.notes.push(format!(

@@ -13,6 +13,7 @@ mod input;
 mod kine_import;
 mod newest;
 mod peers;
+mod stalled;
 
 pub use assess::{assess, describe_newest, is_restore_unfinished};
 pub use newest::{is_newest_state, with_override};
@@ -164,7 +165,7 @@ async fn run_operation(
         installed: Some(binary),
     };
     let (peers, report) = if options.dry_run {
-        check_no_undecided_restore(data, options.force)?;
+        check_no_undecided_restore(data, options.force || options.leaves_stalled_restore)?;
         let peers = Box::pin(preflight(&mut operation, kind)).await?;
         (peers, Box::pin(execute(&mut operation, kind, found)).await?)
     } else {
@@ -313,6 +314,12 @@ diagnostic!(TooManyServersForSqlite => DatastoreUnfit(
      Alternatively, make this server the only member: quorate server --cluster-reset"
 ));
 
+#[derive(Debug, thiserror::Error)]
+#[error("the plan no longer applies, because {0}; nothing was changed")]
+struct PlanOutdated(&'static str);
+
+diagnostic!(PlanOutdated => RequestRefused("check the server, and run this command again if necessary: quorate status"));
+
 /// Fails in the same cases as [`vote::clear_for_reset`], but changes nothing.
 fn check_no_undecided_restore(data: &DataDir, is_forced: bool) -> Result<(), AppError> {
     let is_bound = |voter: &AcceptorState| {
@@ -333,7 +340,12 @@ async fn run_locked(
 ) -> Result<(PeerCheck, RecoveryReport), AppError> {
     let (config, data) = (operation.config, operation.data);
     let _lock = lock_data(config, data, binary::stop_timeout()).await?;
-    vote::clear_for_reset(data, operation.options.force)?;
+    // The missing servers may have returned while the operator was reading the plan.
+    let is_stalled = operation.options.leaves_stalled_restore && stalled::find(config, data).await?.is_some();
+    if operation.options.leaves_stalled_restore && !is_stalled {
+        return Err(PlanOutdated("the unfinished restore is no longer stalled").into());
+    }
+    vote::clear_for_reset(data, operation.options.force || is_stalled)?;
     swap::resume(data)?;
     // Without the CAs, this server could not ask the other servers whether they are still serving the cluster.
     if let Err(failure) = ca_recovery::recover(config, data).await {

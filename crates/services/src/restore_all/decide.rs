@@ -23,9 +23,11 @@ use quorate_base::{clock, faults, log_failure};
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::certificates;
+use quorate_plan::rejoin::SurveyRequest;
 use quorate_plan::restore_vote as plan;
 use quorate_plan::restore_vote::{AcceptorState, BallotOutcome, RestoreDecision, RestoredEtcdStatus, VoteMessage};
 use quorate_recovery::isolated_etcd::health_timeout;
+use quorate_recovery::journal::RecoveryJournal;
 use quorate_recovery::vote;
 use quorate_recovery::vote::VoteRecord;
 use tokio::net::TcpStream;
@@ -180,6 +182,10 @@ impl DecisionLoop<'_> {
             heard.extend(answers.keys().map(|node| (node.clone(), clock::monotonic())));
             // Unreachable servers only matter if the responding servers are not a majority.
             let is_majority = answers.len() > self.record.members / 2;
+            if !is_majority && self.is_superseded().await? {
+                tracing::warn!(operation = self.record.operation, "the cluster was recovered without this restore");
+                return self.announce_decision(RestoreDecision::RollBack).await;
+            }
             let is_silent = |(_, heard): &(&String, &Instant)| !is_majority && heard.elapsed() >= UNREACHABLE_THRESHOLD;
             self.service.set_unreachable_nodes(heard.iter().filter(is_silent).map(|(node, _)| node.clone()).collect());
             if is_coordinator && answers.values().any(|answer| !answer.voter.has_stopped) {
@@ -205,6 +211,22 @@ impl DecisionLoop<'_> {
             // The wait ends early if a vote message arrives or the state of the local etcd changes.
             let _ = tokio::time::timeout(poll, self.service.changed.notified()).await;
         }
+    }
+
+    /// Checks whether an operator has given this restore up on another participant, which now serves a later
+    /// incarnation. The vote may never get its majority then.
+    async fn is_superseded(&self) -> Result<bool, AppError> {
+        if self.service.forgotten.load(Ordering::Relaxed) == 0 {
+            return Ok(false);
+        }
+        let data = self.service.context.data.clone();
+        let journal = blocking(move || RecoveryJournal::read(&data)).await??;
+        let Some(RecoveryJournal { before: Some(before), after, .. }) = journal else { return Ok(false) };
+        let request =
+            SurveyRequest { member_id: before.member_id, cluster_id: before.cluster_id, with_last_entry: false };
+        let answers = self.service.post_to_others(&self.record.participants, endpoints::SURVEY, &request).await?;
+        let mut serving = answers.values().flatten().filter(|one| one.has_quorum && one.cluster_id != after.cluster_id);
+        Ok(serving.any(|answer| answer.lives.iter().any(|life| life.cluster_id == request.cluster_id)))
     }
 
     /// Returns the decision that this server should propose now, or `None` if it should keep waiting.

@@ -244,7 +244,15 @@ impl RestoreService {
         // Do not report a decision until this server admits clients again.
         let decision = voter.decided.filter(|_| !self.is_undecided());
         let nodes = participants.into_keys().collect();
-        Ok(RestoreOutcome { operation: Some(operation), started: Some(started), nodes, progress, decision, failure })
+        Ok(RestoreOutcome {
+            operation: Some(operation),
+            started: Some(started),
+            nodes,
+            progress,
+            unreachable: self.unreachable_nodes(),
+            decision,
+            failure,
+        })
     }
 
     /// Records the current step of one participant.
