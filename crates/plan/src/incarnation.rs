@@ -29,6 +29,35 @@ pub struct Incarnation {
     /// is only meaningful on that server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_since_boot: Option<SinceBoot>,
+    /// Set instead of `ended_at` if quorate chose a backup of this incarnation as the newest state. Nobody has then
+    /// decided to give up the writes after that backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestoredState>,
+}
+
+/// How far a restored backup reaches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredState {
+    pub revision: i64,
+    /// etcd's counter of the changes to users and roles.
+    pub auth_revision: u64,
+    /// The number of client keys, including those with a lease.
+    pub keys: u64,
+}
+
+/// Records in `lives` that the newest backup, which is from the cluster `cluster_id`, only reaches `restored`.
+pub fn end_with_backup(lives: &mut Vec<Incarnation>, cluster_id: &str, restored: RestoredState) {
+    let at = lives.iter().rposition(|life| life.cluster_id == cluster_id).unwrap_or_else(|| {
+        let epoch = lives.last().map_or(1, |life| life.epoch + 1);
+        lives.push(Incarnation { epoch, cluster_id: cluster_id.to_owned(), ..Incarnation::default() });
+        lives.len() - 1
+    });
+    let mut affected = lives.iter_mut().skip(at);
+    if let Some(life) = affected.next() {
+        (life.ended_at, life.restored) = (None, Some(restored));
+    }
+    // The backup has nothing from a later incarnation.
+    affected.for_each(|life| (life.ended_at, life.restored) = (Some(LogPosition::default()), None));
 }
 
 impl Incarnation {

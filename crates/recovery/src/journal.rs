@@ -123,7 +123,7 @@ impl RecoveryJournal {
         if let Some(life) = self.after.lives.iter_mut().rfind(|life| Some(&life.cluster_id) == ended) {
             life.end_now();
             // The default position means that the new data contains nothing from that WAL, so it must not be advanced.
-            if life.ended_at != Some(LogPosition::default()) {
+            if life.ended_at != Some(LogPosition::default()) && life.restored.is_none() {
                 life.ended_at = life.ended_at.max(last);
             }
         }

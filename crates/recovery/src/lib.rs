@@ -35,6 +35,7 @@ pub mod authentication;
 pub mod build;
 mod bump;
 pub mod ca_recovery;
+pub mod client_data;
 pub mod copy_back;
 pub mod data_lock;
 pub mod database_cas;

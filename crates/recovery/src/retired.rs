@@ -25,6 +25,7 @@ use quorate_sql::datastore;
 use serde::{Deserialize, Serialize};
 
 use crate::build;
+use crate::client_data::writes_after_backup;
 use crate::workspace::{RecoveryDirs, RetiredHandle};
 
 /// The file in a retired directory that holds its cluster record.
@@ -103,9 +104,29 @@ pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError
             // Leave the marker of damaged data unchanged.
             let Ok(member) = open_member_dir(&held) else { continue };
             let Ok(Some(end)) = log_end_of(&member) else { continue };
-            if let Some(known) = known_until(&present, own_end, &end.identity.cluster_id) {
+            let cluster_id = &end.identity.cluster_id;
+            let life = present.lives.iter().rfind(|life| life.cluster_id == *cluster_id);
+            // Each server records its own end of the log for a restore of all servers, but may get another server's
+            // record when it rejoins. The operator has given up those writes either way.
+            let epoch = read_record(&held).ok().flatten().map(|record| record.epoch);
+            let is_rolled_back = note.reason == Some(RetiredReason::RestoreOfAll)
+                && life.is_some_and(|life| Some(life.epoch) == epoch && life.ended_at > Some(LogPosition::default()));
+            let counted = match (life.and_then(|life| life.restored), known_until(&present, own_end, cluster_id)) {
+                _ if is_rolled_back => None,
+                (_, Some(known)) => Some(writes_after(&member, known)?),
+                // The comparison with the first incarnation that followed this data still holds.
+                (Some(_), None) if note.compared_with.as_ref().is_some_and(|id| id != cluster_id) => None,
+                (Some(restored), None) => match writes_after_backup(data, &member, restored) {
+                    Ok(writes) => Some(writes),
+                    Err(_) if last_revision(&member) > Some(restored.revision) => Some(Some(0)),
+                    // Nothing can be read from this data now, so try again at the next start.
+                    Err(_) => continue,
+                },
+                (None, None) => None,
+            };
+            if let Some(counted) = counted {
                 let before = missing_writes(&held);
-                match writes_after(&member, known)?.map(|writes| MissingWrites { writes }) {
+                match counted.map(|writes| MissingWrites { writes }) {
                     None => drop(held.remove_file(MISSING_WRITES_FILE)?),
                     now if now == before => {}
                     Some(now) => {
@@ -223,13 +244,18 @@ fn retired_dir(dir: &DirHandle, name: &OsStr) -> Option<(u64, DirHandle)> {
     Some((second, dir.open_dir(name).ok()??))
 }
 
+/// Returns the last revision in the etcd database of a `member` directory, if it can be read.
+#[must_use]
+pub fn last_revision(member: &DirHandle) -> Option<i64> {
+    build::last_revision(&datadir::database_name(member).ok()??).ok()
+}
+
 fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
     let names = dir.names().unwrap_or_default();
     let aside = |name: &OsString| {
         let (second, held) = retired_dir(dir, name)?;
         let member = open_member_dir(&held).ok();
-        let bolt = member.as_ref().and_then(|member| datadir::database_name(member).ok().flatten());
-        let revision = bolt.and_then(|bolt| build::last_revision(&bolt).ok());
+        let revision = member.as_ref().and_then(last_revision);
         let RetiredNote { reason, operation, .. } = read_note(&held).unwrap_or_default();
         Some(RetiredData {
             path: path.join(name),

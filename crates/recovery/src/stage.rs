@@ -16,7 +16,7 @@ use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use quorate_plan::etcd_version::DataVersionFacts;
-use quorate_plan::incarnation::Incarnation;
+use quorate_plan::incarnation::{Incarnation, RestoredState, end_with_backup};
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::DataState;
 use quorate_plan::{etcd_version, reset_check};
@@ -34,7 +34,7 @@ use crate::offline_snapshot::DataChange;
 use crate::operation::{PreparedData, RESERVED_FREE_BYTES, RecoveryOperation};
 use crate::report::RecoveryReport;
 use crate::workspace::{RecoveryDirs, StageDir};
-use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired};
+use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, survivors};
 
 /// The subdirectory of the stage in which etcd applies the WAL.
 const REPLAY_DIR: &str = "replay";
@@ -107,16 +107,10 @@ impl RecoveryOperation<'_> {
         let work = dirs.clear(data)?;
         let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;
         let spec = self.data_dir_spec(expected, bump)?;
-        // Record how far the current WAL reaches. The data that an undo brings back contains nothing from that WAL.
-        // An unreadable WAL is ignored, because it must not prevent a restore.
-        let ended_at = if self.options.action.is_undo() {
-            Some(LogPosition::default())
-        } else {
-            log_end(data).unwrap_or_default().map(|end| end.last)
-        };
-        let lives = match (&before, &opened) {
-            (None, Some(snapshot)) => read_incarnations(snapshot).await?,
-            _ => before.as_ref().map(|cluster| cluster.incarnations_after(ended_at)).unwrap_or_default(),
+        let mut lives = self.earlier_incarnations(before.as_ref(), opened.as_ref()).await?;
+        let named = match &opened {
+            Some(snapshot) if self.options.is_newest => survivors::published_servers(snapshot).await?,
+            _ => Vec::new(),
         };
         let built = match opened {
             Some(snapshot) => self.build_from_snapshot(snapshot, &work, &spec).await,
@@ -147,6 +141,7 @@ impl RecoveryOperation<'_> {
             report.notes.extend(authentication::change(self.config, before, report.is_auth_enabled).note());
         }
         report.has_kubernetes_keys = kind == OperationKind::Restore && built.inspection.has_kubernetes_keys;
+        self.end_with_newest_backup(&mut lives, before.as_ref(), &built);
         let mut journal = RecoveryJournal::begin(
             kind,
             clock::rfc3339(clock::now()),
@@ -154,10 +149,54 @@ impl RecoveryOperation<'_> {
             self.new_cluster_record(before.as_ref(), expected, &spec, lives),
         );
         journal.after.expects_others = expected.members.len() == 1 && report.members_before > 1;
+        // These servers may only have been cut off, so the server has to look for a second cluster there.
+        let named = named.iter().filter(|url| !self.config.is_own(url));
+        journal.after.former_servers.extend(named.map(ToString::to_string));
+        journal.after.former_servers.sort();
+        journal.after.former_servers.dedup();
         journal.before = before;
         journal.expected = Some(ExpectedData::of(&built.inspection, built.size));
         self.stage_identity(identity, &mut report).await?;
         Ok(PreparedData { journal, report, member, pending_bump: RevisionBump::NONE })
+    }
+
+    /// Returns the incarnations that precede the new data.
+    async fn earlier_incarnations(
+        &self,
+        before: Option<&ClusterRecord>,
+        snapshot: Option<&SnapshotFile>,
+    ) -> Result<Vec<Incarnation>, AppError> {
+        if let (None, Some(snapshot)) = (before, snapshot) {
+            return read_incarnations(snapshot).await;
+        }
+        // Record how far the current WAL reaches. The data that an undo brings back contains nothing from that WAL.
+        // An unreadable WAL is ignored, because it must not prevent a restore.
+        let ended_at = if self.options.action.is_undo() {
+            Some(LogPosition::default())
+        } else {
+            log_end(self.data).unwrap_or_default().map(|end| end.last)
+        };
+        Ok(before.map(|cluster| cluster.incarnations_after(ended_at)).unwrap_or_default())
+    }
+
+    /// Records how far the backup reaches if quorate has chosen it, so that each server can report its later writes.
+    fn end_with_newest_backup(
+        &self,
+        lives: &mut Vec<Incarnation>,
+        before: Option<&ClusterRecord>,
+        built: &BuiltDataDir,
+    ) {
+        let Some(point) = self.provenance.point.as_ref().filter(|_| self.options.is_newest) else { return };
+        let (auth_revision, keys) = (built.inspection.auth_revision, built.inspection.keys + built.dropped.keys);
+        end_with_backup(
+            lives,
+            &point.timeline.cluster_id,
+            RestoredState { revision: point.revision, auth_revision, keys },
+        );
+        // The commit only dates the end of this server's own incarnation.
+        if let Some(last) = lives.last_mut().filter(|last| before.is_none_or(|own| own.cluster_id != last.cluster_id)) {
+            last.end_now();
+        }
     }
 
     /// Returns the number of members in the current etcd database, or 0 if it cannot be read.

@@ -48,6 +48,13 @@ struct PublishedServer {
     control_url: ServerUrl,
 }
 
+/// Returns the control URLs that the servers had published when `snapshot` was taken.
+pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<ServerUrl>, AppError> {
+    let entries = quorate_values(snapshot, SERVER_KEY_PREFIX).await?;
+    let published = entries.iter().filter_map(|entry| serde_json::from_slice::<PublishedServer>(entry).ok());
+    Ok(published.map(|server| server.control_url).collect())
+}
+
 /// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
 pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
     let data = &config.data();
@@ -122,9 +129,7 @@ impl RecoveryOperation<'_> {
         if !self.options.is_newest {
             return Ok(Vec::new());
         }
-        let entries = quorate_values(snapshot, SERVER_KEY_PREFIX).await?;
-        let published = entries.iter().filter_map(|entry| serde_json::from_slice::<PublishedServer>(entry).ok());
-        let servers: Vec<ServerUrl> = published.map(|server| server.control_url).collect();
+        let servers = published_servers(snapshot).await?;
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
         let backup = NewestBackup {
             position: BackupPosition { cluster_id, revision },

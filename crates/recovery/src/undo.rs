@@ -125,7 +125,7 @@ fn incarnations_after_undo(labelled: &ClusterRecord, before: Option<&ClusterReco
             // Take over the end time. For the incarnation being undone, that time is still unset, so it is recorded
             // later in this operation.
             Some(known) => (known.ended, known.ended_since_boot) = (life.ended, life.ended_since_boot),
-            None => lives.push(Incarnation { ended_at: Some(LogPosition::default()), ..life }),
+            None => lives.push(Incarnation { ended_at: Some(LogPosition::default()), restored: None, ..life }),
         }
     }
     lives.retain(|life| life.cluster_id != labelled.cluster_id);

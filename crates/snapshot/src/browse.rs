@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 
 use aws_lc_rs::digest;
+use quorate_boltdb::client_writes::WRITE_PROBE_PREFIX;
 use quorate_boltdb::database::{BoltDatabase, LengthCheck};
 use quorate_boltdb::keyspace::{KeyChange, KeyRecord};
 use quorate_boltdb::page::{DatabaseCorruption, ReadAt, ReadError};
@@ -291,6 +292,20 @@ pub fn members<I: ReadAt + ?Sized>(database: &I) -> Result<Vec<StoredMember>, Re
     let mut members = MemberCollector(Vec::new());
     database.walk_bucket(b"members", &mut members)?;
     Ok(members.0)
+}
+
+/// Counts the revisions after `after` that have changed a client's key, as far as the database still has them.
+pub fn client_revisions_after<I: ReadAt + ?Sized>(database: &I, after: i64) -> Result<u64, ReadError> {
+    let (mut count, mut last) = (0, after);
+    let see = &mut |change: &KeyChange<'_>| {
+        let (key, revision) = (change.record.key, change.record.revision.main);
+        if revision > last && !key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) && !key.starts_with(WRITE_PROBE_PREFIX) {
+            (count, last) = (count + 1, revision);
+        }
+        CONTINUE
+    };
+    BoltDatabase::open_newest(database)?.walk_bucket(b"key", &mut ChangeVisitor { upto: i64::MAX, see })?;
+    Ok(count)
 }
 
 /// Reads from a database whether authentication is enabled.

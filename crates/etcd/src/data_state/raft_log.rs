@@ -83,6 +83,18 @@ pub fn log_end_of(member: &DirHandle) -> Result<Option<LogEnd>, DirError> {
 /// # Errors
 /// Fails if the WAL cannot be read, or is damaged.
 pub fn writes_after(member: &DirHandle, known: LogPosition) -> Result<Option<u64>, DirError> {
+    Ok(read_writes(member, known)?.and_then(|writes| writes.count()))
+}
+
+/// Counts the client writes after the entry with this `index`, whatever its term. Returns `None` if there is no WAL.
+///
+/// # Errors
+/// Fails if the WAL cannot be read, or is damaged.
+pub fn writes_after_index(member: &DirHandle, index: u64) -> Result<Option<u64>, DirError> {
+    Ok(read_writes(member, LogPosition { term: 0, index })?.map(|writes| writes.count_after(index)))
+}
+
+fn read_writes(member: &DirHandle, known: LogPosition) -> Result<Option<ClientWriteCounter<'static>>, DirError> {
     let Some((log, segments)) = list_segments(member)? else { return Ok(None) };
     let mut writes = ClientWriteCounter::new(known, QUORATE_KEY_PREFIX.as_bytes());
     for (name, next) in segments.iter().zip(segments.iter().skip(1).map(Some).chain([None])) {
@@ -93,7 +105,7 @@ pub fn writes_after(member: &DirHandle, known: LogPosition) -> Result<Option<u64
         let Some(file) = log.file(name)? else { continue };
         writes.read(BufReader::with_capacity(1 << 18, file)).on("read", &log.path().join(name))?;
     }
-    Ok(writes.count())
+    Ok(Some(writes))
 }
 
 /// Checks whether clients have written data through the v2 API, which makes etcd 3.6 exit at startup.
