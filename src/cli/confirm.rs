@@ -14,15 +14,25 @@ struct NotConfirmed;
 
 diagnostic!(NotConfirmed => Cancelled("answer y, or add --yes"));
 
-/// Prompts with `question`. Succeeds without a prompt if `is_confirmed` is set, or if standard input or standard error
-/// is not a terminal.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no terminal to ask for confirmation; nothing was changed")]
+struct NoTerminal;
+
+diagnostic!(NoTerminal => Usage("run this command again with --yes"));
+
+/// Like [`confirm`], but proceeds if there is no terminal. Only use it for commands whose scripts already rely on that.
+pub(super) fn confirm_or_proceed(question: &str, is_confirmed: bool) -> Result<(), AppError> {
+    confirm(question, !will_prompt(is_confirmed))
+}
+
+/// Prompts with `question`, unless `is_confirmed` is set.
 ///
 /// # Errors
 ///
-/// Fails if the user does not answer yes.
+/// Fails if the user does not answer yes, or if standard input or standard error is not a terminal.
 pub(super) fn confirm(question: &str, is_confirmed: bool) -> Result<(), AppError> {
     if !will_prompt(is_confirmed) {
-        return Ok(());
+        return if is_confirmed { Ok(()) } else { Err(NoTerminal.into()) };
     }
     output::print_stderr(&format!("{question} [y/N] "));
     let mut answer = String::new();

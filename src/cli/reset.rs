@@ -389,6 +389,9 @@ fn format_dry_run(report: &RecoveryReport) -> String {
         };
         row(name, display_path(from));
     }
+    if let Some(loss) = report.loss {
+        row("loses", loss.to_string());
+    }
     row("database", format_bytes(report.size));
     if let Some(keys) = report.keys {
         row("keys", keys.to_string());

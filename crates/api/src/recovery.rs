@@ -9,6 +9,7 @@ use quorate_base::version::EtcdVersion;
 use quorate_config::Datastore;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::history::record::SavedSettings;
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::RestoreSituation;
 use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
@@ -180,6 +181,8 @@ pub struct RecoveryReport {
     pub from: Option<PathBuf>,
     /// Describes the backup that was restored.
     pub origin: Option<BackupOrigin>,
+    /// What that backup lacks of the current data.
+    pub loss: Option<RestoreLoss>,
     /// The path to which the previous data was moved, or `None` if there was no data.
     pub old: Option<PathBuf>,
     /// The safety snapshot of the previous data.

@@ -12,6 +12,7 @@ use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::{AgeHeader, FileKey};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, RestoredEtcdStatus, VoteMessage};
 use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
@@ -104,6 +105,9 @@ pub struct RestorePlan {
     /// Describes the backup. It is `None` for an undo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<BackupOrigin>,
+    /// What that backup lacks of the current data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<RestoreLoss>,
     pub revision: i64,
     /// The number of keys, including quorate's own keys.
     pub keys: u64,

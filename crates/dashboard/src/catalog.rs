@@ -11,7 +11,7 @@ use quorate_api::endpoints;
 use quorate_api::snapshots::{ListSnapshotsRequest, ListSnapshotsResponse, SnapshotEntry};
 use quorate_api::status::ServerStatus;
 use quorate_base::text::string_enum::OpenEnum;
-use quorate_plan::restore::DEFAULT_REVISION_BUMP;
+use quorate_plan::restore::loss::revisions_between;
 use quorate_plan::snapshot_name;
 use quorate_snapshot::list_protection::{ListedProtection, appears_encrypted};
 use quorate_snapshot::manifest::Manifest;
@@ -103,8 +103,7 @@ pub struct SnapshotCatalog {
 /// Returns the number of revisions that were written after `then`. Returns `None` if the server is not serving, or if
 /// the difference can only come from a revision bump, as after `--undo-reset`.
 pub fn revisions_since(then: Option<i64>, status: &ServerStatus) -> Option<u64> {
-    let written = u64::try_from(status.member.as_ref()?.revision.checked_sub(then?)?).ok()?;
-    (written < DEFAULT_REVISION_BUMP).then_some(written)
+    revisions_between(then?, status.member.as_ref()?.revision)
 }
 
 /// Returns false for a file that is clearly not a snapshot, such as a README in the bucket's folder.

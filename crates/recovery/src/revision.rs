@@ -5,6 +5,8 @@ use quorate_base::durable::DirError;
 use quorate_base::error::AppError;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
+use quorate_plan::restore::loss::RestoreLoss;
+use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::verify::VerifyError;
 use quorate_sql::datastore;
 
@@ -20,6 +22,13 @@ use crate::journal::fault_point;
 pub fn revision_in_use(data: &DataDir) -> i64 {
     let recorded = quorate_etcd::cluster::record_file::load(data).ok().flatten().map_or(0, |record| record.revision);
     database_revision(data).max(recorded)
+}
+
+/// Returns what is lost if the backup `origin` replaces the data in use.
+#[must_use]
+pub fn loss_by(data: &DataDir, origin: &BackupOrigin, keeps_leases: bool) -> RestoreLoss {
+    let record = quorate_etcd::cluster::record_file::load(data).ok().flatten().unwrap_or_default();
+    origin.loss(&record.cluster_id, database_revision(data), keeps_leases)
 }
 
 /// Returns the newest revision in the database file, or 0 if the file cannot be read.

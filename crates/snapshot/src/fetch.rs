@@ -15,6 +15,7 @@ use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::is_moment;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
 use quorate_plan::snapshot_select::LATEST;
 
@@ -169,6 +170,13 @@ impl BackupOrigin {
             cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
             timeline: provenance.timeline.clone(),
         }
+    }
+
+    /// Returns what is lost if this backup replaces the data of the cluster `cluster_id`, which is at `revision`.
+    #[must_use]
+    pub fn loss(&self, cluster_id: &str, revision: i64, keeps_leases: bool) -> RestoreLoss {
+        let own = self.revision.filter(|_| self.cluster_id.as_deref() == Some(cluster_id));
+        RestoreLoss::new(own, revision, !keeps_leases)
     }
 
     /// Checks whether `note` only repeats this description.

@@ -122,7 +122,7 @@ pub(super) fn run(given: &RawOptions, args: &EtcdCommandArgs) -> Result<AppExitC
     interrupt::listen();
     let target = request::target(&config)?;
     match &args.verb {
-        EtcdVerb::SnapshotSave(args) => save::run(&target, &given, args),
+        EtcdVerb::SnapshotSave(args) => save::run(&target, &given, config.snapshot.s3.is_on, args),
         EtcdVerb::SnapshotRestore(args) => restore::run(&target, &config.invocation, &given, args),
     }
 }

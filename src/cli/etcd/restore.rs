@@ -7,12 +7,10 @@ use std::fmt::Write as _;
 use quorate_api::client::ControlTarget;
 use quorate_api::restore_all::{RestorePlan, RestoreRequest, RestoreRole, SharingServers};
 use quorate_api::status::ServerStatus;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
+use quorate_base::error::{Advice, AppError, AppExitCode, ErrorCode};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::command::CliInvocation;
-use quorate_plan::restore::DISABLES_AUTH_NOTE;
-use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{
@@ -99,9 +97,11 @@ fn with_offline_restore_hint(
 ) -> AppError {
     let report = failure.to_report();
     let s3 = if context::cli_overrides(given).is_empty() { "" } else { ", using the same S3 settings" };
-    let offline = format!("To restore without a running server{s3}: {}", invocation.restore(snapshot));
-    let next = report.next.as_ref().map_or_else(|| offline.clone(), |next| format!("{next}. {offline}"));
-    report.with_next(next).into()
+    let offline = invocation.restore_action(&[snapshot]);
+    let otherwise = report.next.as_ref().map(|next| format!(". If this server still has its data, {next}"));
+    let text =
+        format!("to restore without a running server{s3}: {offline}{}", Advice::from(otherwise.unwrap_or_default()));
+    report.with_next(Advice::new(text, [offline])).into()
 }
 
 fn restore(
@@ -165,9 +165,8 @@ fn restore(
     wait_and_report(target, args, awaited, &format!("restored {source}"))
 }
 
-/// Prompts for confirmation on a terminal, and warns first if the data belongs to Kubernetes or the restore disables
-/// authentication. Does nothing if `is_confirmed` is set or there is no terminal. Returns the exact name of the data
-/// that the operator has agreed to restore.
+/// Shows the losses and warnings, and prompts for confirmation. Does nothing if `is_confirmed` is set or there is no
+/// terminal. Returns the exact name of the data that the operator has agreed to restore.
 fn confirm_restore(
     target: &ControlTarget,
     preview: &RestoreRequest,
@@ -186,15 +185,12 @@ fn confirm_restore(
     if let Some(plan) = plan.as_ref().filter(|_| preview.undo.is_none()) {
         output::print_stderr(&format!("snapshot: {}\n", escape_control(&plan.snapshot)));
     }
-    for note in plan.iter().flat_map(|plan| &plan.source_notes) {
-        output::print_stderr(&format!("note: {}\n", escape_control(note)));
+    if let Some(loss) = plan.as_ref().and_then(|plan| plan.loss) {
+        output::print_stderr(&format!("loses: {loss}\n"));
     }
-    let warnings = plan.iter().flat_map(|plan| {
-        plan.kubernetes.then_some(STOP_CONTROLLERS).into_iter().chain(plan.disables_auth.then_some(DISABLES_AUTH_NOTE))
-    });
-    for warning in warnings {
-        let warning = output::wrap_text(&format!("Warning: {warning}."), 2, output::DEFAULT_WIDTH);
-        output::print_stderr(&format!("{warning}\n"));
+    for note in plan.iter().flat_map(|plan| &plan.notes) {
+        let note = output::wrap_text(&format!("note: {}", escape_control(note)), 2, output::DEFAULT_WIDTH);
+        output::print_stderr(&format!("{note}\n"));
     }
     confirm::confirm(question, false)?;
     Ok(plan.and_then(|plan| plan.exact_name))
@@ -253,6 +249,9 @@ fn format_plan(plan: &RestorePlan) -> String {
     let mut text = "Dry run of the restore: nothing was changed. The plan is:\n".to_owned();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
     row("restore", &plan.snapshot);
+    if let Some(loss) = plan.loss {
+        row("loses", &loss.to_string());
+    }
     row("verified", "with a temporary, isolated etcd");
     row("database", &format_bytes(plan.db_size));
     row("keys", &plan.keys.to_string());

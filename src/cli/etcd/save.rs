@@ -52,6 +52,7 @@ diagnostic! { SaveIncomplete {
 pub(super) fn run(
     target: &ControlTarget,
     given: &RawOptions,
+    expects_upload: bool,
     args: &SnapshotSaveArgs,
 ) -> Result<AppExitCode, AppError> {
     let name = args.name.clone().unwrap_or_else(|| {
@@ -68,6 +69,12 @@ pub(super) fn run(
     let upload = items.iter().find_map(|item| item.failure.clone().filter(|_| item.name.is_some()));
     if !output::print_structured(&saved, args.output)? {
         output::print_stdout(&render_table(items))?;
+    }
+    if expects_upload && code.is_none() && upload.is_none() && items.iter().all(|item| item.uploaded_to.is_none()) {
+        output::print_note(
+            "quorate: warning: nothing was uploaded, because the running servers do not have the S3 settings in this \
+             configuration file. Pass them as flags, or add them to the servers' configuration and reload\n",
+        );
     }
     match (code, upload) {
         (Some(code), _) => Err(SaveIncomplete { is_elsewhere: nodes.len() < items.len(), nodes, code }.into()),

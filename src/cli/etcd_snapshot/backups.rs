@@ -95,8 +95,6 @@ enum AbandonError {
     NoSuccessor(Timeline),
     #[error("the backups are signed, so abandoning {0} needs the cluster's token")]
     Untrusted(Timeline),
-    #[error("abandoning a timeline allows retention to delete its backups, so it must be confirmed")]
-    Unconfirmed,
 }
 
 diagnostic! { AbandonError {
@@ -104,7 +102,6 @@ diagnostic! { AbandonError {
     Self::Serving(_) => RequestRefused("restore the data that you want to keep first, or stop this cluster for good"),
     Self::NoSuccessor(_) => Usage("add --keep with another timeline from this list: quorate backups"),
     Self::Untrusted(_) => WrongToken("pass the cluster's newest token with --token-file FILE"),
-    Self::Unconfirmed => Usage("add --yes"),
 }}
 
 pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppExitCode, AppError> {
@@ -177,9 +174,6 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
     }
     output::print_stderr(&output::labelled_row("abandon", &catalog.describe_history(&catalog.graph.history(timeline))));
     output::print_stderr(&output::labelled_row("keep", &catalog.describe_history(&catalog.graph.history(&kept))));
-    if !args.yes && !confirm::will_prompt(false) {
-        return Err(AbandonError::Unconfirmed.into());
-    }
     confirm::confirm("Abandon the timeline, and allow retention to delete its backups?", args.yes)?;
     if let Some(bucket) = &catalog.bucket {
         block_on(file.upload(&bucket.0))??;

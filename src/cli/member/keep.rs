@@ -3,10 +3,10 @@
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::members::{KeepMembersRequest, KeepMembersResponse};
-use quorate_base::error::{AppError, AppExitCode, diagnostic};
+use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::escape_control;
 
-use crate::cli::confirm::{confirm, will_prompt};
+use crate::cli::confirm::confirm;
 use crate::cli::output;
 use crate::cli::output::OutputFormat;
 use crate::cli::progress::ProgressDisplay;
@@ -40,12 +40,6 @@ pub(super) struct KeepArgs {
     output: OutputFormat,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("there is no terminal to ask for confirmation, so no member was removed")]
-struct Unconfirmed;
-
-diagnostic!(Unconfirmed => Usage("check the names, and run this command again with --yes"));
-
 /// Rejects anything that cannot be a node name, because the member that it was meant to keep would be removed.
 fn parse_node(text: &str) -> Result<String, &'static str> {
     let name = text.trim().to_ascii_lowercase();
@@ -61,9 +55,6 @@ pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode
         if !response.removed.is_empty() {
             if args.output == OutputFormat::Table && !args.yes {
                 output::print_note(&describe(&response));
-            }
-            if !args.yes && !will_prompt(args.yes) {
-                return Err(Unconfirmed.into());
             }
             confirm(
                 &format!("Remove {} from the cluster?", output::plural(response.removed.len(), "member")),

@@ -9,7 +9,7 @@ use quorate_api::members::{QuorumSummary, RemoveMemberRequest, RemoveMemberRespo
 use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::escape_control;
 
-use crate::cli::confirm::confirm;
+use crate::cli::confirm::confirm_or_proceed;
 use crate::cli::output;
 use crate::cli::output::{DEFAULT_WIDTH, OutputFormat, TableColumn, fit_to_terminal, table};
 use crate::cli::progress::ProgressDisplay;
@@ -65,7 +65,7 @@ pub(super) fn remove(
     if options.output == OutputFormat::Table && !planned.is_stopped {
         output::print_note(&render_quorum_table(&planned));
     }
-    confirm(&format!("Remove {} from the cluster?", display_name(&planned)), options.yes)?;
+    confirm_or_proceed(&format!("Remove {} from the cluster?", display_name(&planned)), options.yes)?;
     let mut progress = ProgressDisplay::new("removing");
     let removed = call_server(target, endpoint, &request(&planned.id, false), CHECK_COMMAND, |what, done, all| {
         progress.set_step(what, done, all);

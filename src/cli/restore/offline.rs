@@ -96,15 +96,7 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
     let reason = match (&found.fault, &context.data) {
         (Some(fault), _) if situation.data == LocalData::Damaged => Some(damage_note(context, &fault.message)),
         (_, RequestedData::Newest) if situation.has_newer_backup => {
-            let others = if situation.has_peers {
-                ". Returning servers may report the writes in between as missing, although the backups have them"
-            } else {
-                ""
-            };
-            Some(format!(
-                "the backups are newer than this server's data, which ends at revision {}{others}",
-                found.revision
-            ))
+            Some(format!("the backups are newer than this server's data, which ends at revision {}", found.revision))
         }
         _ => None,
     };

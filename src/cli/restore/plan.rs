@@ -6,6 +6,7 @@ use quorate_base::clock;
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic};
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::{exclusions, listed};
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::fetch::BackupOrigin;
@@ -51,7 +52,9 @@ pub(super) struct RestoreSummary {
     /// Describes the writes that the restored data lacks.
     pub loses: String,
     /// The number of revisions in the current data that the backup lacks, if the two can be compared.
-    pub lost_revisions: Option<i64>,
+    pub lost_revisions: Option<u64>,
+    /// What the backup lacks, in the same form as in the other plans.
+    pub loss: Option<RestoreLoss>,
     /// The servers that restore the data.
     pub servers: Vec<String>,
     /// The servers that are left out, and that copy the restored data when they return.
@@ -91,20 +94,12 @@ impl RestoreSummary {
     /// Describes the data and the loss. The caller adds the servers and the engine's notes.
     pub(super) fn new(context: &RestoreContext<'_>, method: RestoreMethod, source: Option<BackupOrigin>) -> Self {
         let (found, excluded) = (&context.found, context.excluded(method));
-        let is_own = |origin: &&BackupOrigin| {
-            origin.cluster_id.as_ref() == Some(&found.cluster_id) && found.situation.data == LocalData::Intact
-        };
-        let lost_revisions = source.as_ref().filter(is_own).and_then(|origin| Some(found.revision - origin.revision?));
-        let lost_revisions = lost_revisions.filter(|count| *count >= 0);
+        let current = if found.situation.data == LocalData::Intact { found.revision } else { 0 };
+        let loss = source.as_ref().map(|origin| origin.loss(&found.cluster_id, current, context.args.keep_leases));
         let previous = found.previous.as_ref().filter(|_| context.data == RequestedData::Previous);
-        let (restores, loses) = if let Some(origin) = &source {
-            let writes = match lost_revisions {
-                Some(count) => output::plural(usize::try_from(count).unwrap_or(usize::MAX), "later revision"),
-                None if context.args.copy => "nothing in the real cluster; the copy lacks any later writes".to_owned(),
-                None => "any later writes".to_owned(),
-            };
-            let leases = if context.args.keep_leases { "" } else { ", and all leases with their keys" };
-            (describe_backup(origin), format!("{writes}{leases}"))
+        let (restores, loses) = if let Some((origin, loss)) = source.as_ref().zip(loss) {
+            let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
+            (describe_backup(origin), format!("{place}{loss}"))
         } else if let Some(old) = previous {
             let replaced = old.reason.map_or("replaced", |reason| reason.words());
             (
@@ -136,7 +131,8 @@ impl RestoreSummary {
             restores,
             source,
             loses,
-            lost_revisions,
+            lost_revisions: loss.and_then(|loss| loss.revisions),
+            loss,
             servers: vec![found.node.clone()],
             excluded,
             effect: String::new(),

@@ -12,6 +12,7 @@
 
 mod identity;
 mod interruption;
+pub mod loss;
 pub mod method;
 mod retired;
 pub mod survivors;

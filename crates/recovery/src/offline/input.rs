@@ -18,11 +18,11 @@ use crate::build::ExpectedCluster;
 use crate::error::ResetError;
 use crate::isolated_etcd::IsolatedEtcdError;
 use crate::journal::OperationKind;
-use crate::known_backups;
 use crate::offline::newest;
 use crate::operation::RecoveryOperation;
 use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
+use crate::{known_backups, revision};
 
 /// The label in the name of the temporary directory for a replay.
 const REPLAY_DIR_LABEL: &str = "quorate-replay";
@@ -95,6 +95,7 @@ impl RestoredBackup {
                 fetched => fetched?,
             };
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary, manifest.as_ref(), &self.provenance);
+        let loss = Some(revision::loss_by(data, &origin, operation.options.keep_leases));
         operation.provenance = self.provenance;
         if let Some(manifest) = manifest {
             operation.seal = BackupKeys::load().seal_of(&manifest);
@@ -113,6 +114,11 @@ impl RestoredBackup {
         }
         report.notes.splice(0..0, origin.moment_note().into_iter().chain(notes));
         let is_file = matches!(source, SnapshotSource::File { .. });
-        Ok(RecoveryReport { from: Some(if is_file { path } else { shown.into() }), origin: Some(origin), ..report })
+        Ok(RecoveryReport {
+            from: Some(if is_file { path } else { shown.into() }),
+            origin: Some(origin),
+            loss,
+            ..report
+        })
     }
 }

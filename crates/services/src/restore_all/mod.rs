@@ -198,7 +198,9 @@ async fn draft_plan(
     let for_others =
         sharing.as_ref().map(|_| "the other servers will load the restored data from the shared database".to_owned());
     let for_watchers = (state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS_WARNING.to_owned());
+    let (data, origin, keeps_leases) = (state.context.data.clone(), source.describe(), request.keep_leases);
     Ok(RestorePlan {
+        loss: blocking(move || origin.map(|origin| revision::loss_by(&data, &origin, keeps_leases))).await?,
         operation: None,
         snapshot: if request.undo.is_some() { UNDO_SOURCE_LABEL.into() } else { source.location() },
         exact_name: source.exact_name.clone(),

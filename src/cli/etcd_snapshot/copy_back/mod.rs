@@ -155,11 +155,11 @@ pub(super) fn run(
         return print_dry_run(&summary, &wanted, args.output);
     }
     if transfer::warn_if_external(&writer, &wanted) {
-        confirm::confirm("Write these keys?", args.yes)?;
+        confirm::confirm_or_proceed("Write these keys?", args.yes)?;
     }
     if !wanted.differing.is_empty() {
         let keys = plural(wanted.differing.len(), "existing key");
-        confirm::confirm(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
+        confirm::confirm_or_proceed(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
     }
     let again = retry_command(config, &got.shown, args);
     if let Err(incomplete) = transfer::write_keys(&snapshot, &wanted, &mut writer, &job, &mut summary, again)? {

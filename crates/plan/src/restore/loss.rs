@@ -1,0 +1,63 @@
+//! What the restore of a backup costs. Every plan, prompt and page shows the loss from this type.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::restore::DEFAULT_REVISION_BUMP;
+
+/// The part of the current data that a restored backup lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreLoss {
+    /// The backup's revision, if the current data continues from it.
+    pub after_revision: Option<i64>,
+    /// The number of later revisions at the time of the plan, if they can be counted.
+    pub revisions: Option<u64>,
+    /// True if all leases are deleted, together with their keys.
+    pub drops_leases: bool,
+}
+
+/// Returns the number of revisions from `then` to `now`, or `None` if the difference cannot come from writes alone.
+#[must_use]
+pub fn revisions_between(then: i64, now: i64) -> Option<u64> {
+    u64::try_from(now.checked_sub(then)?).ok().filter(|written| *written < DEFAULT_REVISION_BUMP)
+}
+
+impl RestoreLoss {
+    /// `current` is the revision of the data that is replaced.
+    #[must_use]
+    pub fn new(after_revision: Option<i64>, current: i64, drops_leases: bool) -> Self {
+        let revisions = after_revision.and_then(|then| revisions_between(then, current));
+        Self { after_revision, revisions, drops_leases }
+    }
+}
+
+impl fmt::Display for RestoreLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.revisions {
+            Some(1) => f.write_str("1 later revision"),
+            Some(count) => write!(f, "{count} later revisions"),
+            None => f.write_str("any later writes"),
+        }?;
+        f.write_str(if self.drops_leases { ", and all leases with their keys" } else { "" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writes_are_counted() {
+        for (backup, current, expected) in [
+            (Some(5), 8, Some(3)),
+            (Some(5), 5, Some(0)),
+            (Some(5), 4, None),
+            (Some(5), 1 << 42, None),
+            (None, 8, None),
+        ] {
+            assert_eq!(RestoreLoss::new(backup, current, true).revisions, expected);
+        }
+    }
+}
