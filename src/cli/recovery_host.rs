@@ -17,7 +17,7 @@ use quorate_config::{Config, OptionOrigin, RawOptions, options};
 use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_plan::timeout;
 use quorate_recovery::offline;
-use quorate_recovery::options::RecoveryProcess;
+use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -36,7 +36,7 @@ pub(super) enum RecoveryHost {
     /// The server on this data directory, which uses its own configuration and starts again afterwards.
     Server(DataDir),
     /// This process, with this configuration.
-    Command(Box<Config>),
+    Command(Box<Config>, StagedBackup),
 }
 
 /// Checks whether a server holds `data` and accepts recovery requests, which version 0.3.0 does not.
@@ -57,6 +57,10 @@ pub(super) fn backup_access(config: &Config, given: &RawOptions) -> BackupAccess
 }
 
 impl RecoveryHost {
+    pub(super) fn command(config: &Config) -> Self {
+        Self::Command(Box::new(config.clone()), StagedBackup::default())
+    }
+
     pub(super) const fn is_server(&self) -> bool {
         matches!(self, Self::Server(_))
     }
@@ -64,7 +68,7 @@ impl RecoveryHost {
     pub(super) fn assess(&self, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
         match self {
             Self::Server(data) => ask_server(data, endpoints::ASSESS_RECOVERY, request, "checking the cluster"),
-            Self::Command(config) => {
+            Self::Command(config, _) => {
                 let _progress = ProgressDisplay::new("checking the cluster");
                 run_here(Box::pin(offline::assess(config, request)))
             }
@@ -74,19 +78,23 @@ impl RecoveryHost {
     /// Runs the operation or its dry run. The first signal cancels it, and it is then rolled back.
     pub(super) fn run(&self, request: &RecoverRequest) -> Result<RecoveryReport, AppError> {
         let label = if request.dry_run { "preparing" } else { "stopping etcd" };
-        let config = match self {
+        let (config, staged) = match self {
             Self::Server(data) => {
                 if !request.dry_run {
                     interrupt::set_message("the server rolls back unless it has finished; to check: quorate status");
                 }
                 return ask_server(data, endpoints::RECOVER, request, label);
             }
-            Self::Command(config) => config,
+            Self::Command(config, staged) => (config, staged),
         };
         let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::new("preparing")));
         interrupt::cancel_on_first_signal(&job);
         let progress = Arc::new(move |what: &'static str, done, all| progress.lock().set_step(what, done, all));
-        let done = run_here(Box::pin(offline::run_request(config, request, RecoveryProcess::Command, &job, progress)));
+        let done =
+            run_here(Box::pin(offline::run_request(config, request, RecoveryProcess::Command, staged, &job, progress)));
+        if let Some(dir) = staged.dir() {
+            interrupt::remove_on_interrupt(&dir);
+        }
         interrupt::forget_job();
         done
     }

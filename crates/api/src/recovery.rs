@@ -138,6 +138,8 @@ pub struct RecoverRequest {
     pub excluded: Vec<String>,
     /// Whether to roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
+    /// Whether a dry run keeps the backup that it has fetched, because the restore is likely to follow.
+    pub stages_backup: bool,
 }
 
 /// The kind of operation that replaces a server's data.

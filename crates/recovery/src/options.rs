@@ -1,7 +1,12 @@
 //! Selects a recovery operation, and lists the options that change what it checks and keeps.
 
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_config::Datastore;
+use quorate_snapshot::fetch::FetchedBackup;
 use quorate_sql::kine::KineSource;
 
 /// What to do with the data of a server whose etcd is stopped.
@@ -77,6 +82,33 @@ pub struct RecoveryOptions {
     /// Roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
     pub caller: RecoveryProcess,
+    /// Where a dry run leaves the backup that it has fetched, and where the real run looks for it.
+    pub staged: StagedBackup,
+}
+
+/// Holds a downloaded or replayed backup between the plan and the restore. Its files are deleted with the last clone.
+#[derive(Clone, Debug, Default)]
+pub struct StagedBackup(Arc<Mutex<Option<(String, FetchedBackup)>>>);
+
+impl StagedBackup {
+    pub(crate) fn keep(&self, location: String, backup: FetchedBackup) {
+        *self.0.lock() = Some((location, backup));
+    }
+
+    /// Takes the backup if it came from `location`, and otherwise deletes it.
+    pub(crate) fn take(&self, location: &str) -> Option<FetchedBackup> {
+        self.0.lock().take().filter(|(from, _)| from == location).map(|(_, backup)| backup)
+    }
+
+    pub fn discard(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Returns the temporary directory that holds the backup.
+    #[must_use]
+    pub fn dir(&self) -> Option<PathBuf> {
+        Some(self.0.lock().as_ref()?.1.scratch.as_ref()?.path.clone())
+    }
 }
 
 /// The process that runs an operation.
@@ -112,6 +144,7 @@ impl RecoveryOptions {
             excluded: request.excluded.clone(),
             leaves_stalled_restore: request.leaves_stalled_restore,
             caller,
+            staged: StagedBackup::default(),
         }
     }
 

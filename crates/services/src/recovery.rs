@@ -5,6 +5,7 @@
 //! launcher, which stops etcd, runs the operation and starts again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::recovery::{AssessRequest, RecoverRequest, RecoveryAssessment, RecoveryReport, RequestedRecovery};
@@ -14,9 +15,12 @@ use quorate_base::job::{CancelOnDrop, JobControl, blocking};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::restore::method::{LocalData, RestoreSituation, ServerActivity};
 use quorate_recovery::offline;
-use quorate_recovery::options::RecoveryProcess;
+use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+/// How long the backup of a plan is kept for the restore. A later restore fetches it again.
+const STAGED_BACKUP_TTL: Duration = Duration::from_secs(300);
 
 /// A request that has passed the checks, and is waiting for the launcher.
 pub struct PendingRecovery {
@@ -24,6 +28,7 @@ pub struct PendingRecovery {
     /// Cancelled if the command disconnects.
     pub job: JobControl,
     pub progress: ProgressReporter,
+    pub staged: StagedBackup,
     pub reply: oneshot::Sender<Result<RecoveryReport, AppError>>,
     /// Keeps further requests out until a cancelled operation has been rolled back.
     _permit: OwnedSemaphorePermit,
@@ -57,6 +62,7 @@ pub struct RecoveryService {
     pub last_config: Mutex<Config>,
     queue: mpsc::Sender<PendingRecovery>,
     slot: Arc<Semaphore>,
+    staged: StagedBackup,
 }
 
 impl RecoveryService {
@@ -64,7 +70,16 @@ impl RecoveryService {
     #[must_use]
     pub fn new(given: RawOptions, config: Config) -> (Self, mpsc::Receiver<PendingRecovery>) {
         let (queue, pending) = mpsc::channel(1);
-        (Self { given, last_config: Mutex::new(config), queue, slot: Arc::new(Semaphore::new(1)) }, pending)
+        (
+            Self {
+                given,
+                last_config: Mutex::new(config),
+                queue,
+                slot: Arc::new(Semaphore::new(1)),
+                staged: StagedBackup::default(),
+            },
+            pending,
+        )
     }
 
     /// Reads the configuration again, as a restart would.
@@ -90,16 +105,28 @@ impl RecoveryService {
         let assessment =
             AssessRequest { access: request.access.clone(), is_quick: request.is_planned, ..AssessRequest::default() };
         check(&request, &offline::assess(&config, &assessment).await?.situation)?;
+        let staged = self.staged.clone();
         if request.dry_run {
-            return offline::run_request(&config, &request, RecoveryProcess::Server, &job.0, progress).await;
+            let planned =
+                offline::run_request(&config, &request, RecoveryProcess::Server, &staged, &job.0, progress).await;
+            // The server is not told if the operator rejects the plan.
+            if let Some(dir) = staged.dir() {
+                tokio::spawn(async move {
+                    tokio::time::sleep(STAGED_BACKUP_TTL).await;
+                    if staged.dir() == Some(dir) {
+                        let _ = blocking(move || staged.discard()).await;
+                    }
+                });
+            }
+            return planned;
         }
         if request.action == RequestedRecovery::Rejoin {
             // Do not stop etcd for a rejoin that has no cluster to join.
             let trial = RecoverRequest { dry_run: true, ..request.clone() };
-            offline::run_request(&config, &trial, RecoveryProcess::Server, &job.0, progress.clone()).await?;
+            offline::run_request(&config, &trial, RecoveryProcess::Server, &staged, &job.0, progress.clone()).await?;
         }
         let (reply, replied) = oneshot::channel();
-        let pending = PendingRecovery { request, job: job.0.clone(), progress, reply, _permit: permit };
+        let pending = PendingRecovery { request, job: job.0.clone(), progress, staged, reply, _permit: permit };
         self.queue.send(pending).await.map_err(|_| HandoverError::Stopped)?;
         replied.await.map_err(|_| HandoverError::Stopped)?
     }

@@ -97,7 +97,7 @@ fn assess<'a>(
     let host = if recovery_host::accepts_requests(&data) {
         RecoveryHost::Server(data.clone())
     } else {
-        RecoveryHost::Command(Box::new(config.clone()))
+        RecoveryHost::command(&config)
     };
     let mut context =
         RestoreContext { args, given, config, host, access, found: RecoveryAssessment::default(), data: reading.data };

@@ -36,6 +36,7 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         is_planned: true,
         is_newest: method == RestoreMethod::Offline && context.wants_newest(),
         leaves_stalled_restore: context.found.situation.is_stalled,
+        stages_backup: !args.dry_run,
         excluded: args.exclude.clone(),
         ..RecoverRequest::default()
     })
@@ -45,7 +46,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     let mut request = request(&context, method)?;
     let configuration = NewConfiguration::prepare(&context)?;
     if let Some(configuration) = &configuration {
-        context.host = RecoveryHost::Command(Box::new(configuration.config.clone()));
+        context.host = RecoveryHost::command(&configuration.config);
     }
     let planned = context.host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
     let mut plan = describe(&context, method, &planned);

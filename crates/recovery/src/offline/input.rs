@@ -29,6 +29,14 @@ const REPLAY_DIR_LABEL: &str = "quorate-replay";
 /// The label in the name of the temporary directory that a dry run downloads into.
 const DRY_RUN_DIR_LABEL: &str = "quorate-dry-run";
 
+/// Creates a temporary directory on the disk that has to hold the restored data anyway. `TMPDIR` is often much smaller,
+/// so it only serves a dry run that may not write there.
+fn scratch_near(data: &DataDir, label: &str) -> Result<ScratchDir, AppError> {
+    let db = data.db();
+    let near = db.ancestors().find(|dir| dir.is_dir()).and_then(|dir| ScratchDir::temporary(dir, label).ok());
+    near.map_or_else(|| ScratchDir::temporary(&quorate_base::host::temp_dir(), label), Ok)
+}
+
 /// The snapshot or moment that `--cluster-reset-restore-path` names.
 pub(super) struct RestoredBackup {
     resolved: ResolvedBackup,
@@ -80,45 +88,45 @@ impl RestoredBackup {
         let scratch = |step| match (step, expected) {
             // The download is kept after a failure, so that the next attempt can resume it.
             (FetchStep::Download, Some(_)) => Ok(ScratchDir { path: data.downloads(), pending: None }),
-            (FetchStep::Download, None) => ScratchDir::temporary(&quorate_base::host::temp_dir(), DRY_RUN_DIR_LABEL),
-            (FetchStep::Replay, Some(_)) if data.db().is_dir() => ScratchDir::temporary(&data.db(), REPLAY_DIR_LABEL),
-            (FetchStep::Replay, _) => ScratchDir::temporary(&quorate_base::host::temp_dir(), REPLAY_DIR_LABEL),
+            (FetchStep::Download, None) => scratch_near(data, DRY_RUN_DIR_LABEL),
+            (FetchStep::Replay, _) => scratch_near(data, REPLAY_DIR_LABEL),
         };
-        let exact_name = self.resolved.exact_name();
+        let (exact_name, location) = (self.resolved.exact_name(), self.resolved.location());
         let options = FetchOptions { job: operation.control.clone(), ..FetchOptions::default() };
         let notify = &mut |step: FetchStep, done, all| progress(step.label(), done, all);
-        let FetchedBackup { path, manifest, shown, summary, notes, source, scratch: _scratch } =
-            match Box::pin(self.resolved.fetch(&options, scratch, notify)).await {
-                Err(why) if expected.is_some() => {
-                    Err(ResetError::Untouched { act: kind.word(), why: why.to_report() })?
-                }
-                fetched => fetched?,
-            };
-        let origin = BackupOrigin::new(exact_name, shown.clone(), summary, manifest.as_ref(), &self.provenance);
+        let fetched = match operation.options.staged.take(&location) {
+            Some(staged) => Ok(staged),
+            None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await,
+        };
+        let fetched = match fetched {
+            Err(why) if expected.is_some() => Err(ResetError::Untouched { act: kind.word(), why: why.to_report() })?,
+            fetched => fetched?,
+        };
+        let FetchedBackup { path, manifest, shown, summary, notes, source, .. } = &fetched;
+        let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
         let loss = Some(revision::loss_by(data, &origin, operation.options.keep_leases));
         operation.provenance = self.provenance;
         if let Some(manifest) = manifest {
-            operation.seal = BackupKeys::load().seal_of(&manifest);
+            operation.seal = BackupKeys::load().seal_of(manifest);
             // Restoring another node's snapshot must not make this server the owner of that node's other snapshots.
             operation.lineage =
                 if manifest.node == operation.config.node_name { manifest.write_lineage() } else { Vec::new() };
         }
         let done = match expected {
             Some(expected) => Box::pin(operation.run(kind, Some(path.clone()), expected)).await,
-            None => Box::pin(operation.dry_run(kind, Some(&path))).await,
+            None => Box::pin(operation.dry_run(kind, Some(path))).await,
         };
         let done = source.checked(done).await;
-        let mut report = done.map_err(|failure| failure.to_report().renamed(&path.display().to_string(), &shown))?;
+        let mut report = done.map_err(|failure| failure.to_report().renamed(&path.display().to_string(), shown))?;
         if expected.is_some() && matches!(source, SnapshotSource::Download { .. }) {
             let _ = durable::remove_dir_all(&data.downloads());
         }
-        report.notes.splice(0..0, origin.moment_note().into_iter().chain(notes));
+        report.notes.splice(0..0, origin.moment_note().into_iter().chain(notes.clone()));
         let is_file = matches!(source, SnapshotSource::File { .. });
-        Ok(RecoveryReport {
-            from: Some(if is_file { path } else { shown.into() }),
-            origin: Some(origin),
-            loss,
-            ..report
-        })
+        let from = Some(if is_file { path.clone() } else { shown.into() });
+        if expected.is_none() {
+            operation.options.staged.keep(location, fetched);
+        }
+        Ok(RecoveryReport { from, origin: Some(origin), loss, ..report })
     }
 }

@@ -45,7 +45,7 @@ use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
 use crate::offline::peers::{NotifiedPeers, PeerCheck};
 use crate::operation::RecoveryOperation;
-use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess};
+use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBackup};
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
@@ -84,6 +84,7 @@ pub async fn run_request(
     config: &Config,
     request: &RecoverRequest,
     caller: RecoveryProcess,
+    staged: &StagedBackup,
     control: &JobControl,
     progress: ProgressReporter,
 ) -> Result<RecoveryReport, AppError> {
@@ -95,7 +96,11 @@ pub async fn run_request(
     if request.action == RequestedRecovery::NewCluster {
         return Ok(RecoveryReport::default());
     }
-    let options = RecoveryOptions::of_request(request, caller);
+    if request.dry_run || !request.stages_backup {
+        staged.discard();
+    }
+    let staged = if request.stages_backup { staged.clone() } else { StagedBackup::default() };
+    let options = RecoveryOptions { staged, ..RecoveryOptions::of_request(request, caller) };
     let report = run(&access.config, &options, control, progress.clone()).await?;
     if !request.resets_after_undo || request.dry_run || !report.serving.is_empty() {
         return Ok(report);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::client::socket::{self, LocalSocket};
-use quorate_api::recovery::{AssessRequest, RecoverRequest, RecoveryReport, RequestedRecovery};
+use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
 use quorate_base::job::JobControl;
@@ -15,7 +15,7 @@ use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::initial_backup::InitialBackup;
 use quorate_recovery::offline;
-use quorate_recovery::options::RecoveryProcess;
+use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
 use quorate_services::recovery::{PendingRecovery, RecoveryService};
 use tokio::sync::mpsc;
@@ -130,7 +130,7 @@ pub(super) async fn wait_after_refusal(
 
 /// Runs a recovery, and sends its result to the command. The data directory must not be locked.
 pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: &mut SignalListener) -> NextStep {
-    let PendingRecovery { request, job, progress, .. } = &pending;
+    let PendingRecovery { request, job, progress, staged, .. } = &pending;
     tracing::warn!(event = "recovery-requested", action = ?request.action, "running a recovery for a local command");
     if request.action == RequestedRecovery::NewCluster {
         // The command may have been interrupted. Its request was confirmed, so it still applies.
@@ -138,7 +138,7 @@ pub(super) async fn recover(config: &Config, pending: PendingRecovery, signals: 
         return NextStep::StartNewCluster;
     }
     systemd::status("running a reset or restore");
-    let Some((done, next)) = run_until_stopped(config, request, job, progress.clone(), signals).await else {
+    let Some((done, next)) = run_until_stopped(config, request, staged, job, progress.clone(), signals).await else {
         return NextStep::Exit;
     };
     match &done {
@@ -166,7 +166,16 @@ pub(super) async fn restore_new_cluster(
         is_planned: true,
         ..RecoverRequest::default()
     };
-    match run_until_stopped(config, &request, &JobControl::default(), Arc::new(|_, _, _| {}), signals).await {
+    match run_until_stopped(
+        config,
+        &request,
+        &StagedBackup::default(),
+        &JobControl::default(),
+        Arc::new(|_, _, _| {}),
+        signals,
+    )
+    .await
+    {
         None | Some((_, NextStep::Exit)) => Ok(NextStep::Exit),
         Some((Err(failure), _)) => Err(not_restored(failure.to_report())),
         Some((Ok(report), next)) => {
@@ -209,11 +218,12 @@ fn not_restored(cause: ErrorReport) -> AppError {
 async fn run_until_stopped(
     config: &Config,
     request: &RecoverRequest,
+    staged: &StagedBackup,
     job: &JobControl,
     progress: ProgressReporter,
     signals: &mut SignalListener,
 ) -> Option<(Result<RecoveryReport, AppError>, NextStep)> {
-    let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, job, progress));
+    let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, staged, job, progress));
     if let Some(done) = stay_alive(config, signals, &mut work).await {
         return Some((done, NextStep::Start));
     }
