@@ -74,6 +74,8 @@ pub struct RecoveryAssessment {
     pub newest_revision: i64,
     /// The ID of that state's cluster, in hexadecimal.
     pub newest_cluster_id: String,
+    /// True if this server is the only member of a cluster that nothing has ever used.
+    pub is_unused: bool,
     /// True if `@latest` refers to that state.
     pub is_archive_end: bool,
     /// Set if the backups prove that there was a newer state than `newest`.
@@ -140,6 +142,8 @@ pub struct RecoverRequest {
     pub leaves_stalled_restore: bool,
     /// Whether a dry run keeps the backup that it has fetched, because the restore is likely to follow.
     pub stages_backup: bool,
+    /// True if the plan treats this server as a new machine, because nothing has ever used its cluster.
+    pub replaces_unused: bool,
 }
 
 /// The kind of operation that replaces a server's data.

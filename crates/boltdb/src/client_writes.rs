@@ -16,6 +16,7 @@ use crate::wal::{WalEntry, next_entry};
 const PUT_FIELD: u64 = 4;
 const DELETE_RANGE_FIELD: u64 = 5;
 const TRANSACTION_FIELD: u64 = 6;
+const LEASE_GRANT_FIELD: u64 = 8;
 /// The fields that count as writes, apart from puts, deletions and auth changes. Lease requests do not count, because a
 /// lease without keys is not data, and revoking a lease only deletes keys that matter to its own client.
 const OTHER_WRITE_FIELDS: [u64; 1] = [TRANSACTION_FIELD];
@@ -67,13 +68,14 @@ pub struct ClientWriteCounter<'a> {
     found: BTreeMap<u64, bool>,
     /// The index of the first entry that was read.
     first: Option<u64>,
+    has_granted_lease: bool,
 }
 
 impl<'a> ClientWriteCounter<'a> {
     /// Creates a counter for the entries after `known`. Writes to keys that start with `own_prefix` are ignored.
     #[must_use]
     pub fn new(known: LogPosition, own_prefix: &'a [u8]) -> Self {
-        Self { known, own_prefix, found: BTreeMap::new(), first: None }
+        Self { known, own_prefix, found: BTreeMap::new(), first: None, has_granted_lease: false }
     }
 
     /// Reads one WAL segment. Segments must be read in order.
@@ -83,6 +85,7 @@ impl<'a> ClientWriteCounter<'a> {
     pub fn read(&mut self, mut segment: impl Read) -> io::Result<()> {
         while let Some(WalEntry { position, data }) = next_entry(&mut segment)? {
             self.first.get_or_insert(position.index);
+            self.has_granted_lease |= matches!(protobuf::bytes(&data, LEASE_GRANT_FIELD), Ok(Some(_)));
             self.found.split_off(&position.index);
             if position > self.known {
                 self.found.insert(position.index, self.is_write(&data));
@@ -100,6 +103,12 @@ impl<'a> ClientWriteCounter<'a> {
         let count = self.found.values().filter(|is_write| **is_write).count() as u64;
         let is_cut = self.first.is_some_and(|first| first > self.known.index + 1);
         (count > 0 || is_cut).then_some(count)
+    }
+
+    /// Checks whether the log is complete, and has neither a client's write nor a lease.
+    #[must_use]
+    pub fn is_untouched(&self) -> bool {
+        self.first == Some(1) && self.count().is_none() && !self.has_granted_lease
     }
 
     /// Returns the number of client writes among the entries that were read, and whose index is above `index`.

@@ -185,6 +185,7 @@ pub fn provide(data: &DataDir, wanted: &ClientCertSpec, when: RenewalMode) -> Re
     let now = clock::now();
     let files = data.certificate(SERVER_CA);
     let authority = CertificateAuthority::load(SERVER_CA, &files, CaSource::MustExist, now)?;
+    note_export(data)?;
     let owner = wanted.owner.as_deref().map(FileOwner::find).transpose()?;
     let (uid, gid) = owner.as_ref().map_or((None, None), |owner| (Some(owner.uid), owner.gid));
     let place = ClientCertDir { dir: open_dir(&wanted.dir, uid)?, path: &wanted.dir, uid, gid };
@@ -239,6 +240,7 @@ pub struct ClientCertFile {
 pub fn issue_in_memory(data: &DataDir, wanted: &ClientCertSpec) -> Result<[ClientCertFile; 3], PkiError> {
     let (now, files) = (clock::now(), data.certificate(SERVER_CA));
     let authority = CertificateAuthority::load(SERVER_CA, &files, CaSource::MustExist, now)?;
+    note_export(data)?;
     let subject = LeafSubject { organization: Some(&wanted.name), common_name: wanted.user.as_deref() };
     let failed = |source| PkiError::Issue { name: wanted.name.clone(), source };
     let key = KeyPair::generate().map_err(failed)?;
@@ -355,6 +357,14 @@ pub fn parse_mode(text: &str) -> Result<u32, String> {
     let mode = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     mode.filter(|mode| matches!(mode, 0o400 | 0o440 | 0o600 | 0o640))
         .ok_or_else(|| "must be 0600, 0640, 0400 or 0440".into())
+}
+
+/// Records that a client depends on this server's CAs, so that they are never replaced as unused.
+fn note_export(data: &DataDir) -> Result<(), PkiError> {
+    if data.first_start().exists() {
+        quorate_base::durable::remove_file(&data.first_start())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

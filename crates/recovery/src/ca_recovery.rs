@@ -27,7 +27,7 @@ use quorate_snapshot::list;
 use quorate_sql::datastore;
 
 use crate::data_lock::log_fixes;
-use crate::identity::seals_in;
+use crate::stored_values::seals_in;
 use crate::survey::candidate_servers;
 
 /// How many of the newest snapshots are searched for a seal. Older snapshots may have outdated CAs.
@@ -171,6 +171,17 @@ pub async fn install_sealed_cas(
     let fixes = certificates.expiries.iter().map(|expiry| data.set_certificate_modes(&data.certificate(expiry.name)));
     log_fixes(&fixes.collect::<Result<Vec<_>, _>>()?.concat());
     Ok(certificates)
+}
+
+/// Returns the CAs that [`recover`] would find in this server's own data or snapshots.
+pub(crate) async fn own_sealed_cas(config: &Config, data: &DataDir) -> Result<Option<quorate_pki::CaBundle>, AppError> {
+    let mut tokens = quorate_pki::token::read(data).ok().flatten().into_iter().chain(config.token.clone());
+    let seals = own_seals(config, data).await?;
+    let open = move |token: Secret| {
+        let password = quorate_pki::token::parse(token.reveal()).ok()?.password;
+        seals.iter().find_map(|seal| seal.open(password).ok())
+    };
+    Ok(blocking(move || tokens.find_map(open)).await?)
 }
 
 fn log_recovered(from: &str) {

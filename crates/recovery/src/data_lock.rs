@@ -22,6 +22,7 @@ pub async fn lock_data(config: &Config, data: &DataDir, grace: Duration) -> Resu
     fixes.extend(data.prepare()?);
     log_fixes(&fixes);
     remove_temporary_files(data, &config.snapshot.place(data))?;
+    crate::first_start::finish_leaving(data)?;
     Ok(lock)
 }
 

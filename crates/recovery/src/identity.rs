@@ -14,24 +14,27 @@ use std::time::SystemTime;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, PathContext as _};
-use quorate_base::error::{AppError, diagnostic, system_error};
+use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, durable, faults};
+use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
-use quorate_pki::bootstrap::{BootstrapRecord, MAX_RECORD_BYTES};
+use quorate_pki::bootstrap::{BOOTSTRAP_KEY_PREFIX, BootstrapRecord};
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, CaSource, PkiError};
 use quorate_plan::renewal::EtcdState;
 use quorate_plan::restore;
 use quorate_plan::restore::{GivenToken, IdentityDecision, LocalCas, SealedCas};
-use quorate_snapshot::browse;
+use quorate_snapshot::catalog::served;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::protection::keyring::BackupKeys;
 
+use crate::ca_recovery;
 use crate::database_cas::DatabaseCas;
 use crate::operation::RecoveryOperation;
 use crate::report::RecoveryReport;
+use crate::stored_values::{quorate_values, seals_in};
 use crate::swap::{discard_staged_identity, staged_identity, staged_token};
 
 /// The token that the operator gave does not open any of the snapshot's seals.
@@ -82,7 +85,9 @@ impl RecoveryOperation<'_> {
         let given_password = given.as_ref().map(quorate_pki::token::password_in).transpose()?;
         let (local, local_password) = match &self.database_cas {
             DatabaseCas::Opened { password, made, .. } => (LocalCas::Valid { made: *made }, Some(password.clone())),
-            DatabaseCas::NotNeeded | DatabaseCas::Unavailable => (local_cas(data), quorate_pki::token::load(data).ok()),
+            DatabaseCas::NotNeeded | DatabaseCas::Unavailable => {
+                (self.own_cas().await?, quorate_pki::token::load(data).ok())
+            }
         };
         let mut sealed = SealedCas::Missing;
         let (mut opened, mut is_later) = (None, false);
@@ -111,6 +116,9 @@ impl RecoveryOperation<'_> {
             (Some(_), _) => GivenToken::Other,
         };
         let of_snapshot = opened.as_ref().map(|(bundle, _)| bundle.clone());
+        let has_database_cas = matches!(self.database_cas, DatabaseCas::Opened { .. });
+        let gives_way = opened.is_some() && !has_database_cas && self.is_new_to_backup(snapshot).await?;
+        let local = if gives_way { LocalCas::Missing } else { local };
         let decision = restore::decide_identity(local, sealed, token, self.options.new_identity);
         if let (IdentityDecision::Local, DatabaseCas::Opened { bundle, password, .. }) = (decision, &self.database_cas)
         {
@@ -141,6 +149,35 @@ impl RecoveryOperation<'_> {
             }
         }
         Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed), of_snapshot })
+    }
+
+    /// Returns the state of this server's CAs. A dry run has not recovered missing CAs, so it checks whether the real
+    /// run will.
+    async fn own_cas(&self) -> Result<LocalCas, AppError> {
+        let found = local_cas(self.data);
+        if !self.options.dry_run || found != LocalCas::Missing || !has_data(self.data) {
+            return Ok(found);
+        }
+        let recoverable = ca_recovery::own_sealed_cas(self.config, self.data).await?;
+        let made = recoverable.and_then(|bundle| bundle.made(self.data, clock::now()).ok());
+        Ok(made.map_or(found, |made| LocalCas::Valid { made: clock::unix_seconds(made) }))
+    }
+
+    /// Checks whether the backup is from another cluster, and nothing depends on this server's CAs because they are
+    /// unused or the operator has moved them away.
+    async fn is_new_to_backup(&self, snapshot: Option<&SnapshotFile>) -> Result<bool, AppError> {
+        let Some(snapshot) = snapshot.filter(|_| self.options.lacked_cas || self.options.replaces_unused) else {
+            return Ok(false);
+        };
+        let Some(record) = record_file::load(self.data)? else { return Ok(false) };
+        let mut cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone());
+        if cluster_id.is_none() {
+            let values = quorate_values(snapshot, BOOTSTRAP_KEY_PREFIX).await?;
+            cluster_id = values.iter().find_map(|value| BootstrapRecord::cluster_in(value));
+        }
+        // A member of a larger cluster has to keep the CAs of its peers.
+        let is_foreign = |id: String| id != record.cluster_id && !served::load(self.data).clusters.contains(&id);
+        Ok(record.member_count() <= 1 && cluster_id.map_or(self.options.replaces_unused, is_foreign))
     }
 
     /// Returns whether this is an import that creates the first cluster, so that no client or server has earlier CAs.
@@ -211,25 +248,8 @@ impl RecoveryOperation<'_> {
     }
 }
 
-/// Returns the sealed CAs that are stored in the snapshot's keys, most recently written first.
-pub(crate) async fn seals_in(snapshot: &SnapshotFile) -> Result<Vec<SealedCaBundle>, AppError> {
-    let values = quorate_values(snapshot, quorate_pki::bootstrap::BOOTSTRAP_KEY_PREFIX).await?;
-    Ok(values.iter().filter_map(|value| BootstrapRecord::seal_in(value)).collect())
-}
-
-/// Returns the values that quorate has stored in the snapshot under `prefix`. The list is empty if the snapshot is
-/// corrupt, because building the data reports that later.
-pub(super) async fn quorate_values(snapshot: &SnapshotFile, prefix: &'static str) -> Result<Vec<Vec<u8>>, AppError> {
-    let file = SnapshotFile {
-        path: snapshot.path.clone(),
-        database: snapshot.database.try_clone().map_err(system_error("read the snapshot"))?,
-        ..*snapshot
-    };
-    Ok(blocking(move || browse::values_below(&file, prefix, MAX_RECORD_BYTES)).await?.unwrap_or_default())
-}
-
 /// Determines whether this server's CAs are missing, unusable or valid.
-fn local_cas(data: &DataDir) -> LocalCas {
+pub(crate) fn local_cas(data: &DataDir) -> LocalCas {
     let is_there = |name: &str| data.certificate(name).certificate.exists();
     if !is_there("server-ca") && !is_there("peer-ca") {
         return LocalCas::Missing;

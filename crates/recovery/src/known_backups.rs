@@ -3,19 +3,24 @@
 //! This only lists backups, and never verifies or downloads them. If S3 fails or times out, the failure is reported and
 //! is never mistaken for an empty bucket.
 
+use std::fs::File;
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorReport, diagnostic, verbatim};
+use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::start::restore_or_create;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
-use quorate_snapshot::catalog::Catalog;
+use quorate_snapshot::catalog::{Catalog, served};
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::store::locate::{SearchScope, SnapshotLocator, with_rke1_dirs};
 use quorate_snapshot::store::select::{self, log_notice};
+
+use crate::{build, retired};
 
 /// Timeout for listing the backups in S3.
 const S3_TIMEOUT: Duration = Duration::from_secs(30);
@@ -113,7 +118,8 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     };
     let Some(catalog) = catalog else { return KnownSnapshots { unseen, ..KnownSnapshots::default() } };
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
-    histories.retain(|history| catalog.newest(history).is_some());
+    let unused = served::load(data).unused;
+    histories.retain(|history| catalog.newest(history).is_some() && Some(&history.head.cluster_id) != unused.as_ref());
     let newest =
         histories.first().and_then(|history| catalog.advice(history)).or_else(|| newest_unplaced(&catalog, &locator));
     let several = histories.iter().filter(|_| histories.len() > 1);
@@ -121,6 +127,25 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     let only = histories.first().filter(|_| histories.len() == 1).and_then(|history| catalog.newest(history));
     let source = only.map(|newest| catalog.describe_timeline(&newest.point.timeline));
     KnownSnapshots { newest, unseen, candidates, source }
+}
+
+/// Returns the IDs of the clusters other than `own` whose backups have keys, and are opened by the token.
+pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Result<Vec<String>, AppError> {
+    let listed = tokio::time::timeout(S3_TIMEOUT, locator(config, data).catalog()).await;
+    let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
+    catalog.require_all_stores()?;
+    let (graph, mut all) = (&catalog.graph, catalog.graph.histories());
+    all.retain(|one| one.head.cluster_id != own && graph.holds_keys(one) && graph.opens(one));
+    Ok(all.into_iter().flat_map(|history| history.past).map(|timeline| timeline.cluster_id).collect())
+}
+
+/// Returns the timeline and revision of `database`, which has the data from before the restore of all servers
+/// `operation`.
+pub async fn point_before(config: &Config, data: &DataDir, operation: &str, database: &Path) -> Option<ArchivePoint> {
+    let (_, held) = retired::find(data, Some(operation)).ok()??;
+    let cluster_id = retired::read_record(&held.dir).ok()??.cluster_id;
+    let timeline = locator(config, data).local_catalog().await.ok()?.graph.placement.timeline_at(&cluster_id, u64::MAX);
+    Some(ArchivePoint { timeline, revision: build::last_revision(&File::open(database).ok()?).ok()? })
 }
 
 /// Returns the advice for a former member without data, in case the other members have lost their data too.
@@ -136,6 +161,8 @@ pub fn total_loss_hint(config: &Config) -> String {
 /// signature. They still show that a cluster existed.
 fn newest_unplaced(catalog: &Catalog, locator: &SnapshotLocator) -> Option<KnownSnapshot> {
     let mut all: Vec<_> = catalog.ordinary_snapshots().map(|(listed, is_here)| (listed.clone(), is_here)).collect();
+    let unused = served::load(&locator.data).unused;
+    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| Some(&found.cluster_id) != unused.as_ref()));
     let now = clock::unix_seconds(clock::now());
     let (listed, is_here) = all.swap_remove(select::expected(&all, &locator.owner, now)?);
     Some(KnownSnapshot {

@@ -26,6 +26,7 @@
 //! | [`ca_recovery`] | Recovers missing CAs from a seal |
 //! | [`survey`] | Asks the other servers about the cluster |
 //! | [`rejoin`] | Retires data that no longer belongs to the cluster |
+//! | [`first_start`] | Recognises an unused cluster, and sets a separate cluster aside |
 //! | [`known_backups`] | Finds the newest backup, for a server without data |
 //! | [`shared_database`] | Inspects or replaces the contents of a shared database |
 
@@ -44,11 +45,13 @@ pub(crate) mod dry_run;
 pub mod error;
 mod expected_cluster;
 pub mod export;
+pub mod first_start;
 pub mod gate;
 pub mod identity;
 pub mod isolated_etcd;
 pub mod journal;
 pub mod known_backups;
+pub mod listed_servers;
 pub mod offline;
 pub mod offline_snapshot;
 pub mod operation;
@@ -61,6 +64,7 @@ pub mod revision;
 pub mod set_aside;
 pub mod shared_database;
 pub(crate) mod stage;
+mod stored_values;
 pub mod survey;
 pub mod survivors;
 pub mod swap;

@@ -81,6 +81,10 @@ pub struct RecoveryOptions {
     pub excluded: Vec<String>,
     /// Roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
+    /// True if a restore treats this server as a new machine, because nothing has ever used its cluster.
+    pub replaces_unused: bool,
+    /// True if this server had no CAs before the operation recovered them from its data.
+    pub lacked_cas: bool,
     pub caller: RecoveryProcess,
     /// Where a dry run leaves the backup that it has fetched, and where the real run looks for it.
     pub staged: StagedBackup,
@@ -143,6 +147,8 @@ impl RecoveryOptions {
             is_newest: request.is_newest,
             excluded: request.excluded.clone(),
             leaves_stalled_restore: request.leaves_stalled_restore,
+            replaces_unused: request.replaces_unused,
+            lacked_cas: false,
             caller,
             staged: StagedBackup::default(),
         }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::DirError;
-use quorate_base::error::{AppError, diagnostic, system_error, verbatim};
+use quorate_base::error::{AppError, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
@@ -19,6 +19,8 @@ use quorate_plan::command::CliInvocation;
 use quorate_plan::rejoin::{DivergedCluster, SurveyRequest};
 use quorate_plan::restore::{RetiredReason, lacking};
 
+use crate::first_start;
+use crate::listed_servers::{AcceptingServer, ListedServers};
 use crate::report::RecoveryReport;
 use crate::retired::{MissingWrites, RetiredNote};
 use crate::survey::ClusterSurvey;
@@ -110,7 +112,7 @@ pub(crate) async fn retire_for_others(
     survey.query(data, &servers, &[], &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let mut answers = survey.answers();
     answers.retain(|answer| answer.has_quorum && answer.cluster_id != own.cluster_id);
-    let there = answers.first().ok_or_else(nothing)?;
+    let Some(there) = answers.first() else { return leave_separate_cluster(config, data, &record, is_dry_run).await };
     let other = DivergedCluster::of(&own, &answers);
     if answers.iter().any(|answer| answer.cluster_id != there.cluster_id) {
         let (own, invocation) = (own.cluster_id, config.invocation.clone());
@@ -133,6 +135,40 @@ pub(crate) async fn retire_for_others(
     }
     Ok(report)
 }
+
+/// Implements `--rejoin` for the only member of a cluster that has nothing in common with the cluster in `server`.
+async fn leave_separate_cluster(
+    config: &Config,
+    data: &DataDir,
+    record: &ClusterRecord,
+    is_dry_run: bool,
+) -> Result<RecoveryReport, AppError> {
+    let nothing = || NothingToJoin(config.invocation.clone()).into();
+    if record.member_count() > 1 || !data.cluster().exists() {
+        return Err(nothing());
+    }
+    let listed = ListedServers::ask(config, "").await;
+    let is_unrelated = |server: &&AcceptingServer| record.lives.iter().all(|life| life.cluster_id != server.cluster_id);
+    let others: Vec<&AcceptingServer> = listed.in_other_cluster(&record.cluster_id).filter(is_unrelated).collect();
+    let Some(first) = others.first() else {
+        return Err(listed.failures.into_iter().find(|error| !error.is_temporary()).map_or_else(nothing, Into::into));
+    };
+    let serving: Vec<String> = others.iter().map(|server| server.url.to_string()).collect();
+    if others.iter().any(|server| server.cluster_id != first.cluster_id) {
+        return Err(SeveralClusters(serving).into());
+    }
+    let note = "this server takes that cluster's CAs, so its clients need new certificates".to_owned();
+    let old = if is_dry_run { None } else { first_start::leave_cluster(data)? };
+    Ok(RecoveryReport { is_rejoin: true, serving, old, notes: vec![note], ..RecoveryReport::default() })
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{} accept the token, but have different clusters; nothing was changed", .0.join(" and "))]
+struct SeveralClusters(Vec<String>);
+
+diagnostic!(SeveralClusters => ClusterConflict(
+    "stop the servers of every cluster except the one to keep, and run this command again"
+));
 
 /// Returns the number of client writes in the local log after the entry `known`, or `None` if there are no such writes.
 pub async fn count_writes_after(data: &DataDir, known: LogPosition) -> Result<Option<u64>, AppError> {
@@ -165,6 +201,7 @@ pub fn retire_data(
     reason: RetiredReason,
     missing: Option<MissingWrites>,
 ) -> Result<Option<PathBuf>, AppError> {
+    quorate_base::durable::remove_file(&data.first_start())?;
     let dirs = RecoveryDirs::of(data)?;
     if let (Some(dirs), Some(missing)) = (&dirs, missing) {
         // Mark the data before retiring it, so that it can never be pruned like other retired data.

@@ -27,12 +27,12 @@ use quorate_sql::datastore;
 
 use crate::build::{BuiltDataDir, DataDirSpec, ExpectedCluster};
 use crate::error::ResetError;
-use crate::identity::quorate_values;
 use crate::isolated_etcd::IsolatedEtcd;
 use crate::journal::{ExpectedData, OperationKind, RecoveryJournal, RecoveryPaths};
 use crate::offline_snapshot::DataChange;
 use crate::operation::{PreparedData, RESERVED_FREE_BYTES, RecoveryOperation};
 use crate::report::RecoveryReport;
+use crate::stored_values::quorate_values;
 use crate::workspace::{RecoveryDirs, StageDir};
 use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, survivors};
 
@@ -166,7 +166,7 @@ impl RecoveryOperation<'_> {
         before: Option<&ClusterRecord>,
         snapshot: Option<&SnapshotFile>,
     ) -> Result<Vec<Incarnation>, AppError> {
-        if let (None, Some(snapshot)) = (before, snapshot) {
+        if let (None, Some(snapshot)) = (before.filter(|_| !self.options.replaces_unused), snapshot) {
             return read_incarnations(snapshot).await;
         }
         // Record how far the current WAL reaches. The data that an undo brings back contains nothing from that WAL.
@@ -234,12 +234,12 @@ impl RecoveryOperation<'_> {
     }
 
     /// Checks that the disk has room for the new data. Returns the needed and the free space in bytes.
-    fn check_space(&self, paths: &RecoveryPaths, snapshot: Option<&SnapshotFile>) -> Result<(u64, u64), ResetError> {
+    fn check_space(&self, paths: &RecoveryPaths, snapshot: Option<&SnapshotFile>) -> Result<(u64, u64), AppError> {
         let dir = paths.work.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/")).to_path_buf();
         let needed =
             RESERVED_FREE_BYTES + snapshot.map_or_else(|| replay::size(self.data), |snapshot| snapshot.database_size);
         let free = host::free_bytes(&dir).unwrap_or(u64::MAX);
-        if free < needed { Err(ResetError::Space { needed, free, dir }) } else { Ok((needed, free)) }
+        if free < needed { Err(ResetError::Space { needed, free, dir }.into()) } else { Ok((needed, free)) }
     }
 
     fn data_dir_spec(&self, expected: &ExpectedCluster, bump: RevisionBump) -> Result<DataDirSpec, AppError> {

@@ -5,7 +5,7 @@
 //! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
 
 use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
-use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::shell::quote;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
@@ -17,8 +17,9 @@ use quorate_plan::rejoin::SurveyRequest;
 use quorate_plan::restore::survivors::{self, BackupPosition};
 use quorate_snapshot::file::SnapshotFile;
 
-use crate::identity::{CaSelection, quorate_values};
+use crate::identity::CaSelection;
 use crate::operation::RecoveryOperation;
+use crate::stored_values::quorate_values;
 use crate::survey::{self, ClusterSurvey};
 
 #[derive(Debug, thiserror::Error)]

@@ -242,6 +242,7 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         etcd.write_if_changed(DataDir::NAME_NAME, journal.after.member_name.as_bytes(), PRIVATE_FILE_MODE)?;
     }
     step("remember")?;
+    durable::remove_file(&data.first_start())?;
     quorate_etcd::cluster::record_file::write(data, &journal.after)?;
     step("identity")?;
     install_staged_identity(data)?;

@@ -125,6 +125,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         lost_certificate: state.disk_sampler.lost_certificate().filter(|_| !is_external),
         rescued: state.rescued.borrow().clone(),
         undecided_without: state.restore.unreachable_nodes(),
+        separate_cluster: state.context.separate_cluster.lock().clone(),
         copied: state.context.copied.lock().clone(),
         host_not_switched: state.context.host_not_switched.clone(),
         lost_address: lost_address(&state.context.config),

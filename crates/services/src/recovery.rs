@@ -138,7 +138,7 @@ fn check(request: &RecoverRequest, situation: &RestoreSituation) -> Result<(), H
         RequestedRecovery::NewCluster if situation.data == LocalData::Intact => return Err(HandoverError::HasData),
         RequestedRecovery::Reset => true,
         // `quorate restore` only plans an offline restore for a server that is not serving.
-        RequestedRecovery::Restore(_) => request.is_planned || situation.has_peers,
+        RequestedRecovery::Restore(_) => (request.is_planned && !request.replaces_unused) || situation.has_peers,
         RequestedRecovery::Undo(_) => situation.has_peers && !situation.undo.is_some_and(|undo| undo.rejoins),
         RequestedRecovery::Rejoin | RequestedRecovery::NewCluster => false,
     };

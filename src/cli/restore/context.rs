@@ -1,9 +1,9 @@
 //! The arguments, the configuration and the findings that every method of `quorate restore` works with.
 
 use quorate_api::recovery::{BackupAccess, RecoveryAssessment};
-use quorate_base::error::{AppError, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, ErrorReport};
 use quorate_config::{Config, RawOptions};
-use quorate_plan::restore::method::{MethodRefusal, RestoreMethod, ServerActivity};
+use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_plan::restore::survivors::BackupPosition;
 use quorate_recovery::offline;
 use quorate_recovery::survivors::{self, NewestBackup};
@@ -38,6 +38,18 @@ impl RestoreContext<'_> {
     /// Checks whether quorate chooses the data for the real cluster, so that it must not pass over a surviving server.
     pub(super) const fn wants_newest(&self) -> bool {
         matches!(self.data, RequestedData::Newest | RequestedData::NewestBackup) && !self.args.copy
+    }
+
+    /// Checks whether the backup replaces a cluster that nothing has ever used, so that this is a new machine. A
+    /// running server keeps its CAs for a named snapshot, as RKE1 does, unless it comes from a bucket's URL.
+    pub(super) fn replaces_unused(&self) -> bool {
+        let found = &self.found;
+        let is_other = match self.data {
+            RequestedData::Previous => false,
+            RequestedData::Named(_) => !self.host.is_server() || self.access.is_bucket_only,
+            _ => found.newest.is_some() && found.newest_cluster_id != found.cluster_id,
+        };
+        found.is_unused && is_other && !self.args.copy
     }
 
     /// Fails if quorate chooses the data for `method`, and knows of newer data or cannot rule it out. With

@@ -19,9 +19,9 @@ pub(super) use new_machine::with_bucket_url;
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
-use quorate_base::error::{AppError, AppExitCode, ErrorReport, diagnostic};
+use quorate_base::error::{Advice, AdvisedAction, AppError, AppExitCode, ErrorReport, ServiceVerb, diagnostic};
 use quorate_config::RawOptions;
-use quorate_plan::restore::method::{self, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
+use quorate_plan::restore::method::{self, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use quorate_plan::restore_vote::VoteStalled;
 use source::{RequestedData, SourceReading};
 
@@ -35,10 +35,19 @@ enum RestoreUsageError {
     UnknownNode(String),
     #[error("--new-identity only applies to a server that is not running")]
     NewIdentity,
+    #[error("this new server is running, so it cannot take the cluster's backup settings; nothing was changed")]
+    StartedEarly,
 }
 
 diagnostic! { RestoreUsageError {
     Self::UnknownNode(_) => MemberNotFound("list the servers: quorate status"),
+    Self::StartedEarly => RequestRefused({
+        let stop = AdvisedAction::service(ServiceVerb::Stop);
+        let text = format!(
+            "stop the server ({stop}), and run this command again. To restore without those settings, add --accept-loss"
+        );
+        Advice::new(text, [stop, AdvisedAction::repeat_with([""; 0])])
+    }),
     Self::NewIdentity => Usage("omit the flag. A running cluster keeps its CAs anyway"),
 }}
 
@@ -50,6 +59,10 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     let mut context = assess(&given, args, first)?;
     if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
         context = assess(&given, args, second)?;
+    }
+    if context.replaces_unused() {
+        let situation = &mut context.found.situation;
+        (situation.data, situation.activity) = (LocalData::Missing, ServerActivity::Stopped);
     }
     context.found.situation.fresher.take_if(|node| args.exclude.contains(node));
     let situation = &context.found.situation;
@@ -71,6 +84,11 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         return Err(VoteStalled(situation.silent.clone()).into());
     }
     context.check_choice(method)?;
+    // Only a stopped server can take the settings that are saved in the bucket.
+    let lacks_settings = context.host.is_server() && context.access.is_bucket_only && !context.found.uploads;
+    if context.replaces_unused() && lacks_settings && !args.accept_loss {
+        return Err(RestoreUsageError::StartedEarly.into());
+    }
     match method {
         RestoreMethod::BuildMembers => external::build_members(&context),
         RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
@@ -111,8 +129,7 @@ fn assess<'a>(
     context.found = context.host.assess(&AssessRequest {
         access: context.access.clone(),
         needs_backups: is_bucket_only || context.data == RequestedData::NewestBackup,
-        needs_comparison: context.data.goal() == RestoreGoal::Newest
-            || (context.wants_newest() && context.config.shared.is_none()),
+        needs_comparison: context.data.goal() == RestoreGoal::Newest || context.wants_newest(),
         is_quick: false,
     })?;
     if is_flushed && !is_bucket_only && context.found.situation.activity == ServerActivity::Serving {

@@ -147,13 +147,25 @@ fn is_in_file(resolved: &ResolvedOptions, spec: &OptionSpec) -> bool {
     matches!(resolved.origin(spec), OptionOrigin::File { .. })
 }
 
+fn has_uploads(resolved: &ResolvedOptions) -> bool {
+    resolved.one(&options::ETCD_S3).is_some_and(|(text, _)| parse_switch(text) == Some(true))
+}
+
+/// Returns a warning if the backup comes from a bucket, but the server will not upload its own backups.
+pub(super) fn no_uploads_note(context: &RestoreContext<'_>) -> Option<String> {
+    let uploads = context.found.uploads || has_uploads(&without_flags(&context.given));
+    (context.access.is_bucket_only && !context.args.copy && !uploads).then(|| {
+        "etcd-s3 is off in this server's configuration files, so its new backups will not reach the bucket".to_owned()
+    })
+}
+
 /// Fails unless a restored copy would be isolated from the real cluster, its database and its backups.
 pub(super) fn check_rehearsal(context: &RestoreContext<'_>) -> Result<(), AppError> {
     let (config, lasting) = (&context.config, without_flags(&context.given));
     if context.found.situation.data != LocalData::Missing || lock::is_taken(&config.data()) {
         return Err(NewMachineError::CopyHasData.into());
     }
-    let uploads = lasting.one(&options::ETCD_S3).is_some_and(|(text, _)| parse_switch(text) == Some(true));
+    let uploads = has_uploads(&lasting);
     let connections = [
         (uploads, options::ETCD_S3.name),
         (config.shared.is_some() || config.external.is_some(), options::DATASTORE_ENDPOINT.name),

@@ -10,7 +10,7 @@ use quorate_plan::restore::method::{LocalData, RestoreMethod};
 use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use super::context::RestoreContext;
-use super::new_machine::NewConfiguration;
+use super::new_machine::{self, NewConfiguration};
 use super::plan::{RestoreSummary, sentence_list};
 use super::source::RequestedData;
 use crate::cli::output::{OutputFormat, plural};
@@ -37,6 +37,7 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         is_newest: method == RestoreMethod::Offline && context.wants_newest(),
         leaves_stalled_restore: context.found.situation.is_stalled,
         stages_backup: !args.dry_run,
+        replaces_unused: context.replaces_unused(),
         excluded: args.exclude.clone(),
         ..RecoverRequest::default()
     })
@@ -53,6 +54,8 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     if let Some(configuration) = &configuration {
         plan.writes = configuration.paths();
         plan.add_notes(configuration.notes.iter().cloned());
+    } else {
+        plan.add_notes(new_machine::no_uploads_note(&context));
     }
     if !plan.review(context.args)? {
         return Ok(());
@@ -101,6 +104,8 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
         }
         _ => None,
     };
+    let unused = "nothing has ever used this server's own cluster, so it is set aside";
+    plan.add_notes(context.replaces_unused().then(|| unused.to_owned()));
     let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());
     let stalled = "too few servers respond to decide the unfinished restore of all servers, so this server gives it up";
     plan.add_notes(situation.is_stalled.then(|| stalled.to_owned()));

@@ -90,7 +90,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     let stopped = (!sharing.stopped.is_empty()).then(|| {
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
     });
-    plan.add_notes(planned.notes.into_iter().chain(stopped));
+    plan.add_notes(planned.notes.into_iter().chain(stopped).chain(super::new_machine::no_uploads_note(context)));
     if !plan.review(context.args)? {
         return Ok(());
     }

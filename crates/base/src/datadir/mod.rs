@@ -99,6 +99,13 @@ impl DataDir {
         self.server().join("snapshot-due")
     }
 
+    /// Returns the marker for a cluster that this server has created together with its CAs. It is removed when a
+    /// certificate is exported, and by any reset or restore.
+    #[must_use]
+    pub fn first_start(&self) -> PathBuf {
+        self.server().join("first-start")
+    }
+
     /// The file name of [`Self::socket`].
     pub const SOCKET_NAME: &str = "quorate.sock";
 

@@ -27,7 +27,9 @@ use quorate_boltdb::wal::SegmentState;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::start::DataState;
-pub use raft_log::{LogEnd, has_v2_data, log_end, log_end_of, log_identity, writes_after, writes_after_index};
+pub use raft_log::{
+    LogEnd, has_v2_data, log_end, log_end_of, log_identity, was_never_written, writes_after, writes_after_index,
+};
 pub use version::{data_version, database_version};
 
 use crate::child::handle::RestartCheck;

@@ -94,6 +94,14 @@ pub fn writes_after_index(member: &DirHandle, index: u64) -> Result<Option<u64>,
     Ok(read_writes(member, LogPosition { term: 0, index })?.map(|writes| writes.count_after(index)))
 }
 
+/// Checks whether the WAL proves that no client has ever written a key, a lease or a user.
+///
+/// # Errors
+/// Fails if the WAL cannot be read, or is damaged.
+pub fn was_never_written(member: &DirHandle) -> Result<bool, DirError> {
+    Ok(read_writes(member, LogPosition::default())?.is_some_and(|writes| writes.is_untouched()))
+}
+
 fn read_writes(member: &DirHandle, known: LogPosition) -> Result<Option<ClientWriteCounter<'static>>, DirError> {
     let Some((log, segments)) = list_segments(member)? else { return Ok(None) };
     let mut writes = ClientWriteCounter::new(known, QUORATE_KEY_PREFIX.as_bytes());

@@ -169,6 +169,8 @@ pub struct ServerFacts {
     pub other_life: Option<DivergedCluster>,
     /// Set if another server is running with a copy of this server's data.
     pub copied: Option<ErrorReport>,
+    /// Set if a URL in `server` leads to an unrelated cluster.
+    pub separate_cluster: Option<ErrorReport>,
     /// Set if a change of `advertise-host` was not applied.
     pub host_not_switched: Option<ErrorReport>,
     /// The address that this server listens on, if it advertises a name and the host no longer has that address.

@@ -98,7 +98,8 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(lost_address_problem(seen));
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
-    let reported = [&seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
+    let reported =
+        [&seen.separate_cluster, &seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
     problems.extend(reported.map(|why| {
         let advice = Advice { text: why.next.clone().unwrap_or_default(), actions: why.actions.clone() };
         problem(HealthCondition::Degraded, why.code, why.message.clone(), advice)
@@ -131,7 +132,12 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
 fn undecided_restore_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let stalled = Some(VoteStalled(seen.undecided_without.clone())).filter(|stalled| !stalled.0.is_empty())?;
     let message = format!("clients are blocked, because {stalled}");
-    Some(problem(HealthCondition::Unhealthy, ErrorCode::OperationUndecided, message, stalled.advice()))
+    Some(problem(
+        HealthCondition::Unhealthy,
+        ErrorCode::OperationUndecided,
+        message,
+        stalled.advice(|args| seen.invocation.restore_action(args)),
+    ))
 }
 
 /// Reports that two incarnations of the cluster are serving, because one side was reset or restored while the other

@@ -2,7 +2,7 @@
 //! lasts.
 
 use quorate_api::recovery::BackupAccess;
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ServiceVerb, diagnostic};
 use quorate_base::secret::Secret;
 use quorate_config::Config;
 use quorate_pki::{backup, token};
@@ -13,10 +13,14 @@ use quorate_snapshot::protection::keyring::LentIdentities;
 #[error("the running server has a different token than this command; nothing was changed")]
 struct OtherToken;
 
-diagnostic!(OtherToken => WrongToken(
-    "omit the token to use the server's token. To use this token, stop the server (systemctl stop quorate-server), and \
-     run this command again"
-));
+diagnostic!(OtherToken => WrongToken({
+    let stop = AdvisedAction::service(ServiceVerb::Stop);
+    let text = format!(
+        "omit the token to use the server's token. To use this token, stop the server ({stop}), and run this command \
+         again"
+    );
+    Advice::new(text, [stop, AdvisedAction::repeat_with([""; 0])].map(|one| one.when(ActionCondition::KeepOtherSide)))
+}));
 
 /// The configuration for one request. The request's private keys are forgotten when this value is dropped.
 pub(super) struct LentAccess {

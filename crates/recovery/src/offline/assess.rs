@@ -9,9 +9,9 @@ use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, RecoveryAssessment};
 use quorate_api::retired::RetiredData;
 use quorate_api::status::{Reachability, ServerStatus};
-use quorate_base::datadir::{DataDir, Datastore, datastore_of};
+use quorate_base::datadir::{DataDir, Datastore, datastore_of, lock};
 use quorate_base::durable::DirError;
-use quorate_base::error::{AdvisedAction, AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::error::{AdvisedAction, AppError, AppExitCode, ErrorCode, ErrorReport, ServiceVerb, diagnostic};
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::{clock, durable};
 use quorate_boltdb::database::LengthCheck;
@@ -25,6 +25,7 @@ use quorate_plan::authenticity::SignatureState;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::history::shortfall::Shortfall;
 use quorate_plan::membership::quorum;
 use quorate_plan::reset_check;
 use quorate_plan::restore::RetiredReason;
@@ -46,7 +47,7 @@ use crate::offline::access::LentAccess;
 use crate::offline::peers::{ELECTION_TIMEOUT, PeerCheck};
 use crate::offline::stalled;
 use crate::vote::VoteRecord;
-use crate::{build, export, known_backups, retired, revision, shared_database};
+use crate::{build, export, first_start, known_backups, retired, revision, shared_database};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the linearizable read that tests for a quorum.
@@ -84,6 +85,14 @@ diagnostic! { OwnDataIsNewer {
     Self { .. } => NewerDataElsewhere(advise("to keep it, run", AdvisedAction::quorate(["restore"]))),
 }}
 
+#[derive(Debug, thiserror::Error)]
+#[error("the shared database still has a cluster's data, which may be newer than the backups")]
+struct DatabaseHasData;
+
+diagnostic!(DatabaseHasData => NewerDataElsewhere(
+    advise("to keep it, start this server", AdvisedAction::service(ServiceVerb::Start))
+));
+
 /// Describes the server that uses `config`.
 pub async fn assess(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
     let (config, request) = (config.clone(), request.clone());
@@ -101,6 +110,7 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     let is_external = status.as_ref().map_or(config.external.is_some(), |status| status.external.is_some());
     let mut found = RecoveryAssessment {
         node: status.as_ref().map_or(&config.node_name, |status| &status.node).clone(),
+        is_unused: first_start::is_unused(data, !lock::is_taken(data)),
         uploads: status.as_ref().is_some_and(|status| status.snapshots.s3.is_some()),
         situation: RestoreSituation { is_external, ..RestoreSituation::default() },
         ..RecoveryAssessment::default()
@@ -114,7 +124,11 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     let previous_revision = stalled.as_ref().and_then(|stalled| stalled.previous_revision);
     if let Some(stalled) = &stalled {
         let situation = &mut found.situation;
-        situation.is_stalled = true;
+        (situation.is_stalled, situation.has_peers) = (true, true);
+        if let Some(revision) = previous_revision {
+            situation.data = if revision > 0 { LocalData::Intact } else { LocalData::Damaged };
+        }
+        found.other_nodes.extend(stalled.silent.iter().cloned());
         situation.silent.retain(|node| !stalled.silent.contains(node));
         situation.silent.extend(stalled.silent.iter().cloned());
         (found.revision, found.previous) = (previous_revision.unwrap_or(found.revision), None);
@@ -124,12 +138,12 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     if compares && previous_revision.is_none() {
         Box::pin(check_data(config, data, &mut found)).await?;
     }
-    if request.needs_backups || compares {
-        match list_backups(config, data, &found.situation).await {
+    if request.needs_backups || compares || (request.needs_comparison && found.is_unused) {
+        match list_backups(config, data, &found).await {
             Ok(catalog) => {
                 describe_newest(&catalog, &mut found);
                 if compares && found.situation.data == LocalData::Intact {
-                    Box::pin(compare_with_backups(config, &catalog, &mut found)).await;
+                    Box::pin(compare_with_backups(config, &catalog, request.needs_backups, &mut found)).await;
                 }
                 // A timeline only gets files once it is served, so the other servers must have committed the restore.
                 let restored = stalled.and_then(|stalled| stalled.cluster_id);
@@ -277,9 +291,10 @@ fn read_all(data: &DataDir) -> Result<(), AppError> {
     Ok(log_end(data).map(drop)?)
 }
 
-async fn list_backups(config: &Config, data: &DataDir, situation: &RestoreSituation) -> Result<Catalog, AppError> {
+async fn list_backups(config: &Config, data: &DataDir, found: &RecoveryAssessment) -> Result<Catalog, AppError> {
+    let situation = &found.situation;
     let mut locator = known_backups::locator(config, data);
-    locator.owner.has_quorum = situation.activity == ServerActivity::Serving;
+    locator.owner.has_quorum = situation.activity == ServerActivity::Serving && !found.is_unused;
     let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
     tokio::time::timeout(limit, locator.catalog()).await.map_err(|_| StoreTimeout(limit))?
 }
@@ -303,7 +318,7 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     let is_newer =
         |file: &&IgnoredFile| file.timeline == newest.point.timeline && file.revision > newest.point.revision;
     if catalog.ignored.iter().filter(is_newer).any(|file| file.signature == SignatureState::UnknownKey) {
-        found.notes.push(NewerToken.to_string());
+        found.own_shortfall = Some(ErrorReport::of(&NewerToken));
         found.backups_failure.get_or_insert_with(|| ErrorReport::of(&NewerToken));
     }
     found.settings = catalog.saved_settings(history).cloned();
@@ -315,8 +330,14 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     found.is_protected = catalog.is_enforced;
 }
 
-/// Checks whether the backups are newer than this server's intact data.
-async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut RecoveryAssessment) {
+/// Checks whether the backups are newer than this server's intact data. `prefers_backup` is true if a tie would
+/// replace that data.
+async fn compare_with_backups(
+    config: &Config,
+    catalog: &Catalog,
+    prefers_backup: bool,
+    found: &mut RecoveryAssessment,
+) {
     let data = &config.data();
     let may_lag = found.situation.activity == ServerActivity::Stopped && data.datastore() == Some(Datastore::Etcd);
     let own = catalog.viewer.timeline.as_ref().and_then(|own| Some((own, catalog.history_with(own)?)));
@@ -324,7 +345,9 @@ async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut Re
         let (timeline, history) = own.as_ref()?;
         catalog.shortfall(history, &ArchivePoint { timeline: (*timeline).clone(), revision }, "this server's data")
     };
-    let may_be_behind = catalog.newer_than_own(found.revision).is_some() || shortfall(found.revision).is_some();
+    let may_be_behind = catalog.newer_than_own(found.revision).is_some()
+        || shortfall(found.revision).is_some()
+        || (prefers_backup && found.revision == found.newest_revision);
     // After a crash, the last writes are only in the WAL.
     if may_lag && may_be_behind && !found.situation.is_stalled {
         match Box::pin(revision_with_wal(config, data)).await {
@@ -344,13 +367,23 @@ async fn compare_with_backups(config: &Config, catalog: &Catalog, found: &mut Re
     };
     let newer = catalog.newer_than_own(found.revision);
     found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
-    if own.as_ref().is_some_and(|(_, history)| !is_undone(&history.head.cluster_id)) {
-        found.own_shortfall = shortfall(found.revision);
+    if let Some((timeline, history)) = own.as_ref().filter(|(_, history)| !is_undone(&history.head.cluster_id)) {
+        found.own_shortfall = shortfall(found.revision).or(found.own_shortfall.take());
+        // After a rollback that this server has missed, a lower revision is the newer state.
+        let is_discarded =
+            |point| catalog.graph.shortfall(&catalog.facts, history, &point) == Some(Shortfall::Discarded);
+        let own = ArchivePoint { timeline: (*timeline).clone(), revision: found.revision };
+        found.situation.has_newer_backup |=
+            is_discarded(own) && catalog.newest(history).is_some_and(|one| !is_discarded(one.point));
     }
 }
 
 /// Returns the reason not to restore the newest backup, if this server's intact data is newer.
 fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Result<Option<ErrorReport>, AppError> {
+    let has_data = matches!(found.situation.database, Some(DatabaseStanding::Current | DatabaseStanding::Diverged));
+    if has_data && found.newest.is_some() && found.situation.activity != ServerActivity::Serving {
+        return Ok(Some(ErrorReport::of(&DatabaseHasData)));
+    }
     let is_newer = if found.newest_cluster_id == found.cluster_id {
         found.revision > found.newest_revision
     } else {

@@ -19,7 +19,7 @@ pub use assess::{assess, describe_newest, is_restore_unfinished};
 pub use newest::{is_newest_state, with_override};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
-use quorate_base::datadir::{DataDir, datastore_of};
+use quorate_base::datadir::{DataDir, datastore_of, lock};
 use quorate_base::error::{AppError, ErrorCode, diagnostic, system_error};
 use quorate_base::job::JobControl;
 use quorate_base::log_failure;
@@ -29,6 +29,7 @@ use quorate_etcd::binary;
 use quorate_etcd::cluster::last_refusal;
 use quorate_etcd::data_state::data_state;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::restore::LocalCas;
 use quorate_plan::restore_vote::AcceptorState;
 use quorate_plan::revision::RESTART_WATCHERS_WARNING;
 use quorate_plan::start::DataState;
@@ -49,7 +50,7 @@ use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBac
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
-use crate::{ca_recovery, known_backups, rejoin, retired, shared_database, swap, vote};
+use crate::{ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, swap, vote};
 
 /// The data that a restore brings in.
 enum RestoreInput {
@@ -70,10 +71,15 @@ pub async fn run(
     if config.external.is_some() {
         return Err(ExternalRefusal::Restore.into());
     }
-    let (control, config, options) = (control.clone(), config.clone(), options.clone());
+    let (control, config, mut options) = (control.clone(), config.clone(), options.clone());
     // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot block
     // the caller's other tasks, such as signal handling.
     let done = tokio::task::spawn_blocking(move || {
+        if matches!(options.action, RecoveryAction::Restore { .. }) {
+            let data = &config.data();
+            options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
+            options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
+        }
         tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control, &progress))
     });
     done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
@@ -345,6 +351,9 @@ async fn run_locked(
 ) -> Result<(PeerCheck, RecoveryReport), AppError> {
     let (config, data) = (operation.config, operation.data);
     let _lock = lock_data(config, data, binary::stop_timeout()).await?;
+    if operation.options.replaces_unused && !first_start::is_unused(data, true) {
+        return Err(PlanOutdated("this server's cluster has been used in the meantime").into());
+    }
     // The missing servers may have returned while the operator was reading the plan.
     let is_stalled = operation.options.leaves_stalled_restore && stalled::find(config, data).await?.is_some();
     if operation.options.leaves_stalled_restore && !is_stalled {

@@ -163,6 +163,7 @@ impl PeerCheck {
     /// Collects the other servers' responses. If `is_patient` is set, it waits for slow servers and for an election.
     pub(super) async fn survey(config: &Config, data: &DataDir, is_patient: bool) -> Result<Self, AppError> {
         let record = record_file::load(data)?.filter(ClusterRecord::was_healthy);
+        let record = record.filter(|_| config.servers.is_empty() || !crate::first_start::is_unused(data, false));
         let Some(record) = record else {
             let mut peers = Self::default();
             for server in query_configured_servers(config).await {
@@ -179,7 +180,7 @@ impl PeerCheck {
             return Ok(Self::default());
         }
         // If the data is damaged, its log is left out of the comparison.
-        let has_log = has_data(data);
+        let has_log = has_data(data) || crate::vote::previous_member(data).is_some();
         let own = survey::own_member_lenient(data, &record, has_log).await?;
         let request = SurveyRequest { with_last_entry: true, ..SurveyRequest::of(&record.member_id, &own) };
         let begun = clock::monotonic();

@@ -132,6 +132,7 @@ pub(super) fn assemble(
         stopping: stopping_seen,
         scheduler: Scheduler::default(),
         copied: Mutex::default(),
+        separate_cluster: Mutex::default(),
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
         root_setup_failure: Mutex::default(),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
@@ -284,9 +285,10 @@ fn start_incarnation_tasks(
         // Wait for the decision first, because the other servers may already be serving the restored cluster that this
         // server is about to switch to.
         restore.wait_until_decided().await;
-        // Both futures run until the server stops.
+        // All futures run until the server stops.
         tokio::select! {
             () = reset_watch::run(cluster, maintenance_mode, incarnation, is_to_compare) => {}
+            () = start::separate_cluster::watch(context.clone(), again.clone()) => {}
             () = start::clone_detection::watch(context, again) => {}
         }
     });

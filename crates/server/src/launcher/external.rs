@@ -143,6 +143,7 @@ fn assemble(
         events,
         scheduler: Scheduler::default(),
         copied: Mutex::default(),
+        separate_cluster: Mutex::default(),
         host_not_switched: None,
         root_setup_failure: Mutex::default(),
         pending_restart: Mutex::default(),

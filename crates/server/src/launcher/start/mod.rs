@@ -5,7 +5,8 @@
 //!
 //! 1. `lock_and_clean_up` locks the data directory and stops any orphaned etcd.
 //! 2. `resolve_interrupted_recovery` finishes or rolls back an interrupted reset or restore. `ca_recovery` then
-//!    recovers missing CAs, and the certificates get any new names and addresses.
+//!    recovers missing CAs, and the certificates get any new names and addresses. `separate_cluster` sets an unused
+//!    cluster aside if the server has since been told to join or restore another cluster.
 //! 3. `verify_or_retire_data` checks that this server is still a member (`removed`), that no other server has the same
 //!    identity (`clone_detection`), and that its data still belongs to the cluster (`rejoin`). The other servers
 //!    usually confirm this immediately. If a check fails, the data is retired or the start fails.
@@ -34,6 +35,7 @@ pub(in crate::launcher) mod ports;
 pub(in crate::launcher) mod rejoin;
 pub(in crate::launcher) mod remote_listener;
 pub(in crate::launcher) mod removed;
+pub(in crate::launcher) mod separate_cluster;
 pub(in crate::launcher) mod start_mode;
 pub(in crate::launcher) mod token_file;
 
@@ -158,6 +160,9 @@ pub(crate) async fn prepare(
     on_locked();
     let undecided = resolve_interrupted_recovery(config, data).await?;
     ca_recovery::recover(config, data).await?;
+    if let StartStep::RestoreFirst(backup) = Box::pin(separate_cluster::leave_if_unused(config, data)).await? {
+        return Ok(StartStep::RestoreFirst(backup));
+    }
     add_new_names(config, data).await?;
     let (mut found, settled) = verify_or_retire_data(config, data, undecided.as_ref()).await?;
     let (plan, facts) = match Box::pin(decide_start(config, data, &mut found)).await? {
@@ -405,6 +410,10 @@ async fn decide_start(
     }
     if plan.decision == StartDecision::NewCluster && !found.joins_database {
         served::update(data, ServedTimelines::begin_empty)?;
+        // CAs that already exist may have clients, and --new-cluster is never an accident.
+        if !config.new_cluster && config.shared.is_none() && !data.certificate("server-ca").key.exists() {
+            durable::write_file(&data.first_start(), b"", PRIVATE_FILE_MODE)?;
+        }
     } else if found.state != DataState::Present && !found.remembered.as_ref().is_some_and(ClusterRecord::is_rejoining) {
         served::update(data, ServedTimelines::forget_data)?;
     }

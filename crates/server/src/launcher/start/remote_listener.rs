@@ -104,6 +104,11 @@ impl RemoteListener {
         Ok(Self { access, front, cluster_id, serving })
     }
 
+    /// Returns once the port is free again.
+    pub(crate) async fn close(mut self) {
+        self.serving.shutdown().await;
+    }
+
     /// Also serves surveys from other servers that are starting at the same time.
     pub(crate) fn serve_starting(&self, server: &Arc<StartingServer>) {
         let router = rights::remote_router(&self.access, &ServedRoutes::Starting(server));

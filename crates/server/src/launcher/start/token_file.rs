@@ -65,9 +65,20 @@ pub(crate) fn configured_token(config: &Config, data: &DataDir) -> Result<Option
             warn_about_unusable_file(path, &why);
             Ok(None)
         }
+        (Some(why @ PkiError::WrongToken(_)), None) if is_told_to_join(config, data) => {
+            tracing::warn!(error = %why, "the token belongs to another cluster; starting with the existing data and token");
+            Ok(None)
+        }
         (Some(why), _) => Err(why),
         (None, _) => token::given_or_successor(data, config.token.as_ref()),
     }
+}
+
+/// Checks whether the only member of a cluster has been pointed at other servers. Its status then reports the conflict.
+fn is_told_to_join(config: &Config, data: &DataDir) -> bool {
+    let record = quorate_etcd::cluster::record_file::load(data).ok().flatten();
+    let is_alone = record.is_some_and(|record| record.member_count() <= 1);
+    is_alone && has_data(data) && config.servers.iter().any(|url| !config.is_own(url))
 }
 
 /// Checks, without waiting, that the token file is usable if a start would need it.
@@ -104,7 +115,7 @@ pub(crate) async fn wait_for_change(config: Config) {
     while let Some(path) = config.token_file.clone() {
         if let Ok(Some(Ok(token))) = blocking(move || quorate_config::reread_token_file(&path)).await
             && *first.get_or_insert_with(|| token.clone()) != token
-            && matches!(has_existing_data(&config).await, Ok(false))
+            && (matches!(has_existing_data(&config).await, Ok(false)) || config.data().first_start().exists())
         {
             return tracing::info!("the token file has changed; starting again with the new token");
         }

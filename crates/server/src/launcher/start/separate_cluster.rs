@@ -1,0 +1,202 @@
+//! Handles a server that has created its own cluster, and has since been told to join or restore another cluster.
+//!
+//! If nothing has ever used its cluster, the server sets it aside, but only once another server or a backup has
+//! accepted the configured token. Otherwise, the server keeps serving, and its status names the separate clusters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::client::{ControlCredentials, RemoteConnection, RemoteError};
+use quorate_base::backoff::Backoff;
+use quorate_base::datadir::{DataDir, Datastore};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorReport, diagnostic};
+use quorate_base::job::blocking;
+use quorate_base::log_throttle::LogThrottle;
+use quorate_base::{durable, random, systemd};
+use quorate_config::Config;
+use quorate_config::server_url::ServerUrl;
+use quorate_etcd::cluster::record_file;
+use quorate_pki::token;
+use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::initial_backup::InitialBackup;
+use quorate_recovery::listed_servers::ListedServers;
+use quorate_recovery::{first_start, known_backups};
+use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::context::ServerContext;
+use quorate_snapshot::protection::keyring;
+use tokio::sync::watch;
+
+use crate::http::remote::ServerTls;
+use crate::launcher::start::empty_start::StartStep;
+use crate::launcher::start::ports;
+use crate::launcher::start::remote_listener::RemotePort;
+
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a running server checks the servers in `server` that are not members.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The same interval in a cluster of several members that has found nothing.
+const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+#[error("`server` lists {urls}, where a separate cluster is running, so writes to this server do not reach it")]
+struct SeparateCluster {
+    urls: String,
+    is_alone: bool,
+}
+
+diagnostic! { SeparateCluster {
+    Self { is_alone: true, .. } => ClusterConflict({
+        let rejoin = AdvisedAction::quorate(["server", "--rejoin"]).when(ActionCondition::KeepOtherSide).while_stopped();
+        let text = format!(
+            "this happens if a server is started before it is configured. Choose the cluster to keep, and configure \
+             its token on every server. To set this server's data aside and join that cluster: {rejoin}"
+        );
+        Advice::new(text, rejoin.actions)
+    }),
+    Self { .. } => ClusterConflict(
+        "if that server is not meant to be a member, remove its URL from `server`. To keep this side's data, follow the \
+         advice in that server's status. To keep its data instead, configure its token on each server on this side, stop \
+         them all, move `server` out of each data directory, and start them again"
+    ),
+}}
+
+async fn is_unused(data: &DataDir, is_stopped: bool) -> bool {
+    let data = data.clone();
+    blocking(move || first_start::is_unused(&data, is_stopped)).await.unwrap_or(false)
+}
+
+/// Sets an unused cluster aside if the configuration asks for another cluster. The data directory must be locked.
+pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<StartStep<()>, AppError> {
+    if config.new_cluster && data.first_start().exists() {
+        durable::remove_file(&data.first_start())?;
+    }
+    let joins = config.servers.iter().any(|url| !config.is_own(url)) && data.datastore() == Some(Datastore::Etcd);
+    let restores = config.restore_if_new.as_ref().filter(|_| !config.cluster_init);
+    if !(joins || restores.is_some()) || !is_unused(data, true).await {
+        return Ok(StartStep::Ready(()));
+    }
+    let own = record_file::load(data)?.unwrap_or_default().cluster_id;
+    let leaves = match restores {
+        _ if joins && config.token.as_ref().is_some_and(|given| token::check(data, given).is_err()) => {
+            wait_until_accepted(config, data).await?;
+            true
+        }
+        Some(_) if has_backups_to_restore(config, data, &own).await => true,
+        Some(InitialBackup::Named(name)) if !joins => return Ok(StartStep::RestoreFirst(name.clone())),
+        // With its own token, this may be the first server, which the other servers are about to join.
+        _ => joins && ListedServers::ask(config, "").await.in_other_cluster(&own).next().is_some(),
+    };
+    if leaves {
+        first_start::leave_cluster(data)?;
+    }
+    Ok(StartStep::Ready(()))
+}
+
+/// Checks whether the configured token opens another cluster's backups. It waits while that is unknown, and while this
+/// server would join a cluster that does not continue those backups.
+async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> bool {
+    let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
+    loop {
+        keyring::configure(config);
+        let found = known_backups::other_clusters(config, data, own).await;
+        keyring::configure_server(config);
+        let (why, remedy) = match found {
+            Err(failure) => (failure.to_report().message_with_causes(), "fix the access to the backups"),
+            Ok(clusters) if clusters.is_empty() => return false,
+            Ok(clusters) => {
+                let listed = ListedServers::ask(config, "").await;
+                let stranger = listed.in_other_cluster(own).find(|server| !clusters.contains(&server.cluster_id));
+                let Some(server) = stranger else { return true };
+                (format!("{} has a cluster that is not in the backups", server.url), "restart that server too")
+            }
+        };
+        let why = format!("waiting to restore this unused server: {why}");
+        if waiting.should_log(&why) {
+            let next = format!("{remedy}. To start without a restore, unset restore-if-new and restart this server");
+            tracing::warn!(event = "bucket-waiting", next, "{why}");
+            systemd::waiting_for(&why, Some(&next));
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Waits until another server accepts the configured token. Meanwhile, this server accepts that token as well, because
+/// all servers may be in the same position.
+async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    let Some(password) = config.token.as_ref().map(token::password_in).transpose()? else { return Ok(()) };
+    // Like a new server, this listener has no CA to show.
+    let without_cas = data.clone().at(&data.tls());
+    let port = ports::bind_remote(config).map_or(RemotePort::Closed, RemotePort::Bound);
+    let listener = port.open(password, &without_cas, ServerTls::temporary)?.remote;
+    let instance = listener.as_ref().map(|listener| listener.access.instance.clone()).unwrap_or_default();
+    let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
+    loop {
+        let listed = ListedServers::ask(config, &instance).await;
+        if !listed.accepting.is_empty() {
+            break;
+        }
+        let cause = listed.failures.first().map(|error| ErrorReport::of(error).message).unwrap_or_default();
+        let why = format!("waiting to join until a server in `server` accepts the configured token: {cause}");
+        if waiting.should_log(&why) {
+            let next = "start or restart the other servers, and check that they have the same token. To keep this \
+                        server's own empty cluster instead, remove `server` and the token from its configuration";
+            tracing::warn!(event = "join-waiting", next, "{why}");
+            systemd::waiting_for(&why, Some(next));
+        }
+        backoff.wait().await;
+    }
+    if let Some(listener) = listener {
+        listener.close().await;
+    }
+    Ok(())
+}
+
+/// Returns the URLs in `server` that are not members, and that lead to a cluster with other CAs.
+async fn separate_urls(context: &ServerContext, record: &ClusterRecord) -> Vec<String> {
+    let is_stranger = |url: &&ServerUrl| {
+        !context.config.is_own(url) && !record.other_control_urls().any(|member| member == url.to_string())
+    };
+    let asked = context.config.servers.iter().filter(is_stranger).map(|url| async move {
+        let said = RemoteConnection::identify(url).await.ok()?.cluster_id;
+        if said.is_empty() || said == record.cluster_id {
+            return None;
+        }
+        // The survey reports other incarnations of this cluster, which have the same CAs.
+        let opened = RemoteConnection::open(url, &ControlCredentials::of_launcher(&context.data).await.ok()?).await;
+        matches!(opened, Err(RemoteError::NotTrusted { .. })).then(|| url.to_string())
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Reports separate clusters until the server stops. If this server's cluster is unused, it repeats the startup, which
+/// then joins the other cluster.
+pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, again: watch::Sender<IncarnationState>) {
+    let config = &context.config;
+    while !config.servers.is_empty() && context.binary.datastore.is_etcd() {
+        let data = context.data.clone();
+        let record = blocking(move || record_file::load(&data)).await.ok().and_then(|loaded| loaded.ok()?);
+        let mut pause = CHECK_INTERVAL;
+        if let Some(record) = record.filter(ClusterRecord::was_healthy) {
+            let (urls, is_alone) = (separate_urls(&context, &record).await, record.member_count() <= 1);
+            let found = (!urls.is_empty()).then(|| SeparateCluster { urls: urls.join(" and "), is_alone });
+            *context.separate_cluster.lock() = found.as_ref().map(|found| ErrorReport::of(found));
+            if found.is_some() && !config.new_cluster && is_unused(&context.data, false).await {
+                // Of several unused founders, the first stays as it is.
+                let goes_first = |url: &ServerUrl| !config.is_founder() || *url < config.control_url();
+                if ListedServers::ask(config, "")
+                    .await
+                    .in_other_cluster(&record.cluster_id)
+                    .any(|one| goes_first(&one.url))
+                {
+                    again.send_replace(IncarnationState::Outdated);
+                }
+            } else if found.is_none() && !is_alone {
+                pause = SETTLED_CHECK_INTERVAL;
+            }
+        }
+        tokio::time::sleep(random::with_jitter(pause)).await;
+    }
+    std::future::pending::<()>().await;
+}
