@@ -1,9 +1,11 @@
 //! `quorate backup`, `backups`, `restore` and `undelete`, and the recovery of a server that is running.
 
+mod early_start;
 mod handover;
 mod if_new;
 mod input;
 pub mod new_machine;
+mod newest;
 mod restore;
 mod survivors;
 mod undelete;

@@ -11,7 +11,7 @@ use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
 use crate::kit::{Etcd, Node, Ran, TOKEN, eventually, files_under};
 
 /// Runs a cluster with encrypted backups, and loses it.
-fn lost_cluster(store: &Store) {
+pub fn lost_cluster(store: &Store) {
     let config = format!("{}etcd-snapshot-encryption: token\netcd-snapshot-retention: 17\n", uploading_config(store));
     let mut node = uploading(Node::new(&Etcd::usual()), store).config(&config).arg(&format!("--token={TOKEN}"));
     start_archiving(&mut node);

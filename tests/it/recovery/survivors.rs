@@ -96,6 +96,12 @@ fn server_that_is_older_than_the_backups_does_not_block_them() {
     restored(&cluster[0], &["--exclude=node3"], "offline");
     cluster[0].start_ready();
     assert_eq!(value(&cluster[0], "key"), "missed by node2");
+
+    let old = eventually("the comparison of node2's old data", || {
+        let old = cluster[1].retire().pop()?;
+        fs::read_to_string(old.join("retired.json")).ok()?.contains("\"compared_with\":\"").then_some(old)
+    });
+    assert!(!old.join("missing-writes.json").exists());
 }
 
 /// Regression test: the first server has no `server` option, so it asked nobody and created a second cluster.

@@ -1,0 +1,105 @@
+//! Servers that were started once before they were configured, as `install.sh` does by default.
+
+use std::fs;
+
+use quorate_base::error::ErrorCode;
+
+use super::new_machine::{bare_machine, lost_cluster, restore_from};
+use super::{json, value};
+use crate::archive::bucket::uploading_config;
+use crate::archive::{put, start_archiving};
+use crate::cluster::join::wait_for_voters;
+use crate::kit::s3::{Fault, Store};
+use crate::kit::{Cluster, Etcd, Node, TOKEN};
+
+fn start_once(node: &mut Node) {
+    start_archiving(node);
+    node.stop();
+}
+
+fn ca(node: &Node) -> String {
+    fs::read_to_string(node.server_dir().join("tls/etcd/server-ca.crt")).unwrap()
+}
+
+fn point_at(node: &Node, url: &str, token: &str) {
+    let file = node.dir.path().join("token");
+    fs::write(&file, token).unwrap();
+    fs::write(node.config_path(), format!("server: {url}\ntoken-file: {}\n", file.display())).unwrap();
+}
+
+#[test]
+fn unused_founders_form_one_cluster() {
+    let mut cluster = Cluster::independent(&Etcd::usual(), 3);
+    cluster.all_mut(start_once);
+    let mut cluster = cluster.with_founders();
+    cluster[0].start();
+    cluster[0].wait_event("join-waiting", &[]);
+    assert!(cluster[0].retire().is_empty());
+
+    cluster[1].env.push(("FAILPOINTS".into(), "leave::moved=2*off->return(kill)".into()));
+    assert_eq!(cluster[1].run_server().code, None);
+    cluster[1].env.pop();
+    cluster[1].start();
+    cluster[2].start();
+    cluster.all(|node| wait_for_voters(node, 3));
+    assert_eq!(cluster.all(|node| node.retire().len()), [1; 3]);
+}
+
+#[test]
+fn only_an_unused_server_joins_without_being_asked() {
+    let mut cluster = Cluster::independent(&Etcd::usual(), 3);
+    cluster.all_mut(start_archiving);
+    // The lease leaves no trace in the database.
+    let granted = cluster[2].etcdctl(&["lease", "grant", "60"]);
+    cluster[2].etcdctl(&["lease", "revoke", granted.split(' ').nth(1).unwrap()]);
+    let (url, token) = (cluster[0].control_url(), cluster[0].quorate(&["token", "show"]).out);
+    for node in &mut cluster.nodes_mut()[1..] {
+        node.stop();
+        point_at(node, &url, TOKEN);
+        node.start();
+    }
+    cluster[1].wait_event("join-waiting", &[]);
+    assert!(cluster[1].retire().is_empty());
+    point_at(&cluster[1], &url, &token);
+    wait_for_voters(&cluster[0], 2);
+
+    put(&cluster[2], "key", "only here");
+    cluster[2].hint(ErrorCode::ClusterConflict, "--rejoin");
+    cluster[2].run_server_with(&["--rejoin", "--yes"]).fails(ErrorCode::WrongToken, &[]);
+    point_at(&cluster[2], &url, &token);
+    cluster[2].follow(ErrorCode::ClusterConflict, "--rejoin");
+    cluster[2].hint(ErrorCode::WritesNotInCluster, "copy-back");
+    assert_eq!(cluster.all(ca), vec![ca(&cluster[0]); 3]);
+}
+
+#[test]
+fn restore_takes_the_cas_and_settings_unless_a_certificate_was_exported() {
+    let store = Store::start();
+    lost_cluster(&store);
+    let mut unused = Node::new(&Etcd::usual());
+    start_once(&mut unused);
+    let own = ca(&unused);
+    assert!(json(&restore_from(&store, &unused, TOKEN, &[]))["writes"][0].is_string());
+    assert_ne!(ca(&unused), own);
+
+    let mut used = bare_machine().config("");
+    start_once(&mut used);
+    used.quorate(&["certificate", "client", "app", "--out=-"]).succeeds();
+    let own = ca(&used);
+    assert!(json(&restore_from(&store, &used, TOKEN, &[]))["notes"].to_string().contains("etcd-s3"));
+    assert_eq!(ca(&used), own);
+    fs::rename(used.server_dir().join("tls/etcd"), used.server_dir().join("tls/etcd-old")).unwrap();
+    json(&restore_from(&store, &used, TOKEN, &[]));
+    assert_eq!(ca(&used), ca(&unused));
+
+    let mut automatic = Node::new(&Etcd::usual());
+    start_once(&mut automatic);
+    let mut automatic =
+        automatic.config(&format!("{}restore-if-new: true\ntoken: {TOKEN}\n", uploading_config(&store)));
+    store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |_| true);
+    automatic.start();
+    automatic.wait_event("bucket-waiting", &[]);
+    store.heal();
+    automatic.wait_ready();
+    assert_eq!((value(&automatic, "key"), ca(&automatic)), ("newest".to_owned(), ca(&unused)));
+}

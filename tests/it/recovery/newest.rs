@@ -1,0 +1,86 @@
+//! Every way to ask for the newest state makes the same choice, and refuses in the same cases.
+
+use quorate_base::error::ErrorCode;
+
+use super::{json, restore, restored, value};
+use crate::archive::{put, start_archiving};
+use crate::kit::s3::Store;
+use crate::kit::{Etcd, Mount, Node, TOKEN, delete_dir, eventually, files_under};
+
+fn server(store: &Store) -> Node {
+    Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()))
+}
+
+#[test]
+fn discarded_data_only_returns_on_request() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    let good = put(&node, "key", "good");
+    put(&node, "key", "bad");
+    node.quorate(&["backup"]).succeeds();
+    let to = format!("--to={good}");
+    let older = json(&node.quorate(&["etcd", "snapshot-restore", &format!("--name=@{good}"), "--dry-run", "-ojson"]));
+    assert_eq!(older["loss"]["revisions"], 1);
+    assert_eq!(restored(&node, &[&to], "online")["loss"], older["loss"]);
+    eventually("the record of the restore", || {
+        let mut records = files_under(&store.path("prod/.timelines")).into_iter();
+        records.find(|path| std::fs::read_to_string(path).is_ok_and(|text| text.contains("replaces")))
+    });
+    restore(&node, &["s3://backups/prod/", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--accept-loss"]);
+    node.stop();
+    delete_dir(&node.data_dir);
+
+    assert_eq!(json(&node.quorate(&["backups", "-ojson"]))["histories"][0]["shortfall"]["kind"], "discarded");
+    for flags in [
+        &["--restore-if-new=true"][..],
+        &["--restore-if-new=latest"],
+        &["--cluster-reset", "--cluster-reset-restore-path=@latest"],
+    ] {
+        node.run_server_with(flags).fails(ErrorCode::NewestStateMissing, &["--accept-loss"]);
+    }
+    let refused = restore(&node, &["s3://backups/prod/", "--yes"]);
+    refused.fails(ErrorCode::NewestStateMissing, &[]);
+    node.type_hint(refused.err.lines().find(|line| line.contains("next:")).unwrap())[0].succeeds();
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "bad");
+}
+
+#[test]
+fn restore_if_new_needs_no_archive_but_waits_for_a_mistyped_bucket() {
+    let store = Store::start();
+    let mut node = server(&store).without_archive("only a snapshot may exist").arg("--restore-if-new=true");
+    node.start_settled();
+    put(&node, "key", "precious");
+    node.quorate(&["backup"]).succeeds();
+    node.stop();
+    delete_dir(&node.data_dir);
+
+    node.args.push("--etcd-s3-bucket=bakcups".into());
+    node.start();
+    node.wait_event("bucket-waiting", &["--new-cluster"]);
+    node.stop();
+    node.args.pop();
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "precious");
+}
+
+#[test]
+fn backup_is_fetched_once_and_not_into_tmpdir() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    put(&node, "key", &"x".repeat(1 << 20));
+    node.quorate(&["backup"]).succeeds();
+    node.stop();
+    delete_dir(&node.data_dir);
+    let Some(small) = Mount::tmpfs(&node.dir.path().join("tmp"), "size=256k") else { return };
+    node.env.push(("TMPDIR".into(), small.path.display().to_string()));
+
+    let downloads = || store.seen().iter().filter(|one| one.is("GET", "/prod/on-demand")).count();
+    store.seen();
+    restored(&node, &["--dry-run"], "offline");
+    let once = downloads();
+    restored(&node, &[], "offline");
+    assert!(once > 0 && downloads() == once);
+}
