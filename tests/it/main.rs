@@ -8,6 +8,7 @@ mod archive;
 mod cluster;
 mod dashboard;
 mod datastore;
+mod disaster;
 mod encryption;
 mod etcd_versions;
 mod external;

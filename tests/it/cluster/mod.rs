@@ -9,7 +9,6 @@ pub mod disasters;
 mod elsewhere;
 mod encryption;
 mod events;
-mod faults;
 mod hints;
 mod hostile;
 mod inactive_peers;

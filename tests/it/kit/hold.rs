@@ -31,7 +31,12 @@ impl FaultHold {
     /// Waits until a thread is held. Each call waits for a new arrival.
     #[track_caller]
     pub fn wait_reached(&self) {
-        eventually("the fault point to be reached", || fs::remove_file(self.dir.path().join("reached")).ok());
+        eventually("the fault point to be reached", || self.is_reached().then_some(()));
+    }
+
+    /// Checks whether a thread has arrived since the last check.
+    pub fn is_reached(&self) -> bool {
+        fs::remove_file(self.dir.path().join("reached")).is_ok()
     }
 
     /// Lets the held threads continue, and holds no others until [`Self::engage`] is called.

@@ -1,0 +1,168 @@
+//! Disasters on three servers with a bucket, while a client keeps writing and an operator follows quorate's advice.
+//!
+//! A scenario is one line, `SETTINGS | STEP, STEP, …`. Each `recover` step must end with one healthy cluster that has
+//! every write which an intact disk or the bucket held, and none that a restore has discarded.
+
+mod ledger;
+mod operator;
+mod oracle;
+mod steps;
+mod world;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Instant;
+
+use self::world::World;
+use crate::kit::number;
+
+fn run(scenario: &str) {
+    println!("QUORATE_TEST_SCENARIO='{scenario}'");
+    let (settings, steps) = scenario.split_once('|').unwrap_or(("", scenario));
+    let points = steps.split(',').filter_map(|step| Some(step.split_whitespace().next()?.split_once('@')?.1));
+    let (begun, Some(mut world)) = (Instant::now(), World::start(settings, points)) else { return };
+    world.check();
+    for step in steps.split(',').map(str::trim) {
+        println!("{:.0} s: {step}", begun.elapsed().as_secs_f32());
+        world.step(step);
+    }
+    println!("passed with {} writes and these refusals: {:?}", world.ledger.acknowledged().len(), world.refusals);
+}
+
+macro_rules! scenarios {
+    ($(#[$attribute:meta])* $name:ident: $scenario:expr; $($rest:tt)*) => {
+        #[test]
+        $(#[$attribute])*
+        fn $name() {
+            crate::disaster::run($scenario);
+        }
+        scenarios!($($rest)*);
+    };
+    () => {};
+}
+
+scenarios! {
+    restore_on_the_wrong_server_leads_to_the_survivor:
+        "init | backup, wipe 1, recover 1, refused cluster-has-quorum, damage 13, recover 1, refused newer-data-elsewhere";
+    missing_segment_is_named:
+        "stream | backup, drop-segment, wipe 123, recover 1 s3://backups/prod/, refused newest-state-missing";
+    total_loss_does_not_silently_revert_a_rollback:
+        "backup, rollback, wipe 123, recover, refused newest-state-missing";
+    majority_dies_during_a_restore:
+        "rollback@vote::promise, wipe 1, away 2, recover, refused operation-undecided, back 2, recover";
+    returning_server_reports_the_writes_that_the_backup_lacked:
+        "backup, away 2, wipe 13, recover, back 2, recover, reported 2";
+    passing_faults_lose_nothing:
+        "network | crash-etcd 1, recover, freeze 2, cut 3, clone 1, crash-launcher 2, recover";
+
+    #[ignore = "runs the scenario in QUORATE_TEST_SCENARIO"]
+    custom: &std::env::var("QUORATE_TEST_SCENARIO").unwrap();
+}
+
+/// Each operation, with the steps that lead up to it, and the fault points of its early, middle and late phase.
+const OPERATIONS: [(&str, [&str; 3]); 6] = [
+    ("rollback", ["vote::prepared", "vote::promise", "vote::before_commit"]),
+    ("rollback, undo", ["vote::stopped", "vote::accept", "vote::decided"]),
+    ("reset", ["restore::replay", "restore::swapped", "restore::remember"]),
+    ("rotate-token", ["token::begun", "token::sealed", "token::written"]),
+    ("rotate-ca", ["rolling::begun", "rotation::renew", "rolling::before_record"]),
+    ("restart", ["rolling::begun", "server::locked", "server::before_spawn"]),
+];
+const LOSSES: [&str; 3] = ["kill", "wipe", "damage"];
+
+/// Returns a number below `limit` that only depends on the seed and on `key`.
+fn draw(key: impl std::hash::Hash, limit: usize) -> usize {
+    let mut hasher = DefaultHasher::new();
+    (number("QUORATE_TEST_SEED", 17), key).hash(&mut hasher);
+    usize::try_from(hasher.finish() % limit as u64).unwrap()
+}
+
+/// Returns the scenario in which `count` servers suffer a loss during an operation. The phases form a Latin square, so
+/// the scenarios cover every pair of an operation, a phase and a loss.
+fn interrupted(operation: usize, loss: usize, count: usize) -> String {
+    let (steps, phases) = OPERATIONS[operation];
+    let pick = |what: &str, limit| draw((what, operation, loss, count), limit);
+    let phase = phases[(operation + loss + count + draw("phase", 3)) % 3];
+    let servers = &"12312"[pick("servers", 3)..][..count];
+    let settings = ["", "stream", "init", "stream encrypt"][pick("settings", 4)];
+    let is_wrong_server = LOSSES[loss] != "kill" && count == 2 && pick("mistake", 2) == 0;
+    let first = if is_wrong_server { &servers[..1] } else { "" };
+    format!("{settings} | backup, {steps}@{phase}, {} {servers}, recover {first}", LOSSES[loss])
+}
+
+/// Returns a sequence of four disasters. `A` and `B` stand for two different servers.
+fn random(number: usize) -> String {
+    const ANYWHERE: [&str; 10] = [
+        "kill 123",
+        "stop A",
+        "crash-etcd A",
+        "delete-data A",
+        "freeze A",
+        "defrag",
+        "rollback",
+        "rollback, undo",
+        "reset",
+        "wipe AB",
+    ];
+    const WITH_BUCKET: [&str; 6] = [
+        "wipe 123",
+        "damage 123",
+        "damage AB, start A, recover B",
+        "wipe AB, start AB",
+        "backup, rotate-token",
+        "s3-down, wipe A, recover, s3-up",
+    ];
+    const IN_NETWORK: [&str; 3] = ["cut A", "split A", "clone A"];
+    let settings = ["", "stream", "stream encrypt", "network"][number % 4];
+    let all = [&ANYWHERE[..], if settings == "network" { &IN_NETWORK } else { &WITH_BUCKET }].concat();
+    let step = |index: usize| {
+        let pair = &"1231"[draw(("servers", number, index), 3)..];
+        format!(
+            ", {}, recover",
+            all[draw((number, index), all.len())].replace('A', &pair[..1]).replace('B', &pair[1..2])
+        )
+    };
+    format!("{settings} | backup{}", (0..4).map(step).collect::<String>())
+}
+
+/// The scenarios of `make soak-faults`.
+mod soak {
+    macro_rules! slow {
+        ($($name:ident: $scenario:expr;)*) => { scenarios!($(#[ignore = "make soak"] $name: $scenario;)*); };
+    }
+
+    macro_rules! with_every_loss {
+        ($($name:ident: $operation:literal),*) => {$(
+            mod $name {
+                use crate::disaster::interrupted;
+                slow! {
+                    one_killed: &interrupted($operation, 0, 1);
+                    two_killed: &interrupted($operation, 0, 2);
+                    all_killed: &interrupted($operation, 0, 3);
+                    one_wiped: &interrupted($operation, 1, 1);
+                    two_wiped: &interrupted($operation, 1, 2);
+                    all_wiped: &interrupted($operation, 1, 3);
+                    one_damaged: &interrupted($operation, 2, 1);
+                    two_damaged: &interrupted($operation, 2, 2);
+                    all_damaged: &interrupted($operation, 2, 3);
+                }
+            }
+        )*};
+    }
+
+    with_every_loss!(rollback: 0, undo: 1, reset: 2, token_rotation: 3, ca_rotation: 4, rolling_restart: 5);
+
+    slow! {
+        random_with_snapshots: &super::random(0);
+        random_with_streaming: &super::random(1);
+        random_with_encryption: &super::random(2);
+        random_with_partitions: &super::random(3);
+        both_sides_report_a_split: "network | split 1, recover";
+        crashing_servers_lead_to_the_survivor: "damage 13, start 13, recover 3";
+        total_loss_after_an_undo: "stream | backup, rollback, undo, wipe 123, recover";
+        postgres_is_newer_than_the_bucket: "postgres | backup, wipe 1, recover 1 @latest, refused newer-data-elsewhere";
+        sqlite_is_lost: "sqlite stream | backup, wipe 1, recover, backup, damage 1, recover";
+        sqlite_during_a_restore: "sqlite | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
+        postgres_servers_are_lost: "postgres | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";
+        postgres_during_a_restore: "postgres stream | rollback, undo, recover, rollback@shared::replace, kill 123, recover";
+    }
+}
