@@ -125,8 +125,9 @@ soak-models: setup-test ## Run the property tests and the simulation of a shared
 	PROPTEST_RNG_SEED=$(SEED) $(RUN_TESTS) --lib
 	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib --show-output simulation::
 
-soak-faults: $(SOAK_TOOLS) ## Inject random faults into a cluster, and lose a server at every step of a restore
-	QUORATE_TEST_FAULT_SECONDS=180 $(SEEDED_TEST) --test it --show-output nothing_acknowledged
+soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose a server at every step of a restore
+	$(SEEDED_TEST) --test it --ignored --show-output disaster::soak::
+	$(SEEDED_TEST) --test it --show-output nothing_acknowledged
 	$(SEEDED_TEST) --test it --ignored --show-output absent_at_any_step
 
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of diverged databases and of Kubernetes restores
