@@ -122,10 +122,12 @@ pub(super) async fn request_lines(
     let status = answer.status();
     let mut waiting = Vec::new();
     while let Some(bytes) = next_chunk(&mut answer, stall).await? {
-        waiting.extend_from_slice(&bytes);
-        while let Some(end) = waiting.iter().position(|byte| *byte == b'\n').filter(|_| status == StatusCode::OK) {
-            line(&waiting[..end]);
-            waiting.drain(..=end);
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            waiting.extend_from_slice(part);
+            if let Some(complete) = waiting.strip_suffix(b"\n").filter(|_| status == StatusCode::OK) {
+                line(complete);
+                waiting.clear();
+            }
         }
         if waiting.len() > MAX_RESPONSE_BYTES {
             return Err(io::Error::other("the response is too long"));
