@@ -17,7 +17,6 @@ use quorate_base::job::blocking;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
-use quorate_etcd::data_state::log_end;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::rejoin::{LocalMemberState, SurveyAnswer, SurveyRequest};
 use tokio::net::TcpStream;
@@ -74,7 +73,7 @@ pub fn former_servers(record: &ClusterRecord) -> Vec<ServerUrl> {
 /// Fails if the WAL is unreadable or damaged.
 pub async fn own_member(data: &DataDir, record: &ClusterRecord, has_log: bool) -> Result<LocalMemberState, AppError> {
     let data = data.clone();
-    let end = if has_log { blocking(move || log_end(&data)).await?? } else { None };
+    let end = if has_log { blocking(move || crate::vote::recorded_log_end(&data)).await?? } else { None };
     let (last, written) = end.as_ref().map_or((None, None), |end| (Some(end.last.index), end.written));
     Ok(LocalMemberState {
         epoch: record.epoch,

@@ -150,7 +150,7 @@ fn damaged_or_missing_sqlite_data_is_replaced_by_the_newest_backup() {
 }
 
 #[test]
-fn an_unfinished_restore_blocks_another_and_is_completed() {
+fn a_restore_without_its_majority_is_only_given_up_with_exclude() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     put(&node, "key", "saved");
@@ -162,8 +162,8 @@ fn an_unfinished_restore_blocks_another_and_is_completed() {
     node.quorate(&["space", "--delete-old", "etcd-old-1"]).fails(ErrorCode::OperationUndecided, &[]);
     node.start();
     eventually("the undecided restore", || node.status().out.contains("operation-undecided").then_some(()));
-    restore(&node, &[&snapshot, "--yes"]).fails(ErrorCode::OperationUndecided, &["--undo"]);
-    for (args, method) in [(&[][..], "resume"), (&["--undo"], "roll-back")] {
+    restore(&node, &[&snapshot, "--yes"]).fails(ErrorCode::OperationUndecided, &["--exclude"]);
+    for (args, method) in [(&[][..], "reset"), (&["--undo"], "reset"), (&[&snapshot], "offline")] {
         assert_eq!(json(&restore(&node, &[args, &["--dry-run", "-o", "json"]].concat()))["method"], method);
     }
     node.kill_launcher();

@@ -19,6 +19,7 @@ use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
 use quorate_plan::reset_check::AnnounceRequest;
 use quorate_recovery::revision::database_revision;
+use quorate_recovery::{retired, vote};
 
 use crate::cluster::view::ViewService;
 use crate::maintenance_mode::MaintenanceModeService;
@@ -75,7 +76,7 @@ async fn last_entry(data: &DataDir, request: &SurveyRequest) -> Result<Option<Lo
     if !request.with_last_entry {
         return Ok(None);
     }
-    Ok(blocking(move || log_end(&data)).await??.map(|end| end.last))
+    Ok(blocking(move || vote::recorded_log_end(&data)).await??.map(|end| end.last))
 }
 
 /// Returns the revision of the database, if the request asks for the last entry and the database can be read.
@@ -84,7 +85,10 @@ async fn revision(data: &DataDir, request: &SurveyRequest) -> Result<Option<i64>
     if !request.with_last_entry {
         return Ok(None);
     }
-    Ok(Some(blocking(move || database_revision(&data)).await?).filter(|revision| *revision > 0))
+    let read = move || {
+        vote::previous_member(&data).map_or_else(|| Some(database_revision(&data)), |old| retired::last_revision(&old))
+    };
+    Ok(blocking(read).await?.filter(|revision| *revision > 0))
 }
 
 /// Records another server's announcement that it is about to reset or restore the cluster, or the withdrawal of that

@@ -12,6 +12,7 @@ use quorate_base::error::{AppError, system_error};
 use quorate_base::job::{JobControl, blocking};
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::FileKey;
+use quorate_recovery::known_backups::point_before;
 use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::decrypt::KeyMissing;
@@ -117,7 +118,11 @@ pub(super) async fn resolve(
     if let Some(operation) = &request.undo {
         let path =
             undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job, progress).await?;
-        return Ok(RestoreSource::unlisted(path, None));
+        let (context, undone) = (&state.context, undo::find_committed(&state.restore, operation).await?.operation);
+        let mut source = RestoreSource::unlisted(path, None);
+        // Without its parent, the record of the undo could not lead a later recovery to this data.
+        source.provenance.point = point_before(&context.config, &context.data, &undone, &source.path).await;
+        return Ok(source);
     }
     let SearchResult { found, notes, relies_on_signature, provenance } =
         Box::pin(search::find(state, request, servers, &progress)).await?;

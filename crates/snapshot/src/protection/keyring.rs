@@ -86,6 +86,11 @@ pub fn configure_server(config: &Config) {
     });
 }
 
+/// Forgets the token that was last read from the data directory, because the server has left that cluster.
+pub fn forget_own_token() {
+    with_keyring(|keyring| keyring.last_read = None);
+}
+
 /// Enforces signatures in this process, because the running server does.
 pub fn require_signatures() {
     with_keyring(|keyring| keyring.settings.requires_signature = true);

@@ -196,11 +196,21 @@ impl<'a> OracleView<'a> {
         self.oracle.timelines.keys().filter(is_end).filter_map(|timeline| self.newest_on(timeline)).collect()
     }
 
+    /// Returns the newest restorable point that leads to `point`.
+    fn closest_before(&self, point: &ArchivePoint) -> Option<ArchivePoint> {
+        let truth = &self.oracle.timelines[&point.timeline];
+        let ends = self.files_of(&point.timeline).filter_map(BackupFile::last_revision).chain([point.revision]);
+        let earlier =
+            ends.filter(|end| *end <= point.revision).map(|revision| ArchivePoint { revision, ..point.clone() });
+        let closest = earlier.filter(|one| self.is_restorable(one)).max_by_key(|one| one.revision);
+        closest.or_else(|| self.closest_before(truth.parent.as_ref()?))
+    }
+
     /// Returns the points that may stand for `end`. A successor without backups has the data of its parent.
     pub fn equivalents(&self, end: &ArchivePoint) -> Vec<ArchivePoint> {
         let successors = self.successions(&end.timeline).into_iter().filter(|one| self.shows(one));
         let parents = successors.filter_map(|one| self.oracle.timelines[&one.newer].parent.clone());
-        parents.filter(|parent| self.is_restorable(parent)).chain([end.clone()]).collect()
+        parents.filter_map(|parent| self.closest_before(&parent)).chain([end.clone()]).collect()
     }
 
     /// Checks whether there has only been one cluster, its clocks were good, and no restore has overlooked a write.
