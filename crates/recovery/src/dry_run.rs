@@ -56,7 +56,6 @@ impl RecoveryOperation<'_> {
         let verified = blocking(move || verify::verify(&path, demands, &mut checking));
         let verified = verified.await??;
         let inspection = verified.inspection;
-        plan::check_not_empty(inspection.keys, self.options.allow_empty)?;
         let mut notes = Vec::new();
         let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut notes)?;
         let after = bump.apply(inspection.revision)?;
@@ -69,6 +68,7 @@ impl RecoveryOperation<'_> {
         }
         let identity = self.decide_identity(Some(&opened), &mut report).await?;
         report.notes.extend(self.check_survivors(&opened, inspection.revision, &identity).await?);
+        plan::check_not_empty(inspection.keys, self.options.allow_empty)?;
         if !self.options.keep_leases {
             let control = self.control.clone();
             report.dropped = blocking(move || DroppedLeases::find(&opened, &control)).await??;

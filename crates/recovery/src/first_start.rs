@@ -78,8 +78,8 @@ pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError
     if let Some(record) = record_file::load(data)? {
         let was_unused = data.first_start().exists();
         old = retire(data, &record, was_unused, now)?;
-        let unused = was_unused.then_some(record.cluster_id);
-        served::update(data, |served| *served = ServedTimelines { unused, ..ServedTimelines::default() })?;
+        let left = Some(record.cluster_id);
+        served::update(data, |served| *served = ServedTimelines { left, ..ServedTimelines::default() })?;
     }
     let records =
         [data.cluster(), data.first_start(), data.founding(), data.uploads(), data.rolling(), data.restore_vote()];
@@ -112,7 +112,8 @@ fn retire(data: &DataDir, record: &ClusterRecord, was_unused: bool, now: u64) ->
             retired::write_missing(&dir, MissingWrites { writes: 0 })?;
         }
         retired::write_record(&dir, record)?;
-        retired::write_note(&dir, &RetiredNote { reason: Some(RetiredReason::Rejoin), ..RetiredNote::default() })?;
+        let reason = Some(if was_unused { RetiredReason::Unused } else { RetiredReason::Rejoin });
+        retired::write_note(&dir, &RetiredNote { reason, ..RetiredNote::default() })?;
     }
     Ok(dirs.retire(now)?)
 }

@@ -118,8 +118,8 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     };
     let Some(catalog) = catalog else { return KnownSnapshots { unseen, ..KnownSnapshots::default() } };
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
-    let unused = served::load(data).unused;
-    histories.retain(|history| catalog.newest(history).is_some() && Some(&history.head.cluster_id) != unused.as_ref());
+    let left = served::load(data).left;
+    histories.retain(|history| catalog.newest(history).is_some() && Some(&history.head.cluster_id) != left.as_ref());
     let newest =
         histories.first().and_then(|history| catalog.advice(history)).or_else(|| newest_unplaced(&catalog, &locator));
     let several = histories.iter().filter(|_| histories.len() > 1);
@@ -161,8 +161,8 @@ pub fn total_loss_hint(config: &Config) -> String {
 /// signature. They still show that a cluster existed.
 fn newest_unplaced(catalog: &Catalog, locator: &SnapshotLocator) -> Option<KnownSnapshot> {
     let mut all: Vec<_> = catalog.ordinary_snapshots().map(|(listed, is_here)| (listed.clone(), is_here)).collect();
-    let unused = served::load(&locator.data).unused;
-    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| Some(&found.cluster_id) != unused.as_ref()));
+    let left = served::load(&locator.data).left;
+    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| Some(&found.cluster_id) != left.as_ref()));
     let now = clock::unix_seconds(clock::now());
     let (listed, is_here) = all.swap_remove(select::expected(&all, &locator.owner, now)?);
     Some(KnownSnapshot {

@@ -149,7 +149,12 @@ async fn leave_separate_cluster(
     }
     let listed = ListedServers::ask(config, "").await;
     let is_unrelated = |server: &&AcceptingServer| record.lives.iter().all(|life| life.cluster_id != server.cluster_id);
-    let others: Vec<&AcceptingServer> = listed.in_other_cluster(&record.cluster_id).filter(is_unrelated).collect();
+    let mut others: Vec<&AcceptingServer> = listed.in_other_cluster(&record.cluster_id).filter(is_unrelated).collect();
+    let has_other_token = config.token.as_ref().is_some_and(|given| quorate_pki::token::check(data, given).is_err());
+    if others.is_empty() && has_other_token && config.is_founder() {
+        // The other founders cannot create their cluster without this server.
+        others.extend(listed.accepting.iter().filter(|server| server.cluster_id.is_empty()));
+    }
     let Some(first) = others.first() else {
         return Err(listed.failures.into_iter().find(|error| !error.is_temporary()).map_or_else(nothing, Into::into));
     };

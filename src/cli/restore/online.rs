@@ -101,7 +101,9 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     let servers = plural(status.size.reachable, "server");
     let done =
         format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");
-    plan.finish(args.output, started.notes, &[done])
+    let backup = context.config.invocation.command("backup");
+    let upload = context.found.uploads.then(|| format!("To make sure that the bucket has the restored data: {backup}"));
+    plan.finish(args.output, started.notes, &std::iter::once(done).chain(upload).collect::<Vec<_>>())
 }
 
 /// Completes or rolls back a restore whose outcome the servers have not decided.

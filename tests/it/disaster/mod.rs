@@ -64,7 +64,7 @@ const OPERATIONS: [(&str, [&str; 3]); 6] = [
     ("rollback, undo", ["vote::stopped", "vote::accept", "vote::decided"]),
     ("reset", ["restore::replay", "restore::swapped", "restore::remember"]),
     ("rotate-token", ["token::begun", "token::sealed", "token::written"]),
-    ("rotate-ca", ["rolling::begun", "rotation::renew", "rolling::before_record"]),
+    ("rotate-ca", ["rotation::trust", "rolling::before_record", "rotation::sign"]),
     ("restart", ["rolling::begun", "server::locked", "server::before_spawn"]),
 ];
 const LOSSES: [&str; 3] = ["kill", "wipe", "damage"];
@@ -163,6 +163,6 @@ mod soak {
         sqlite_is_lost: "sqlite stream | backup, wipe 1, recover, backup, damage 1, recover";
         sqlite_during_a_restore: "sqlite | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
         postgres_servers_are_lost: "postgres | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";
-        postgres_during_a_restore: "postgres stream | rollback, undo, recover, rollback@shared::replace, kill 123, recover";
+        postgres_during_a_restore: "postgres stream | rollback, undo, recover, rollback@vote::before_commit, kill 123, recover";
     }
 }

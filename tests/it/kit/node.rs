@@ -281,7 +281,7 @@ impl Node {
     /// Returns a command with the server's flags and environment.
     pub fn with_server_flags(&self, args: &[&str]) -> Command {
         let mut command = self.bare_command();
-        command.args(args).args(self.server_command().get_args().skip(1));
+        command.args(args).args(self.server_command().get_args().skip_while(|arg| *arg != "server").skip(1));
         command.envs(self.environment());
         command
     }

@@ -28,19 +28,28 @@ fn point_at(node: &Node, url: &str, token: &str) {
 }
 
 #[test]
-fn unused_founders_form_one_cluster() {
+fn founders_that_are_restarted_one_at_a_time_form_one_cluster() {
     let mut cluster = Cluster::independent(&Etcd::usual(), 3);
-    cluster.all_mut(start_once);
+    cluster.all_mut(start_archiving);
+    put(&cluster[2], "key", "a first test");
     let mut cluster = cluster.with_founders();
-    cluster[0].start();
-    cluster[0].wait_event("join-waiting", &[]);
-    assert!(cluster[0].retire().is_empty());
-
     cluster[1].env.push(("FAILPOINTS".into(), "leave::moved=2*off->return(kill)".into()));
-    assert_eq!(cluster[1].run_server().code, None);
+    for node in &mut cluster.nodes_mut()[..2] {
+        node.stop();
+        node.start();
+        node.wait_event("join-waiting", &[]);
+        assert!(node.retire().is_empty());
+    }
+    cluster[2].stop();
+    cluster[2].start();
+    cluster[2].hint(ErrorCode::ClusterConflict, "--rejoin");
+    cluster[2].stop();
+    cluster[2].run_server_with(&["--rejoin"]).succeeds();
+    cluster[2].start();
+
+    assert_eq!(cluster[1].wait_end().code(), None);
     cluster[1].env.pop();
     cluster[1].start();
-    cluster[2].start();
     cluster.all(|node| wait_for_voters(node, 3));
     assert_eq!(cluster.all(|node| node.retire().len()), [1; 3]);
 }

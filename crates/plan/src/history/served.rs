@@ -43,9 +43,9 @@ pub struct ServedTimelines {
     pub origin: Option<DataOrigin>,
     /// The changes of timeline that the records may not describe fully yet, oldest first.
     pub pending: Vec<TimelineChange>,
-    /// The ID of an unused cluster that the server has set aside. Its empty backups do not prevent a new cluster.
+    /// The ID of a separate cluster that the server has set aside. Its backups do not prevent a new cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub unused: Option<String>,
+    pub left: Option<String>,
 }
 
 /// A server's change from one timeline to another.

@@ -33,6 +33,8 @@ pub enum RetiredReason {
     Migration,
     /// The data was a local copy of a shared database, and the database's history no longer matched it.
     CopyReplaced,
+    /// The server was started before it was configured, and nothing used that cluster.
+    Unused,
     /// A reason that was recorded by a newer version of quorate.
     #[serde(other)]
     Other,
@@ -55,6 +57,7 @@ impl RetiredReason {
             Self::ClusterWentBack => "replaced by the other servers' data, which had reverted to an earlier state",
             Self::Damaged => "damaged",
             Self::CopyReplaced => "replaced by a new copy of the shared database",
+            Self::Unused => "an unused cluster from before this server was configured",
             Self::Other => "replaced",
         }
     }

@@ -2,7 +2,7 @@
 //! lasts.
 
 use quorate_api::recovery::BackupAccess;
-use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ServiceVerb, diagnostic};
+use quorate_base::error::{Advice, AdvisedAction, AppError, ServiceVerb, diagnostic};
 use quorate_base::secret::Secret;
 use quorate_config::Config;
 use quorate_pki::{backup, token};
@@ -11,16 +11,22 @@ use quorate_snapshot::protection::keyring::LentIdentities;
 /// A running server signs its backups with its own token, so it cannot switch to another token for one request.
 #[derive(Debug, thiserror::Error)]
 #[error("the running server has a different token than this command; nothing was changed")]
-struct OtherToken;
+struct OtherToken {
+    is_unused: bool,
+}
 
-diagnostic!(OtherToken => WrongToken({
-    let stop = AdvisedAction::service(ServiceVerb::Stop);
-    let text = format!(
-        "omit the token to use the server's token. To use this token, stop the server ({stop}), and run this command \
-         again"
-    );
-    Advice::new(text, [stop, AdvisedAction::repeat_with([""; 0])].map(|one| one.when(ActionCondition::KeepOtherSide)))
-}));
+diagnostic! { OtherToken {
+    Self { is_unused: true } => WrongToken({
+        let stop = AdvisedAction::service(ServiceVerb::Stop);
+        let text = format!("nothing has used this server yet, so stop it ({stop}), and run this command again");
+        Advice::new(text, [stop, AdvisedAction::repeat_with([""; 0])])
+    }),
+    Self { .. } => WrongToken(
+        "to use this token, stop the server ({}), and run this command again. To keep the server's token and CAs, omit \
+         the token",
+        AdvisedAction::service(ServiceVerb::Stop)
+    ),
+}}
 
 /// The configuration for one request. The request's private keys are forgotten when this value is dropped.
 pub(super) struct LentAccess {
@@ -35,7 +41,7 @@ impl LentAccess {
             let configured = config.token.as_ref().and_then(|token| token::password_in(token).ok());
             let mut own = token::load(&config.data()).ok().into_iter().chain(configured);
             if !own.any(|own| own.is_same(given.reveal())) {
-                return Err(OtherToken.into());
+                return Err(OtherToken { is_unused: crate::first_start::is_unused(&config.data(), false) }.into());
             }
         }
         let mut config = config.clone();

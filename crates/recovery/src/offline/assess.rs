@@ -93,6 +93,12 @@ diagnostic!(DatabaseHasData => NewerDataElsewhere(
     advise("to keep it, start this server", AdvisedAction::service(ServiceVerb::Start))
 ));
 
+#[derive(Debug, thiserror::Error)]
+#[error("etcd has exited, and its database cannot be read")]
+struct UnreadableDatabase;
+
+diagnostic!(UnreadableDatabase => EtcdKeepsExiting);
+
 /// Describes the server that uses `config`.
 pub async fn assess(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
     let (config, request) = (config.clone(), request.clone());
@@ -136,7 +142,8 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     let can_compare = !is_external && (!is_unfinished || stalled.is_some()) && activity != ServerActivity::Serving;
     let compares = request.needs_comparison && can_compare;
     if compares && previous_revision.is_none() {
-        Box::pin(check_data(config, data, &mut found)).await?;
+        let has_exited = status.as_ref().is_some_and(|status| status.etcd.last_exit.is_some());
+        Box::pin(check_data(config, data, has_exited, &mut found)).await?;
     }
     if request.needs_backups || compares || (request.needs_comparison && found.is_unused) {
         match list_backups(config, data, &found).await {
@@ -258,10 +265,22 @@ fn last_replaced(
 }
 
 /// Checks this server's data for damage, unless etcd is writing to it, and compares it with a shared database.
-async fn check_data(config: &Config, data: &DataDir, found: &mut RecoveryAssessment) -> Result<(), AppError> {
+/// `has_exited` is true if the server is running, and its etcd has exited before.
+async fn check_data(
+    config: &Config,
+    data: &DataDir,
+    has_exited: bool,
+    found: &mut RecoveryAssessment,
+) -> Result<(), AppError> {
     let situation = &mut found.situation;
+    let is_crashing = has_exited
+        && situation.data == LocalData::Intact
+        && data.datastore() == Some(Datastore::Etcd)
+        && revision::database_revision(data) == 0;
     if situation.data == LocalData::Damaged {
         found.fault = Some(ErrorReport::of(&ResetError::MissingWal(data.etcd())));
+    } else if is_crashing {
+        (situation.data, found.fault) = (LocalData::Damaged, Some(ErrorReport::of(&UnreadableDatabase)));
     } else if situation.data == LocalData::Intact && situation.activity == ServerActivity::Stopped {
         let of_data = data.clone();
         match blocking(move || read_all(&of_data)).await? {

@@ -68,7 +68,13 @@ async fn query_configured_servers(config: &Config) -> Vec<ConfiguredServer> {
         let answer = async {
             let mut connection = RemoteConnection::open(url, credentials).await?;
             match connection.get(endpoints::CLUSTER).await {
-                Ok(info) => Ok(ConfiguredServer::Serving(info.node)),
+                // That answer rests on the last health check, whereas the status asks the members again.
+                Ok(info) => Ok(match connection.get(endpoints::STATUS).await {
+                    Ok(status) if status.problems.iter().any(|one| one.code == ErrorCode::NoQuorum) => {
+                        ConfiguredServer::Surviving(info.node)
+                    }
+                    _ => ConfiguredServer::Serving(info.node),
+                }),
                 Err(error) => match connection.get(endpoints::POLLED_STATUS).await {
                     Ok(status) => Ok(ConfiguredServer::Surviving(status.node)),
                     Err(_) => Err(error),

@@ -11,7 +11,6 @@ use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults, host};
 use quorate_etcd::cluster::{record_file, removal};
-use quorate_etcd::data_state::log_end;
 use quorate_plan::cluster_record::{ClusterRecord, MemberRemoval};
 use quorate_plan::incarnation::{AnnouncedReset, Incarnation};
 use quorate_plan::membership::member_number;

@@ -175,7 +175,7 @@ impl DecisionLoop<'_> {
                     Some(RestoredEtcdStatus::Passed) => "etcd is healthy on the new data",
                     Some(RestoredEtcdStatus::Failed(_)) => "etcd failed on the new data",
                     Some(RestoredEtcdStatus::Pending) => "etcd is starting on the new data",
-                    None => "the server is restarting",
+                    None => "the server is restarting or down",
                 };
                 self.service.set_progress(node, step, 0, 0);
             }

@@ -40,7 +40,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-#[error("`server` lists {urls}, where a separate cluster is running, so writes to this server do not reach it")]
+#[error("this server runs a separate cluster from {urls} in `server`, so its writes are not replicated there")]
 struct SeparateCluster {
     urls: String,
     is_alone: bool,
@@ -122,8 +122,8 @@ async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> b
     }
 }
 
-/// Waits until another server accepts the configured token. Meanwhile, this server accepts that token as well, because
-/// all servers may be in the same position.
+/// Waits until the other servers accept the configured token. Meanwhile, this server accepts that token as well,
+/// because all servers may be in the same position.
 async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppError> {
     let Some(password) = config.token.as_ref().map(token::password_in).transpose()? else { return Ok(()) };
     // Like a new server, this listener has no CA to show.
@@ -134,13 +134,15 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
     let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
     loop {
         let listed = ListedServers::ask(config, &instance).await;
-        if !listed.accepting.is_empty() {
+        // A new cluster needs all founders, and a founder that is not configured yet would make this server exit.
+        if listed.in_other_cluster("").next().is_some() || (!listed.accepting.is_empty() && listed.failures.is_empty())
+        {
             break;
         }
         let cause = listed.failures.first().map(|error| ErrorReport::of(error).message).unwrap_or_default();
-        let why = format!("waiting to join until a server in `server` accepts the configured token: {cause}");
+        let why = format!("waiting to join until the servers in `server` accept the configured token: {cause}");
         if waiting.should_log(&why) {
-            let next = "start or restart the other servers, and check that they have the same token. To keep this \
+            let next = "restart the other servers with the same token, and check their status. To keep this \
                         server's own empty cluster instead, remove `server` and the token from its configuration";
             tracing::warn!(event = "join-waiting", next, "{why}");
             systemd::waiting_for(&why, Some(next));
@@ -153,15 +155,19 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
     Ok(())
 }
 
-/// Returns the URLs in `server` that are not members, and that lead to a cluster with other CAs.
+/// Returns the URLs in `server` that are not members, and that lead to a cluster with other CAs or to its founders.
 async fn separate_urls(context: &ServerContext, record: &ClusterRecord) -> Vec<String> {
+    let (data, given) = (context.data.clone(), context.config.token.clone().filter(|_| record.member_count() <= 1));
+    let checked = blocking(move || given.is_some_and(|given| token::check(&data, &given).is_err())).await;
+    let has_other_token = checked.unwrap_or(false);
     let is_stranger = |url: &&ServerUrl| {
         !context.config.is_own(url) && !record.other_control_urls().any(|member| member == url.to_string())
     };
     let asked = context.config.servers.iter().filter(is_stranger).map(|url| async move {
         let said = RemoteConnection::identify(url).await.ok()?.cluster_id;
         if said.is_empty() || said == record.cluster_id {
-            return None;
+            // A waiting server cannot join this cluster with the token that is configured here.
+            return (said.is_empty() && has_other_token).then(|| url.to_string());
         }
         // The survey reports other incarnations of this cluster, which have the same CAs.
         let opened = RemoteConnection::open(url, &ControlCredentials::of_launcher(&context.data).await.ok()?).await;
