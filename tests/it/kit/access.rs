@@ -44,7 +44,9 @@ impl Access {
         options: etcd_client::ConnectOptions,
     ) -> Result<etcd_client::Client, etcd_client::Error> {
         let file = |name: &str| fs::read(self.tls.join(name));
+        // No other timeout covers the handshake, which an etcd that has started without a quorum never completes.
         let tls = etcd_client::TlsOptions::new()
+            .timeout(Duration::from_secs(20))
             .ca_certificate(etcd_client::Certificate::from_pem(file("server-ca.crt")?))
             .identity(etcd_client::Identity::from_pem(file("client.crt")?, file("client.key")?));
         let options = options.with_tls(tls);
