@@ -37,7 +37,7 @@ pub fn leave_undecided(node: &mut Node, snapshot: &str, has_stopped: bool) {
 }
 
 #[test]
-fn without_a_majority_clients_are_kept_out_until_a_reset_is_forced() {
+fn without_a_majority_clients_are_kept_out_until_the_lost_servers_are_excluded() {
     let template = Template::new();
     let mut node = undecided(&template, true);
     for _ in 0..2 {
@@ -56,7 +56,9 @@ fn without_a_majority_clients_are_kept_out_until_a_reset_is_forced() {
         node.run_server_with(args).fails(ErrorCode::OperationUndecided, &[ID, "--force"]);
     }
     node.start();
-    node.follow(ErrorCode::OperationUndecided, "--force");
+    let hint = node.hint(ErrorCode::OperationUndecided, "--exclude");
+    node.type_hint(&format!("{hint} --yes"))[0].succeeds();
+    eventually("the server to serve", || node.is_serving().then_some(()));
     assert_eq!(keys(&node), "a b", "the previous data");
     node.stop();
 }

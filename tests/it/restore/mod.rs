@@ -60,7 +60,8 @@ fn everything(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let read = |path: PathBuf| {
         let content = if path.is_symlink() {
             fs::read_link(&path).unwrap().into_os_string().into_encoded_bytes()
-        } else if path.is_dir() {
+        } else if !path.is_file() {
+            // This includes sockets, which a server may leave behind.
             Vec::new()
         } else {
             fs::read(&path).unwrap()
