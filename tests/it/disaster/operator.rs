@@ -93,7 +93,7 @@ impl World {
                 (ErrorCode::WrongToken | ErrorCode::NoGoodSnapshot | ErrorCode::SnapshotKeyMissing, _)
                     if self.disks[node] == Disk::Wiped =>
                 {
-                    drop(tokens.pop())
+                    tokens.pop();
                 }
                 (_, Some(action)) if action.kind == ActionKind::Repeat => args.extend(action.args.clone()),
                 (_, Some(action)) => (node, args) = (self.target(action, node), action.args.clone()),
