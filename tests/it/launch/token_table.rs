@@ -242,6 +242,8 @@ fn each_row_of_a_restore_is_true() {
         };
         if (subject, state) == ("CA", "wrong") {
             node.start_ready();
+            // An unused server would take the CAs of the snapshot.
+            node.etcdctl(&["put", "own", "1"]);
             node.stop();
         }
         let given = match (subject, state) {
