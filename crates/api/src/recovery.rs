@@ -80,7 +80,7 @@ pub struct RecoveryAssessment {
     pub is_archive_end: bool,
     /// Set if the backups prove that there was a newer state than `newest`.
     pub shortfall: Option<ErrorReport>,
-    /// Set if they prove that there was a newer state than this server's intact data.
+    /// Set if the backups prove that there was a newer state than this server's intact data.
     pub own_shortfall: Option<ErrorReport>,
     /// Set if this server's intact data is newer than `newest`.
     pub newer_own_data: Option<ErrorReport>,

@@ -41,7 +41,7 @@ pub enum ActionCondition {
     KeysWanted,
     /// The configuration has been changed as the text describes.
     Reconfigured,
-    /// Of two clusters, this server's cluster is the one to keep.
+    /// Two separate clusters are serving, and the operator wants to keep this server's cluster.
     KeepThisSide,
     KeepOtherSide,
     /// A condition from a newer version of quorate.

@@ -406,7 +406,7 @@ fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Result<Option<E
     let is_newer = if found.newest_cluster_id == found.cluster_id {
         found.revision > found.newest_revision
     } else {
-        // Restored data that has never been served has no writes of its own.
+        // Clients cannot have written to restored data before the server has started with it.
         let is_unserved = served::load(data).is_restore_unrecorded(&found.cluster_id) && data.reset_flag().exists();
         let lives = record_file::load(data)?.unwrap_or_default().lives;
         !is_unserved && lives.iter().any(|life| life.cluster_id == found.newest_cluster_id)

@@ -36,7 +36,7 @@ const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a running server checks the servers in `server` that are not members.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The same interval in a cluster of several members that has found nothing.
+/// How often a cluster of several members checks for a separate cluster, if the last check found none.
 const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
