@@ -49,6 +49,7 @@ mod server;
 mod server_table;
 mod space;
 mod status;
+mod timeline_record;
 mod token;
 mod upgrade_check;
 mod version;

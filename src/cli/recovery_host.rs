@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use crate::cli::etcd_snapshot::context;
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::{call_server, get_json};
-use crate::cli::{interrupt, process};
+use crate::cli::{interrupt, process, timeline_record};
 
 /// How long a server may take to serve again after a recovery, before scaling for the size of the database.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -128,14 +128,16 @@ fn ask_server<R: Serialize, T: DeserializeOwned>(
 }
 
 /// Waits until the server is serving again after a recovery that left `size` bytes of data.
-pub(super) fn wait_until_serving(data: &DataDir, size: u64) -> Result<(), AppError> {
+/// Returns a warning if the bucket has no record of the operation.
+pub(super) fn wait_until_serving(data: &DataDir, size: u64) -> Result<Option<String>, AppError> {
     interrupt::set_message("the recovery is complete, and the server is starting; to check: quorate status");
     let (target, mut progress) = (ControlTarget::Local(data.clone()), ProgressDisplay::new("starting the server"));
     let (begun, limit) = (clock::monotonic(), timeout::scaled(START_TIMEOUT, size));
     loop {
         let why = match get_json(&target, endpoints::OWN_STATUS, STATUS_TIMEOUT) {
             Ok(status) if status.member.is_some() && status.etcd.state == ChildState::Running(RaftRole::Voter) => {
-                return Ok(());
+                drop(progress);
+                return Ok(timeline_record::wait_for_upload(&target, &status));
             }
             Ok(status) => status.reason,
             Err(failure) => Some(failure.to_report().message),

@@ -307,6 +307,32 @@ pub struct SnapshotsStatus {
     /// The timelines with backups that may be from this cluster, but are not in its history.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_timelines: Vec<String>,
+    /// Whether the bucket shows which timelines the current timeline replaces. It is `None` without S3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline_record: Option<RecordUpload>,
+}
+
+/// How far the upload of the current timeline's record has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RecordUpload {
+    Uploaded,
+    /// The last attempt has failed, and the server keeps retrying.
+    Failed,
+    #[default]
+    #[serde(other)]
+    Pending,
+}
+
+impl RecordUpload {
+    /// Returns the warning for an operator whose restore is complete, unless the bucket has its record.
+    #[must_use]
+    pub fn warning(self) -> Option<&'static str> {
+        (self != Self::Uploaded).then_some(
+            "the bucket has no record of this operation yet, and the server keeps trying to upload it. If all servers \
+             are lost before then, a recovery from the bucket brings back the replaced data",
+        )
+    }
 }
 
 /// How a server encrypts and signs its backups.

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use quorate_api::restore_all::{RestoreOutcome, RestorePlan};
-use quorate_api::status::ServerStatus;
+use quorate_api::status::{RecordUpload, ServerStatus};
 use quorate_base::text::format_bytes;
 use quorate_plan::command::listed;
 
@@ -52,6 +52,7 @@ pub fn render_restored(status: &ServerStatus, subject: &RestoreSubject, plan: &R
             (render_steps(3))
             h1.marked.good { (capitalize(&subject.name())) " has been restored " (describe_scope(plan)) "." }
             p { "The data that it replaced has been kept." }
+            @if let Some(warning) = status.snapshots.timeline_record.and_then(RecordUpload::warning) { p { (capitalize(warning)) "." } }
             @if !left_out.is_empty() { p { "Start " (listed(&left_out)) " when you can. Each server then copies the restored data automatically." } }
         }
         section id="outcome" {

@@ -20,7 +20,7 @@ use crate::cli::etcd::restore_driver::{
 use crate::cli::etcd_snapshot::context;
 use crate::cli::moment::MomentFlags;
 use crate::cli::output::{OutputFormat, plural};
-use crate::cli::{confirm, interrupt, output, server_table};
+use crate::cli::{confirm, interrupt, output, server_table, timeline_record};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -205,6 +205,9 @@ fn wait_and_report(
 ) -> Result<AppExitCode, AppError> {
     let sharing = awaited.sharing.clone();
     let status = driver::wait(target, awaited)?;
+    if let Some(warning) = timeline_record::wait_for_upload(target, &status) {
+        output::print_stderr(&format!("note: {warning}\n"));
+    }
     if output::print_structured(&status.servers, args.output)? {
         return Ok(AppExitCode::Done);
     }

@@ -7,6 +7,7 @@ use quorate_base::shell::quote_path;
 use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_recovery::offline::UNRECORDED_WARNING;
 use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use super::context::RestoreContext;
@@ -66,11 +67,14 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
     let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
     let restore = || context.host.run(&request);
-    let report = configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
+    let mut report =
+        configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
     drop(log);
     if let RecoveryHost::Server(data) = &context.host {
-        recovery_host::wait_until_serving(data, report.size)?;
+        report.notes.extend(recovery_host::wait_until_serving(data, report.size)?);
     }
+    // A rehearsal reads the bucket, but must never be recorded there.
+    report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);
     interrupt::set_message("");
     (plan.keys, plan.revision) = (report.keys, report.revision.map(|(_, after)| after));
     plan.needs_start = !context.host.is_server();

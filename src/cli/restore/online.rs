@@ -16,6 +16,7 @@ use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
 use crate::cli::output::{self, plural};
 use crate::cli::request::get_json;
+use crate::cli::timeline_record;
 
 /// The label in the name of the temporary directory for data that this command prepares for the server.
 const COPY_DIR_LABEL: &str = "quorate-restore";
@@ -95,8 +96,9 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         return Ok(());
     }
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
-    let (started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
+    let (mut started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;
+    started.notes.extend(timeline_record::wait_for_upload(&target, &status));
     (plan.keys, plan.revision) = (Some(started.keys), Some(started.revision));
     let servers = plural(status.size.reachable, "server");
     let done =
@@ -123,15 +125,17 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
         return Ok(());
     }
     let operation = outcome.operation.as_deref().unwrap_or(LAST_RESTORE);
+    let mut notes = Vec::new();
     let done = if method == RestoreMethod::Resume {
-        driver::wait(&target, driver::resume(&target, operation, &context.args.exclude)?)?;
+        let status = driver::wait(&target, driver::resume(&target, operation, &context.args.exclude)?)?;
+        notes.extend(timeline_record::wait_for_upload(&target, &status));
         "The restore is complete."
     } else if driver::roll_back_if_undecided(&target, operation)? {
         "The restore was rolled back. The servers are using their previous data."
     } else {
         return Err(AlreadyDecided.into());
     };
-    plan.finish(context.args.output, Vec::new(), &[done.to_owned()])
+    plan.finish(context.args.output, notes, &[done.to_owned()])
 }
 
 #[derive(Debug, thiserror::Error)]

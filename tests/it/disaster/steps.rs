@@ -114,19 +114,7 @@ impl World {
         if point.is_none() {
             self.check();
             assert!(!self.oracle.lost.contains(&returns), "the {verb} has missed its target");
-            self.wait_for_record();
         }
-    }
-
-    /// Waits until the bucket has a record of the current timeline, which is uploaded in the background.
-    fn wait_for_record(&self) {
-        let newest = self.ledger.next_write();
-        let cluster_id = &self.ledger.acknowledged()[&newest].cluster_id;
-        let is_record = |text: String| text.contains(cluster_id) && text.contains("replaces");
-        eventually("the timeline's record", || {
-            let mut all = files_under(&self.store.path("prod/.timelines")).into_iter();
-            (all.len() == 0 || all.any(|path| fs::read_to_string(path).is_ok_and(is_record))).then_some(())
-        });
     }
 
     /// Deletes every copy of one revision from the bucket, once the bucket also has a later segment.

@@ -52,6 +52,10 @@ use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
 use crate::{ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, swap, vote};
 
+/// The warning for a restore or undo whose server is not serving yet, and has therefore written no timeline record.
+pub const UNRECORDED_WARNING: &str = "the bucket has no record of this operation until the server is serving. If all \
+    servers are lost before then, a recovery from the bucket brings back the replaced data";
+
 /// The data that a restore brings in.
 enum RestoreInput {
     Backup(Box<RestoredBackup>),
@@ -111,8 +115,10 @@ pub async fn run_request(
     if !request.resets_after_undo || request.dry_run || !report.serving.is_empty() {
         return Ok(report);
     }
+    let warning = unrecorded_warning(&access.config, &options);
     let reset = RecoveryOptions { action: RecoveryAction::Reset, no_pre_restore_snapshot: true, ..options };
-    let after = run(&access.config, &reset, control, progress).await?;
+    let mut after = run(&access.config, &reset, control, progress).await?;
+    after.notes.extend(warning);
     Ok(RecoveryReport { from: report.from, old: report.old, ..after })
 }
 
@@ -196,6 +202,7 @@ async fn run_operation(
     if kind == OperationKind::Reset && report.members_before > 1 {
         report.notes.push(RESTART_WATCHERS_WARNING.into());
     }
+    report.notes.extend(unrecorded_warning(config, options));
     let invocation = config.invocation.clone();
     Ok(RecoveryReport {
         silent: peers.silent,
@@ -206,6 +213,13 @@ async fn run_operation(
         etcd_version: target_datastore.is_etcd().then_some(etcd_version),
         ..report
     })
+}
+
+/// Returns [`UNRECORDED_WARNING`] if the operation discards data that the bucket may have, and leaves the server stopped.
+fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<String> {
+    let discards = matches!(options.action, RecoveryAction::Restore { .. } | RecoveryAction::Undo { .. });
+    let stays_stopped = options.caller == RecoveryProcess::Command && !options.dry_run;
+    (discards && !options.is_newest && stays_stopped && config.snapshot.s3.is_on).then(|| UNRECORDED_WARNING.to_owned())
 }
 
 /// Retires this server's data, so that it takes the cluster's data at its next start.

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
+use quorate_api::status::RecordUpload;
 use quorate_base::error::ErrorReport;
 use quorate_base::job::blocking;
 use quorate_base::{clock, log_failure};
@@ -84,6 +85,8 @@ pub struct SnapshotService {
     pub uploads: UploadQueue,
     pub archive: ArchiveService,
     pub timelines: watch::Sender<TimelineState>,
+    /// The timeline of the last survey, and whether the bucket has its record.
+    pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
     pub(crate) key_file_failure: Mutex<Option<ErrorReport>>,
     /// Why the snapshot after a rotation could not be saved, if the last attempt failed.
@@ -113,6 +116,7 @@ impl SnapshotService {
             uploads,
             archive: ArchiveService::default(),
             timelines: watch::Sender::default(),
+            record_upload: Mutex::default(),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
         }

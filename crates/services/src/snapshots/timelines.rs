@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::status::RecordUpload;
 use quorate_base::error::{AppError, ReportDeduplicator};
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
@@ -42,6 +43,15 @@ pub(crate) fn archive_owner(service: &SnapshotService) -> SnapshotOwner {
     identity
 }
 
+/// Returns whether the bucket has the record of the timeline that this server is serving, or `None` without S3.
+#[must_use]
+pub fn record_upload(service: &SnapshotService) -> Option<RecordUpload> {
+    let serving = service.context.facts().ok().map(|facts| facts.cluster_id);
+    let last = service.record_upload.lock().clone();
+    let last = last.filter(|(timeline, _)| Some(&timeline.cluster_id) == serving.as_ref());
+    service.settings.borrow().s3.is_on.then(|| last.map(|(_, upload)| upload).unwrap_or_default())
+}
+
 /// What the loop remembers between its rounds.
 #[derive(Default)]
 struct TimelineKeeper {
@@ -51,6 +61,8 @@ struct TimelineKeeper {
     configured: Option<(SavedSettings, Secret)>,
     /// The IDs of the records that the last survey has found.
     known: BTreeSet<String>,
+    /// True if a claim on the timeline cannot be voided until the archive has been compared with the bucket.
+    awaits_comparison: bool,
     bucket: Option<S3Store>,
     logged: ReportDeduplicator,
 }
@@ -122,6 +134,8 @@ impl TimelineKeeper {
         let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || schedule.is_survey_due();
         let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
+        needs_survey |= service.archive.is_timeline_confirmed(&service.settings.borrow())
+            && std::mem::take(&mut self.awaits_comparison);
         if !needs_survey && is_leader(service) && schedule.take_poll() {
             needs_survey = self.has_new_records(service).await.unwrap_or(true);
         }
@@ -139,6 +153,7 @@ impl TimelineKeeper {
                     log_failure!(warn, report, "cannot update the timeline records; retrying");
                 }
                 schedule.failed();
+                *service.record_upload.lock() = Some((timeline.clone(), RecordUpload::Failed));
             }
         }
     }
@@ -197,10 +212,15 @@ impl TimelineKeeper {
             }
         }
         self.known = catalog.local_records.iter().chain(&catalog.bucket_records).map(|file| file.id.clone()).collect();
-        let data = service.context.data.clone();
-        blocking(move || served::update(&data, |served| served.pending.retain(|change| !pending.contains(change))))
-            .await??;
         let has_open_claims = !catalog.graph.open_claims(timeline).is_empty();
+        self.awaits_comparison = is_deferred && has_open_claims;
+        if !self.awaits_comparison {
+            let data = service.context.data.clone();
+            blocking(move || served::update(&data, |served| served.pending.retain(|change| !pending.contains(change))))
+                .await??;
+        }
+        let is_uploaded = self.bucket.is_some() && !has_open_claims;
+        *service.record_upload.lock() = is_uploaded.then(|| (timeline.clone(), RecordUpload::Uploaded));
         Ok(if is_complete && !has_open_claims {
             faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", SURVEY_INTERVAL)
         } else {

@@ -26,6 +26,7 @@ use quorate_services::client_certs::ClientCertStatus;
 use quorate_services::cluster::poll::ServersView;
 use quorate_services::disk_sample::DiskSample;
 use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::snapshots::timelines;
 use quorate_services::state::ServerState;
 use quorate_services::{auth_bypass, condition, token_copy};
 
@@ -207,6 +208,7 @@ fn given_binary(config: &Config) -> Option<String> {
 fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus {
     let history = state.snapshots.history();
     SnapshotsStatus {
+        timeline_record: timelines::record_upload(&state.snapshots),
         other_timelines: state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect(),
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {
