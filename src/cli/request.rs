@@ -7,7 +7,9 @@ use quorate_api::client::{ControlCredentials, ControlError, ControlTarget};
 use quorate_api::endpoint::{Get, Stream};
 use quorate_base::datadir::startup_status::StartupStatus;
 use quorate_base::datadir::{DataDir, startup_status};
-use quorate_base::error::{AppError, AppExitCode, Diagnostic, ErrorCode, diagnostic, verbatim, with_given_flags};
+use quorate_base::error::{
+    AdvisedAction, AppError, AppExitCode, Diagnostic, ErrorCode, diagnostic, verbatim, with_given_flags,
+};
 use quorate_base::text::escape_control;
 use quorate_config::Config;
 use serde::Serialize;
@@ -77,6 +79,10 @@ impl Diagnostic for EtcdNotStarted {
     fn next_step(&self) -> Option<String> {
         let next = self.0.next.as_deref().unwrap_or("check the log: journalctl -u quorate-server -e");
         Some(verbatim(&escape_control(next)))
+    }
+
+    fn actions(&self) -> Vec<AdvisedAction> {
+        self.0.actions.clone()
     }
 }
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::datadir::startup_status;
+use crate::error::Advice;
 use sd_notify::NotifyState;
 
 /// The systemd watchdog, which expects a keep-alive notification at regular intervals.
@@ -50,7 +51,12 @@ pub fn status(status: &str) {
 /// Reports what the startup is waiting for, and what the operator can do about it (`next`). `quorate status` shows
 /// both.
 pub fn waiting_for(status: &str, next: Option<&str>) {
-    startup_status::note(status, next);
+    waiting_with_advice(status, next.map(Advice::from));
+}
+
+/// Like [`waiting_for`], for a next step that has actions.
+pub fn waiting_with_advice(status: &str, advice: Option<Advice>) {
+    startup_status::note_with_advice(status, advice);
     send(&[NotifyState::Status(status)]);
 }
 

@@ -3,11 +3,11 @@
 //! These URLs are set with `client-urls-password` and `client-urls-open`. The decision fails closed: a password URL is
 //! served only if etcd has just rejected an anonymous request.
 
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb};
 use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CliInvocation, SHOW_LOG, service};
+use crate::command::{CliInvocation, advise};
 use crate::condition::{HealthCondition, HealthProblem, problem};
 
 /// For each minor version, the first etcd release that requires a login to compact, manage leases and disarm alarms.
@@ -128,22 +128,24 @@ pub(crate) fn refusal_problem(
     let next = match refusal {
         ClientRefusal::RestoreUndecided | ClientRefusal::EtcdNotReady => return None,
         ClientRefusal::OldEtcd { fixed_in, .. } => {
-            format!("install etcd {fixed_in} or later, and restart the server: {}", service("restart"))
+            let restart = AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured);
+            advise(&format!("install etcd {fixed_in} or later, and restart the server"), restart)
         }
-        ClientRefusal::WeakToken => format!(
-            "replace the token, and remove the CAs that the old token encrypted from etcd's history: {} && {}",
-            invocation.command("token rotate"),
-            invocation.command("space --free")
-        ),
+        ClientRefusal::WeakToken => {
+            let (rotate, free) = (invocation.action(&["token", "rotate"]), invocation.action(&["space", "--free"]));
+            let text = "replace the token, and remove the CAs that the old token encrypted from etcd's history";
+            Advice::new(format!("{text}: {rotate} && {free}"), [rotate, free])
+        }
         ClientRefusal::WeakSealInHistory => {
-            format!("remove the old copy of the CAs from etcd's history: {}", invocation.command("space --free"))
+            advise("remove the old copy of the CAs from etcd's history", invocation.action(&["space", "--free"]))
         }
-        ClientRefusal::AuthDisabled => format!(
-            "enable authentication (if there are no users yet, first create root and a user for each client): {} auth \
-             enable",
-            invocation.command("etcdctl")
+        ClientRefusal::AuthDisabled => advise(
+            "enable authentication (if there are no users yet, first create root and a user for each client)",
+            invocation.etcdctl_action(&["auth", "enable"]).when(ActionCondition::Reconfigured),
         ),
-        ClientRefusal::AuthUnknown(_) | ClientRefusal::HistoryUnknown(_) => format!("check the log: {SHOW_LOG}"),
+        ClientRefusal::AuthUnknown(_) | ClientRefusal::HistoryUnknown(_) => {
+            advise("check the log", AdvisedAction::service(ServiceVerb::Log))
+        }
     };
     let message = format!("the URLs in {} are not being served because {refusal}", access.option());
     Some(problem(HealthCondition::Degraded, ErrorCode::ClientUrlsNotServed, message, next))

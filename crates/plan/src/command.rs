@@ -50,6 +50,12 @@ impl CliInvocation {
         AdvisedAction::with_flags(args, &self.common, &[])
     }
 
+    /// Returns the action that runs `quorate etcdctl ARGS`.
+    #[must_use]
+    pub fn etcdctl_action(&self, args: &[&str]) -> AdvisedAction {
+        AdvisedAction::with_flags(&["etcdctl"], &self.common, args)
+    }
+
     /// Returns the action that runs `quorate server ARGS` with all of this server's flags.
     #[must_use]
     pub fn server_action(&self, args: &[&str]) -> AdvisedAction {

@@ -5,13 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb};
 use quorate_base::host::disk::{DiskUsage, MountedFileSystem, du_command_for_mount};
 use quorate_base::shell;
 use quorate_base::shell::quote;
 use quorate_base::text::format_bytes;
 
-use crate::command::{CliInvocation, service};
+use crate::command::{CliInvocation, advise};
 use crate::condition::{HealthCondition, HealthProblem, problem};
 
 /// With less free space than this, etcd's next page or WAL segment may not fit.
@@ -165,54 +165,39 @@ pub(super) fn space_problem(disk: ObservedDisk<'_>, invocation: &CliInvocation) 
 }
 
 /// Returns a next step that identifies the largest use of space on the disk, and how to reduce it.
-fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> String {
+fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice {
     let ObservedDisk { path, contents, .. } = disk;
     let mount = contents.and_then(|contents| contents.mount.as_ref());
     let search = format!("see what is using the space: {}", du_command_for_mount(mount, path));
-    let (Some(contents), Some(mount)) = (contents, mount) else { return search };
+    let (Some(contents), Some(mount)) = (contents, mount) else { return search.into() };
     let old: u64 = contents.old_data.iter().map(|(_, bytes)| bytes).sum();
     let snapshots: u64 = contents.snapshots.iter().map(|group| group.bytes).sum();
     let rest = mount.used.saturating_sub(old + contents.kept + snapshots + contents.etcd);
     let database = contents.etcd.saturating_sub(contents.log);
     let largest = old.max(contents.kept).max(snapshots).max(database).max(rest);
+    let size = format_bytes(largest);
     if largest == rest {
-        format!("{} is used by files that do not belong to quorate; {search}", format_bytes(rest))
+        format!("{size} is used by files that do not belong to quorate; {search}").into()
     } else if largest == contents.kept {
-        let look = invocation.command("status");
-        format!(
-            "{} is used by old data that contains writes missing from the cluster. To see how to recover them: \
-             {look}",
-            format_bytes(largest)
-        )
+        let text = "old data that contains writes missing from the cluster. To see how to recover them";
+        advise(&format!("{size} is used by {text}"), invocation.action(&["status"]))
     } else if largest == old {
-        let paths: Vec<String> = contents.old_data.iter().map(|(path, _)| shell::quote_path(path)).collect();
-        format!(
-            "{} is used by old data that a reset or restore replaced. If the current data is good, delete the \
-             old data: {}",
-            format_bytes(old),
-            invocation.delete_old(&paths.join(" "))
-        )
+        let paths: Vec<_> = contents.old_data.iter().map(|(path, _)| path.to_string_lossy()).collect();
+        let args: Vec<&str> = ["space", "--delete-old"].into_iter().chain(paths.iter().map(AsRef::as_ref)).collect();
+        let text = "old data that a reset or restore replaced. If the current data is good, delete the old data";
+        advise(&format!("{size} is used by {text}"), invocation.action(&args).when(ActionCondition::LossAccepted))
     } else if largest == snapshots {
-        let group = contents
-            .snapshots
-            .iter()
-            .filter(|group| group.count > 1 && !group.base.is_empty())
-            .max_by_key(|group| group.bytes);
-        let command = group.map_or_else(
-            || invocation.command("etcd-snapshot ls"),
-            |group| {
-                let prune =
-                    format!("etcd-snapshot prune --local --name={} --keep-last=1 --dry-run", quote(&group.base));
-                format!("{}; omit --dry-run to delete them", invocation.command(&prune))
-            },
-        );
-        format!("{} is used by snapshots. See which snapshots can be deleted: {command}", format_bytes(snapshots))
+        let text = format!("{size} is used by snapshots. See which snapshots can be deleted");
+        let groups = contents.snapshots.iter().filter(|group| group.count > 1 && !group.base.is_empty());
+        let Some(group) = groups.max_by_key(|group| group.bytes) else {
+            return advise(&text, invocation.action(&["etcd-snapshot", "ls"]));
+        };
+        let name = format!("--name={}", group.base);
+        let prune = invocation.action(&["etcd-snapshot", "prune", "--local", &name, "--keep-last=1", "--dry-run"]);
+        Advice::new(format!("{text}: {prune}; omit --dry-run to delete them"), [prune])
     } else {
-        format!(
-            "{} is used by etcd's database. While etcd is running, see which keys use the space: {}",
-            format_bytes(database),
-            invocation.command("space")
-        )
+        let text = "etcd's database. While etcd is running, see which keys use the space";
+        advise(&format!("{size} is used by {text}"), invocation.action(&["space"]))
     }
 }
 
@@ -236,7 +221,8 @@ fn read_only_repair_step(mount: Option<&MountedFileSystem>, has_data: bool) -> S
     };
     let (point, source) = (shell::quote_path(point), quote(source));
     let (stop, start) = if has_data {
-        (format!("{} && ", service("stop")), format!(" && {}", service("start")))
+        let [stop, start] = [ServiceVerb::Stop, ServiceVerb::Start].map(|verb| AdvisedAction::service(verb).command);
+        (format!("{stop} && "), format!(" && {start}"))
     } else {
         (String::new(), String::new())
     };
@@ -310,6 +296,15 @@ mod tests {
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");
         assert!(next(DiskContents { etcd: 90 * GIB, ..DiskContents::default() }).ends_with("quorate space"));
+    }
+
+    #[test]
+    fn deleting_old_data_is_an_action_with_a_condition() {
+        let mount = Some(MountedFileSystem { point: "/srv".into(), source: "/dev/sdb1".into(), used: GIB });
+        let contents = DiskContents { mount, old_data: vec![("/srv/a b".into(), GIB)], ..DiskContents::default() };
+        let action = seen(usage(0), Some(&contents), None).unwrap().actions.remove(0);
+        assert_eq!(action.args, ["space", "--delete-old", "/srv/a b"]);
+        assert_eq!(action.condition, Some(ActionCondition::LossAccepted));
     }
 
     #[test]

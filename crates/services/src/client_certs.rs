@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use quorate_base::error::{ErrorCode, ErrorReport, ReportDeduplicator, in_one_line};
+use quorate_base::error::{AdvisedAction, ErrorCode, ErrorReport, ReportDeduplicator, ServiceVerb, in_one_line};
 use quorate_base::job::blocking;
 use quorate_base::{clock, faults, log_failure};
 use quorate_config::ClientCertificate;
@@ -122,7 +122,8 @@ async fn renew_if_due(
             Some(format!(
                 "remove the `directory` setting, or allow the service to write there. Create the directory: mkdir -p \
                  {dir}. Add the lines [Service] and ReadWritePaths={dir} to the unit: systemctl edit \
-                 quorate-server. Then restart it: systemctl restart quorate-server"
+                 quorate-server. Then restart it: {}",
+                AdvisedAction::service(ServiceVerb::Restart).command
             ))
         }
         _ => report.next.clone(),

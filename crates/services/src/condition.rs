@@ -8,7 +8,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Local};
-use quorate_base::error::{ErrorCode, for_this_host, verbatim};
+use quorate_base::error::{ErrorCode, verbatim};
 use quorate_base::{clock, faults};
 use quorate_config::Config;
 use quorate_config::encryption::EncryptionMode;
@@ -34,20 +34,13 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
 #[must_use]
 pub fn assess_now(state: &ServerState) -> HealthAssessment {
     let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
-    with_local_commands(assess(&ServerFacts { servers: seen, ..collect_facts(state) }))
+    assess(&ServerFacts { servers: seen, ..collect_facts(state) })
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.
 #[must_use]
 pub fn assess_own(state: &ServerState) -> HealthAssessment {
-    with_local_commands(assess(&collect_facts(state)))
-}
-
-fn with_local_commands(mut assessment: HealthAssessment) -> HealthAssessment {
-    for next in assessment.problems.iter_mut().filter_map(|problem| problem.next.as_mut()) {
-        *next = for_this_host(next);
-    }
-    assessment
+    assess(&collect_facts(state))
 }
 
 fn collect_facts(state: &ServerState) -> ServerFacts {

@@ -10,7 +10,7 @@ use quorate_base::error::ErrorCode;
 use super::world::{Disk, World};
 use crate::archive::{flush, wait_restorable};
 use crate::kit::s3::Fault;
-use crate::kit::{Etcd, Node, copy_dir, delete_dir, eventually, files_under};
+use crate::kit::{Etcd, Node, copy_dir, delete_dir, eventually};
 
 /// How long a frozen or isolated server stays away.
 const OUTAGE: Duration = Duration::from_millis(1500);

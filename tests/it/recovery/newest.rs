@@ -1,14 +1,47 @@
 //! Every way to ask for the newest state makes the same choice, and refuses in the same cases.
 
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{ErrorCode, ErrorReport};
 
 use super::{json, restore, restored, value};
 use crate::archive::{put, start_archiving};
-use crate::kit::s3::Store;
+use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Mount, Node, TOKEN, delete_dir, eventually, files_under};
 
 fn server(store: &Store) -> Node {
     Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()))
+}
+
+/// Counts the records in the bucket that replace a timeline.
+fn claims(store: &Store) -> usize {
+    let records = files_under(&store.path("prod/.timelines")).into_iter();
+    records.filter(|path| std::fs::read_to_string(path).is_ok_and(|text| text.contains("replaces"))).count()
+}
+
+#[test]
+fn restore_and_undo_upload_their_record_or_report_that_it_is_missing() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    put(&node, "key", "good");
+    node.quorate(&["backup"]).succeeds();
+    let warns = |result: serde_json::Value| result["notes"].to_string().contains("no record");
+    let record = |node: &Node| node.status_json()["snapshots"]["timeline_record"].clone();
+
+    let denied = Fault::Answer(403, "AccessDenied", "no", Vec::new());
+    store.inject(denied, 0, usize::MAX, |seen| seen.is("PUT", ".timelines"));
+    assert!(warns(restored(&node, &["latest"], "online")));
+    assert_eq!((claims(&store), record(&node)), (0, "failed".into()));
+    store.heal();
+    eventually("the retry", || (record(&node) == "uploaded").then_some(()));
+
+    // The S3 client waits before it repeats these requests, so the upload ends after the restore.
+    let before = claims(&store);
+    store.inject(Fault::Answer(503, "SlowDown", "no", Vec::new()), 0, 2, |seen| seen.is("PUT", ".timelines"));
+    assert!(!warns(restored(&node, &["--undo"], "online-undo")));
+    assert!(claims(&store) > before);
+
+    node.stop();
+    assert!(warns(restored(&node, &["latest"], "offline")));
 }
 
 #[test]
@@ -23,10 +56,7 @@ fn discarded_data_only_returns_on_request() {
     let older = json(&node.quorate(&["etcd", "snapshot-restore", &format!("--name=@{good}"), "--dry-run", "-ojson"]));
     assert_eq!(older["loss"]["revisions"], 1);
     assert_eq!(restored(&node, &[&to], "online")["loss"], older["loss"]);
-    eventually("the record of the restore", || {
-        let mut records = files_under(&store.path("prod/.timelines")).into_iter();
-        records.find(|path| std::fs::read_to_string(path).is_ok_and(|text| text.contains("replaces")))
-    });
+    assert_eq!(claims(&store), 1);
     restore(&node, &["s3://backups/prod/", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--accept-loss"]);
     node.stop();
     delete_dir(&node.data_dir);
@@ -59,6 +89,8 @@ fn restore_if_new_needs_no_archive_but_waits_for_a_mistyped_bucket() {
     node.args.push("--etcd-s3-bucket=bakcups".into());
     node.start();
     node.wait_event("bucket-waiting", &["--new-cluster"]);
+    let waiting: ErrorReport = serde_json::from_str(&node.status().err).unwrap();
+    assert_eq!(waiting.actions[0].args, ["etcd-snapshot", "s3-check"]);
     node.stop();
     node.args.pop();
     node.start_ready();

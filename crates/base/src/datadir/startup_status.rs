@@ -20,6 +20,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 
 use crate::clock;
+use crate::error::{Advice, AdvisedAction};
 use crate::host::files::{FileId, file_id};
 
 /// The time limit for sending or receiving the status.
@@ -38,6 +39,9 @@ pub struct StartupStatus {
     /// The suggested next step for the operator.
     #[serde(default)]
     pub next: Option<String>,
+    /// The actions that `next` describes.
+    #[serde(default)]
+    pub actions: Vec<AdvisedAction>,
     /// The time at which this status began, in RFC 3339 format.
     #[serde(default)]
     pub since: String,
@@ -48,13 +52,17 @@ static CURRENT_STATUS: Mutex<Option<StartupStatus>> = Mutex::new(None);
 
 /// Sets this process's startup status and the suggested next step.
 pub fn note(status: &str, next: Option<&str>) {
+    note_with_advice(status, next.map(Advice::from));
+}
+
+pub(crate) fn note_with_advice(status: &str, advice: Option<Advice>) {
     let mut present = CURRENT_STATUS.lock();
     let since = match &*present {
         Some(before) if before.status == status => before.since.clone(),
         _ => clock::rfc3339(clock::now()),
     };
-    let (status, next) = (status.to_owned(), next.map(str::to_owned));
-    *present = Some(StartupStatus { pid: std::process::id(), status, next, since });
+    let (next, actions) = advice.map(|advice| (Some(advice.text), advice.actions)).unwrap_or_default();
+    *present = Some(StartupStatus { pid: std::process::id(), status: status.to_owned(), next, actions, since });
 }
 
 /// Returns this process's current startup status.
@@ -64,7 +72,7 @@ pub fn present() -> StartupStatus {
         pid: std::process::id(),
         status: "the server is starting".into(),
         since: clock::rfc3339(clock::now()),
-        next: None,
+        ..StartupStatus::default()
     };
     CURRENT_STATUS.lock().clone().unwrap_or_else(beginning)
 }

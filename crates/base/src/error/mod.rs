@@ -76,6 +76,12 @@ impl ErrorReport {
         Self { code: error.code(), message, because, next, actions: error.actions(), exit_code: error.exit() as u8 }
     }
 
+    /// Returns the next step together with its actions.
+    #[must_use]
+    pub fn advice(&self) -> Option<Advice> {
+        Some(Advice { text: self.next.clone()?, actions: self.actions.clone() })
+    }
+
     /// Replaces the next step and its actions.
     #[must_use]
     pub fn with_next(self, advice: impl Into<Advice>) -> Self {

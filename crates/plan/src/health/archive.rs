@@ -15,12 +15,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         let ArchiveDelay { seconds, failure } = delay.as_ref()?;
         let why = failure.as_ref().map(|failure| format!(": {}", in_one_line(&without_next(failure).to_string())));
         let message = format!("the changes of the last {} {what}{}", short_age(*seconds), why.unwrap_or_default());
-        Some(problem(
-            Degraded,
-            code,
-            message,
-            failure.as_ref().and_then(|one| one.next.clone()).map_or(otherwise, Advice::from),
-        ))
+        Some(problem(Degraded, code, message, failure.as_ref().and_then(ErrorReport::advice).unwrap_or(otherwise)))
     };
     let log = advise("read the log", AdvisedAction::service(ServiceVerb::Log));
     let local = report(ErrorCode::ArchiveBehind, &archive.local, "have not been archived", log.clone());
@@ -35,12 +30,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         let failure = failure.as_ref()?;
         let why = in_one_line(&without_next(failure).to_string());
         let message = format!("old files cannot be deleted from the archive {place}: {why}");
-        Some(problem(
-            Degraded,
-            ErrorCode::ArchiveNotPruned,
-            message,
-            failure.next.clone().map_or(otherwise, Advice::from),
-        ))
+        Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, failure.advice().unwrap_or(otherwise)))
     };
     let prunes = [
         unpruned(&archive.local_prune_failure, "on disk", log),

@@ -1,23 +1,27 @@
 //! Reports the risk of losing the keys of encrypted backups, or of exposing their data. These problems never make a
 //! server unhealthy.
 
-use quorate_base::error::{ErrorCode, ErrorReport, in_one_line};
+use quorate_base::error::{Advice, ErrorCode, ErrorReport, in_one_line};
 
+use crate::command::advise;
 use crate::condition::HealthCondition::Degraded;
 use crate::condition::{HealthProblem, problem};
 use crate::health::facts::{EncryptionMismatch, ServerFacts};
 
+fn keep_old_token(failure: &ErrorReport) -> Advice {
+    let remedy = failure.advice().unwrap_or_else(|| "fix the cause".into());
+    Advice::new(format!("keep the old token until this is resolved. To resolve it, {remedy}"), remedy.actions)
+}
+
 pub(super) fn assess(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
     let not_stored = seen.key_file_failure.as_ref().map(|failure| {
         let message = in_one_line(&ErrorReport { next: None, ..failure.clone() }.to_string());
-        let remedy = failure.next.as_deref().unwrap_or("fix the cause");
-        let next = format!("keep the old token until this is resolved. To resolve it, {remedy}");
-        problem(Degraded, ErrorCode::BackupKeysNotStored, message, next)
+        problem(Degraded, ErrorCode::BackupKeysNotStored, message, keep_old_token(failure))
     });
     let only_here = seen.is_backup_key_only_here.then(|| {
         let message = "backups are encrypted with a generated token that may exist only on the servers, so they \
                        cannot be recovered if the servers are lost";
-        let next = format!("print the token, and store it somewhere safe: {}", seen.invocation.command("token show"));
+        let next = advise("print the token, and store it somewhere safe", seen.invocation.action(&["token", "show"]));
         problem(Degraded, ErrorCode::BackupKeyOnlyHere, message.to_owned(), next)
     });
     let differs = seen.encryption_mismatch.as_ref().map(|EncryptionMismatch { node, mode, own_mode }| {
@@ -31,9 +35,7 @@ pub(super) fn assess(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> 
     let not_backed_up = seen.rotation_snapshot_failure.as_ref().map(|failure| {
         let why = in_one_line(&ErrorReport { next: None, ..failure.clone() }.to_string());
         let message = format!("the snapshot after the last rotation of the token or the CAs has failed: {why}");
-        let remedy = failure.next.as_deref().unwrap_or("fix the cause");
-        let next = format!("keep the old token until this is resolved. To resolve it, {remedy}");
-        problem(Degraded, ErrorCode::RotationNotBackedUp, message, next)
+        problem(Degraded, ErrorCode::RotationNotBackedUp, message, keep_old_token(failure))
     });
     not_stored.into_iter().chain(only_here).chain(differs).chain(not_backed_up)
 }

@@ -4,6 +4,7 @@ use quorate_base::error::ErrorCode;
 use quorate_base::text::format_bytes;
 
 use crate::check_row::EXPIRY_WARNING_DAYS;
+use crate::command::advise;
 use crate::condition::HealthCondition::{Degraded, Unhealthy};
 use crate::condition::{HealthProblem, problem};
 use crate::external::problems::{ExternalFacts, FailedEndpoint};
@@ -14,12 +15,7 @@ pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<Health
     let etcdctl = seen.invocation.command("etcdctl");
     let mut problems = Vec::new();
     if let Some(failure) = &external.failure {
-        problems.push(problem(
-            Unhealthy,
-            failure.code,
-            failure.message.clone(),
-            failure.next.clone().unwrap_or_default(),
-        ));
+        problems.push(problem(Unhealthy, failure.code, failure.message.clone(), failure.advice().unwrap_or_default()));
     } else if let Some(why) = &seen.not_serving {
         problems.push(problem(Unhealthy, ErrorCode::EtcdNotServing, why.clone(), ""));
     }
@@ -30,12 +26,17 @@ pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<Health
                 format!(
                     "compact the history: {etcdctl} compaction REVISION. Then defragment and allow writes again: \
                      {etcdctl} defrag --cluster && {etcdctl} alarm disarm"
+                )
+                .into(),
+            ),
+            "CORRUPT" => (
+                ErrorCode::AlarmCorrupt,
+                advise(
+                    "find the member that differs",
+                    seen.invocation.etcdctl_action(&["endpoint", "hashkv", "--cluster"]),
                 ),
             ),
-            "CORRUPT" => {
-                (ErrorCode::AlarmCorrupt, format!("find the member that differs: {etcdctl} endpoint hashkv --cluster"))
-            }
-            _ => (ErrorCode::AlarmOther, format!("{etcdctl} alarm list")),
+            _ => (ErrorCode::AlarmOther, seen.invocation.etcdctl_action(&["alarm", "list"]).into()),
         };
         problem(Unhealthy, code, format!("etcd has raised an alarm: {alarm}"), next)
     }));

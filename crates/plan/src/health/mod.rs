@@ -48,13 +48,12 @@ pub use self::facts::{
 pub use self::storage::{is_of_open_files, stops_etcd};
 use crate::check_row::{EXPIRY_WARNING_DAYS, max_snapshot_age};
 use crate::client_access::refusal_problem;
-use crate::command::advise;
-use crate::command::listed;
+use crate::cluster_health;
+use crate::command::{advise, listed};
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::defrag::has_room;
 use crate::restore::lacking;
 use crate::restore_vote::VoteStalled;
-use crate::{cluster_health, command};
 
 /// The server is degraded if etcd exits this many times within [`CRASH_LOOP_WINDOW`].
 pub const CRASH_LOOP_EXITS: usize = 2;
@@ -101,8 +100,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let reported =
         [&seen.separate_cluster, &seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
     problems.extend(reported.map(|why| {
-        let advice = Advice { text: why.next.clone().unwrap_or_default(), actions: why.actions.clone() };
-        problem(HealthCondition::Degraded, why.code, why.message.clone(), advice)
+        problem(HealthCondition::Degraded, why.code, why.message.clone(), why.advice().unwrap_or_default())
     }));
     let of_cluster = cluster_health::assess(&seen.servers, seen.heartbeat, &seen.invocation);
     // A lost quorum already explains why etcd is not serving.
@@ -181,6 +179,16 @@ fn reclaim_space_step(seen: &ServerFacts) -> Advice {
     Advice::new(format!("see what is using the space: {look}. Then reclaim it: {free}"), [look, free])
 }
 
+fn corruption_step(seen: &ServerFacts) -> Advice {
+    let compare = seen.invocation.etcdctl_action(&["endpoint", "hashkv", "--cluster"]);
+    let text = format!(
+        "find the member whose hash differs: {compare}. A member that differs from the majority replaces its data \
+         automatically. If there is no majority and you know which member has the wrong data, remove that member: {}",
+        seen.invocation.action(&["member", "remove", "NAME"])
+    );
+    Advice::new(text, [compare])
+}
+
 /// Reports that etcd is not serving or, if it is, reports its alarms.
 fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     if let Some(why) = &seen.not_serving {
@@ -216,18 +224,9 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             "CORRUPT" => (
                 ErrorCode::AlarmCorrupt,
                 "CORRUPT (the members have different data, so requests are rejected)",
-                format!(
-                    "find the member whose hash differs: {} endpoint hashkv --cluster. A member that differs from the \
-                     majority replaces its data automatically. If there is no majority and you know which member has \
-                     the wrong data, remove that member: {}",
-                    seen.invocation.command("etcdctl"),
-                    seen.invocation.command("member remove NAME")
-                )
-                .into(),
+                corruption_step(seen),
             ),
-            other => {
-                (ErrorCode::AlarmOther, other, format!("{} alarm list", seen.invocation.command("etcdctl")).into())
-            }
+            other => (ErrorCode::AlarmOther, other, seen.invocation.etcdctl_action(&["alarm", "list"]).into()),
         };
         let message = format!("etcd has raised an alarm: {what}");
         problem(HealthCondition::Unhealthy, code, message, next)
@@ -275,12 +274,11 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     }
     problems.extend(upload_problem(seen));
     if let Some(why) = &seen.snapshots_unusable {
-        let next = why.next.clone();
         problems.push(problem(
             HealthCondition::Degraded,
             ErrorCode::SnapshotsUnlisted,
             format!("the snapshot directory cannot be used: {}", in_one_line(&why.to_string())),
-            next.unwrap_or_else(|| "check the kernel log (dmesg) and the permissions of the directory".to_owned()),
+            why.advice().unwrap_or_else(|| "check the kernel log (dmesg) and the permissions of the directory".into()),
         ));
     }
     problems.extend(overdue_problems(seen));
@@ -340,7 +338,9 @@ fn client_certificate_problems(seen: &ServerFacts) -> impl Iterator<Item = Healt
             Some(days) => format!("it expires in {days} days"),
         };
         let message = format!("client certificate for {name}: {why}; {until}");
-        let next = next.clone().unwrap_or_else(|| format!("check the log: {}", command::SHOW_LOG));
+        let next = next
+            .as_ref()
+            .map_or_else(|| advise("check the log", AdvisedAction::service(ServiceVerb::Log)), Advice::from);
         problem(HealthCondition::Degraded, ErrorCode::ClientCertificateFailing, message, next)
     });
     let refused = (!seen.refused_clients.is_empty()).then(|| {

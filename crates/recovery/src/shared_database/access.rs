@@ -157,7 +157,7 @@ pub(super) async fn log_and_pause(failure: &SharedAccessError, waiting: &mut Log
     if waiting.should_log(report.code.name()) {
         let why = report.message_with_causes();
         tracing::warn!(event = "database-waiting", next = report.next_step(), "waiting for the database: {why}");
-        systemd::waiting_for(&format!("waiting for the database: {why}"), report.next.as_deref());
+        systemd::waiting_with_advice(&format!("waiting for the database: {why}"), report.advice());
     }
     tokio::time::sleep(RETRY_INTERVAL).await;
 }

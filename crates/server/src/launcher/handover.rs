@@ -119,7 +119,7 @@ pub(super) async fn wait_after_refusal(
         listener.listen(config);
     }
     let status = format!("refusing to start ({}): {}", refusal.code, refusal.message_with_causes());
-    systemd::waiting_for(&status, refusal.next.as_deref());
+    systemd::waiting_with_advice(&status, refusal.advice());
     let waiting = tokio::time::timeout(faults::tunable("QUORATE_TEST_REFUSAL_MS", RETRY_INTERVAL), requests.recv());
     match stay_alive(config, signals, waiting).await {
         None => NextStep::Exit,

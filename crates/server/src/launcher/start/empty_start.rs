@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_base::backoff::Backoff;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, in_one_line};
+use quorate_base::error::{ActionCondition, Advice, AppError, ErrorCode, ErrorReport, in_one_line};
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{log_failure, systemd};
 use quorate_config::Config;
@@ -59,16 +59,17 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
     let mut waiting = LogThrottle::default();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL).with_jitter();
     while let Some(failure) = known.unseen.as_ref().filter(|_| is_undecided(config, &known)) {
-        let next = format!(
-            "fix the access to the bucket: {}. If there are no backups of this cluster, create the cluster without \
-             this check: {}",
-            config.invocation.command("etcd-snapshot s3-check"),
-            config.invocation.server("--new-cluster --yes")
+        let check = config.invocation.action(&["etcd-snapshot", "s3-check"]);
+        let create = config.invocation.server_action(&["--new-cluster", "--yes"]).when(ActionCondition::LossAccepted);
+        let text = format!(
+            "fix the access to the bucket: {check}. If there are no backups of this cluster, create the cluster \
+             without this check: {create}"
         );
+        let next = Advice::new(text, [check, create]);
         let report = ErrorReport { next: None, ..failure.to_report() };
         if waiting.should_log(report.code.name()) {
             let what = "waiting to create the cluster, because the bucket may have backups of it";
-            systemd::waiting_for(&format!("{what}: {}", in_one_line(&report.to_string())), Some(&next));
+            systemd::waiting_with_advice(&format!("{what}: {}", in_one_line(&report.to_string())), Some(next.clone()));
             log_failure!(warn, report.with_next(next), event = "bucket-waiting", "{what}");
         }
         backoff.wait().await;

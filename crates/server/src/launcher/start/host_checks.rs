@@ -212,7 +212,7 @@ pub(in crate::launcher) async fn wait_for_writable_disk(
     let report = failure.to_report();
     // Throttle by error code, because the message includes the free space, which keeps changing.
     if waiting.should_log(report.code.name()) {
-        systemd::waiting_for(&format!("waiting for {what}: {}", report.message), report.next.as_deref());
+        systemd::waiting_with_advice(&format!("waiting for {what}: {}", report.message), report.advice());
         log_failure!(
             error,
             report,
