@@ -9,13 +9,15 @@
 mod access;
 mod assess;
 mod backups;
+mod comparison;
 mod input;
 mod kine_import;
 mod newest;
 mod peers;
 mod stalled;
 
-pub use assess::{assess, describe_newest, is_restore_unfinished};
+pub use assess::{assess, is_restore_unfinished};
+pub use comparison::describe_newest;
 pub use newest::{is_newest_state, with_override};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};

@@ -1,0 +1,189 @@
+//! Finds the newest state in the backups, and compares this server's data with it. It changes neither of them.
+
+use std::time::Duration;
+
+use quorate_api::recovery::RecoveryAssessment;
+use quorate_base::datadir::{DataDir, Datastore};
+use quorate_base::durable::{self, DirError};
+use quorate_base::error::{AdvisedAction, AppError, ErrorCode, ErrorReport, ServiceVerb, diagnostic};
+use quorate_base::job::JobControl;
+use quorate_config::Config;
+use quorate_etcd::cluster::record_file;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::authenticity::SignatureState;
+use quorate_plan::command::advise;
+use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::restore::RetiredReason;
+use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity};
+use quorate_snapshot::archive::listing::IgnoredFile;
+use quorate_snapshot::catalog::describe::exact_name;
+use quorate_snapshot::catalog::{Catalog, served};
+use quorate_snapshot::verify::VerifyError;
+
+use crate::isolated_etcd::IsolatedProgram;
+use crate::known_backups::StoreTimeout;
+use crate::{build, export, known_backups, retired};
+
+/// How long the stores may take, if the server can also be recovered from its own data.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The label in the name of the temporary directory in which the WAL is applied.
+const REPLAY_DIR_LABEL: &str = "quorate-compare";
+
+#[derive(Debug, thiserror::Error)]
+#[error("found no backups of this cluster in {}", .0.join(" or "))]
+struct NoBackups(Vec<String>);
+
+diagnostic!(NoBackups => NoGoodSnapshot(
+    "name the bucket and the exact folder, as in s3://BUCKET/FOLDER/, and pass the cluster's token with --token-file. \
+     Alternatively, name a snapshot file: quorate restore PATH"
+));
+
+#[derive(Debug, thiserror::Error)]
+#[error("there are newer backups that are signed with another token, so the token has probably been rotated")]
+struct NewerToken;
+
+diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
+
+#[derive(Debug, thiserror::Error)]
+#[error("this server's own data, at revision {revision}, is newer than the backups")]
+struct OwnDataIsNewer {
+    revision: i64,
+    is_serving: bool,
+}
+
+diagnostic! { OwnDataIsNewer {
+    Self { is_serving: true, .. } => NewerDataElsewhere("to return to an earlier state, select it with --to TIME"),
+    Self { .. } => NewerDataElsewhere(advise("to keep it, run", AdvisedAction::quorate(["restore"]))),
+}}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the shared database still has a cluster's data, which may be newer than the backups")]
+struct DatabaseHasData;
+
+diagnostic!(DatabaseHasData => NewerDataElsewhere(
+    advise("to keep it, start this server", AdvisedAction::service(ServiceVerb::Start))
+));
+
+pub(super) async fn list_backups(
+    config: &Config,
+    data: &DataDir,
+    found: &RecoveryAssessment,
+) -> Result<Catalog, AppError> {
+    let situation = &found.situation;
+    let mut locator = known_backups::locator(config, data);
+    locator.owner.has_quorum = situation.activity == ServerActivity::Serving && !found.is_unused;
+    let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
+    tokio::time::timeout(limit, locator.catalog()).await.map_err(|_| StoreTimeout(limit))?
+}
+
+/// Fills in the fields of `found` that describe the newest state in the backups.
+pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
+    if let HistoryChoice::Several(all) = &catalog.choice {
+        found.backups_failure = Some(catalog.ambiguous("the newest state", all, ErrorCode::SnapshotAmbiguous));
+        return;
+    }
+    let newest = catalog.choice.chosen().and_then(|history| Some((history, catalog.newest(history)?)));
+    found.backups_failure.clone_from(&catalog.bucket_failure);
+    let Some((history, newest)) = newest else {
+        found.backups_failure.get_or_insert_with(|| ErrorReport {
+            because: catalog.describe_unused(),
+            ..ErrorReport::of(&NoBackups(catalog.places.clone()))
+        });
+        return;
+    };
+    found.notes.extend(catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)));
+    let is_newer =
+        |file: &&IgnoredFile| file.timeline == newest.point.timeline && file.revision > newest.point.revision;
+    if catalog.ignored.iter().filter(is_newer).any(|file| file.signature == SignatureState::UnknownKey) {
+        found.own_shortfall = Some(ErrorReport::of(&NewerToken));
+        found.backups_failure.get_or_insert_with(|| ErrorReport::of(&NewerToken));
+    }
+    found.settings = catalog.saved_settings(history).cloned();
+    (found.newest, found.newest_revision) = (Some(exact_name(&newest)), newest.point.revision);
+    found.newest_cluster_id.clone_from(&newest.point.timeline.cluster_id);
+    found.is_archive_end = newest.is_archived && newest.point.timeline == history.head;
+    found.shortfall = catalog.shortfall(history, &newest.point, "the newest usable backup");
+    found.has_archive = catalog.archived_timelines().iter().any(|timeline| history.contains(timeline));
+    found.is_protected = catalog.is_enforced;
+}
+
+/// Checks whether the backups are newer than this server's intact data. `prefers_backup` is true if a tie would
+/// replace that data.
+pub(super) async fn compare_with_backups(
+    config: &Config,
+    catalog: &Catalog,
+    prefers_backup: bool,
+    found: &mut RecoveryAssessment,
+) {
+    let data = &config.data();
+    let may_lag = found.situation.activity == ServerActivity::Stopped && data.datastore() == Some(Datastore::Etcd);
+    let own = catalog.viewer.timeline.as_ref().and_then(|own| Some((own, catalog.history_with(own)?)));
+    let shortfall = |revision| {
+        let (timeline, history) = own.as_ref()?;
+        catalog.shortfall(history, &ArchivePoint { timeline: (*timeline).clone(), revision }, "this server's data")
+    };
+    let may_be_behind = catalog.newer_than_own(found.revision).is_some()
+        || shortfall(found.revision).is_some()
+        || (prefers_backup && found.revision == found.newest_revision);
+    // After a crash, the last writes are only in the WAL.
+    if may_lag && may_be_behind && !found.situation.is_stalled {
+        match Box::pin(revision_with_wal(config, data)).await {
+            Ok(revision) => found.revision = found.revision.max(revision),
+            Err(failure) => found.notes.push(format!(
+                "this server may have more writes than revision {}, but its write-ahead log cannot be applied: {}",
+                found.revision,
+                failure.to_report().message
+            )),
+        }
+    }
+    // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
+    let undo = found.previous.as_ref().filter(|old| old.reason == Some(RetiredReason::Undo));
+    let undone = undo.and_then(|_| retired::read_record(&retired::find(data, None).ok()??.1.dir).ok()?);
+    let is_undone = |cluster_id: &str| {
+        cluster_id != found.cluster_id && undone.as_ref().is_some_and(|record| record.cluster_id == cluster_id)
+    };
+    let newer = catalog.newer_than_own(found.revision);
+    found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
+    if let Some((timeline, history)) = own.as_ref().filter(|(_, history)| !is_undone(&history.head.cluster_id)) {
+        found.own_shortfall = shortfall(found.revision).or(found.own_shortfall.take());
+        // After a rollback that this server has missed, a lower revision is the newer state.
+        let is_discarded =
+            |point| catalog.graph.shortfall(&catalog.facts, history, &point) == Some(Shortfall::Discarded);
+        let own = ArchivePoint { timeline: (*timeline).clone(), revision: found.revision };
+        found.situation.has_newer_backup |=
+            is_discarded(own) && catalog.newest(history).is_some_and(|one| !is_discarded(one.point));
+    }
+}
+
+/// Returns the reason not to restore the newest backup, if this server's intact data is newer.
+pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Result<Option<ErrorReport>, AppError> {
+    let has_data = matches!(found.situation.database, Some(DatabaseStanding::Current | DatabaseStanding::Diverged));
+    if has_data && found.newest.is_some() && found.situation.activity != ServerActivity::Serving {
+        return Ok(Some(ErrorReport::of(&DatabaseHasData)));
+    }
+    let is_newer = if found.newest_cluster_id == found.cluster_id {
+        found.revision > found.newest_revision
+    } else {
+        // Clients cannot have written to restored data before the server has started with it.
+        let is_unserved = served::load(data).is_restore_unrecorded(&found.cluster_id) && data.reset_flag().exists();
+        let lives = record_file::load(data)?.unwrap_or_default().lives;
+        !is_unserved && lives.iter().any(|life| life.cluster_id == found.newest_cluster_id)
+    };
+    let RestoreSituation { data, has_newer_backup, activity, .. } = found.situation;
+    let refusal = OwnDataIsNewer { revision: found.revision, is_serving: activity == ServerActivity::Serving };
+    let is_refused = is_newer && found.newest.is_some() && data == LocalData::Intact && !has_newer_backup;
+    Ok(is_refused.then(|| ErrorReport::of(&refusal)))
+}
+
+/// Applies the WAL in a copy of the data, and returns the resulting revision.
+async fn revision_with_wal(config: &Config, data: &DataDir) -> Result<i64, AppError> {
+    let member = data.open_member()?.ok_or_else(|| DirError::Missing(data.etcd_member()))?;
+    let (program, _installed) = IsolatedProgram::find(config, data).await?;
+    let _ = durable::sweep_named(&data.db(), REPLAY_DIR_LABEL);
+    let dir = durable::create_pending_dir(&data.db().join(REPLAY_DIR_LABEL))?;
+    let path = dir.path().join("db");
+    export::export_database(config, &program, data, member, &path, &JobControl::default(), |_, _| {}).await?;
+    let file = durable::open_read_write(&path)?;
+    Ok(build::last_revision(&file).map_err(|error| VerifyError::of(error, &path, None))?)
+}
