@@ -14,7 +14,7 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::is_moment;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
-use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
 use quorate_plan::snapshot_select::LATEST;
@@ -207,7 +207,9 @@ impl Provenance {
             let revision = catalog.graph.summary(&history.head).last_revision;
             found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });
             found.later = catalog.later_seals(&history, &point);
-            if is_latest && catalog.graph.shortfall(&catalog.facts, &history, &point) == Some(Shortfall::Discarded) {
+            if is_latest
+                && catalog.graph.shortfall(&catalog.facts, &history, &point) == Some(BackupShortfall::Discarded)
+            {
                 found.discarded = catalog.shortfall(&history, &point, "the data in the newest snapshot");
                 found.notes.extend(found.discarded.as_ref().map(|report| report.message.clone()));
             }

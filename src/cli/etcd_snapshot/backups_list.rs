@@ -9,7 +9,7 @@ use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
-use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
@@ -31,7 +31,7 @@ struct HistoryItem {
     replaced: Vec<Timeline>,
     newest: Option<PointItem>,
     /// Set if the cluster is known to have had a newer state than `newest`.
-    shortfall: Option<Shortfall>,
+    shortfall: Option<BackupShortfall>,
     /// The newest state that would survive the loss of this server.
     newest_in_bucket: Option<PointItem>,
     /// The periods in which any moment can be restored, newest first.

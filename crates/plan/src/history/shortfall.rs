@@ -23,7 +23,7 @@ pub struct TimelineSpan {
 /// How a state falls short of the newest state of its history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum Shortfall {
+pub enum BackupShortfall {
     /// The cluster has reached `known`, which is newer.
     Gap { known: ArchivePoint },
     /// The cluster has since been restored to other data.
@@ -52,12 +52,12 @@ impl TimelineGraph {
 
     /// Returns how `point` falls short of the newest known state of `history`, or `None` if it is that state.
     #[must_use]
-    pub fn shortfall(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<Shortfall> {
+    pub fn shortfall(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<BackupShortfall> {
         let spans = self.spans(history);
         let includes = |span: &TimelineSpan| {
             span.end.timeline == point.timeline && (!span.is_cut || point.revision <= span.end.revision)
         };
-        let Some(own) = spans.iter().position(includes) else { return Some(Shortfall::Discarded) };
+        let Some(own) = spans.iter().position(includes) else { return Some(BackupShortfall::Discarded) };
         // The revision of an external etcd can go back unnoticed, so the highest revision need not be the newest.
         let is_unordered = facts
             .snapshots
@@ -69,7 +69,7 @@ impl TimelineGraph {
             false => end.revision > 0,
         };
         let known = spans.iter().take(own + 1).map(|span| &span.end).find(is_newer)?;
-        Some(Shortfall::Gap { known: known.clone() })
+        Some(BackupShortfall::Gap { known: known.clone() })
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use crate::history::fixtures::{Folder, point, timeline};
     use crate::history::record::RecordReason::{Reset, Restored};
 
-    fn newest(folder: &Folder, head: &str) -> (i64, Option<Shortfall>) {
+    fn newest(folder: &Folder, head: &str) -> (i64, Option<BackupShortfall>) {
         let graph = folder.graph();
         let history = graph.history(&timeline(head));
         let newest = graph.newest(&folder.facts, &history).unwrap().point;
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_newest_backup_is_compared_with_all_evidence() {
-        let gap = |name, revision| Some(Shortfall::Gap { known: point(name, revision) });
+        let gap = |name, revision| Some(BackupShortfall::Gap { known: point(name, revision) });
         let first = Folder::default().snapshot("a", 10, 1).snapshot("a", 20, 2);
         let after = |reason, revision| first.clone().record("b", reason, 5, &[("a", 30)]).parent("b", "a", revision);
         let imported = first.clone().record("b", Restored, 5, &[("a", 30)]);
@@ -99,8 +99,8 @@ mod tests {
             ("a missing segment", first.clone().segment("a", 25, 26, 3), "a", (20, gap("a", 26))),
             ("a rollback to a snapshot", after(Restored, 10), "b", (10, None)),
             ("a rollback between snapshots", after(Restored, 15), "b", (10, gap("a", 15))),
-            ("a rollback before all snapshots", after(Restored, 5), "b", (20, Some(Shortfall::Discarded))),
-            ("data from elsewhere", imported, "b", (20, Some(Shortfall::Discarded))),
+            ("a rollback before all snapshots", after(Restored, 5), "b", (20, Some(BackupShortfall::Discarded))),
+            ("data from elsewhere", imported, "b", (20, Some(BackupShortfall::Discarded))),
             ("a segment without its base", after(Restored, 20).segment("b", 90, 95, 6), "b", (20, gap("b", 95))),
             ("a reset with later writes", after(Reset, 30), "b", (20, gap("a", 30))),
             ("a new snapshot", after(Restored, 5).snapshot("b", 90, 6), "b", (90, None)),

@@ -13,7 +13,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
-use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity};
 use quorate_snapshot::archive::listing::IgnoredFile;
@@ -149,7 +149,7 @@ pub(super) async fn compare_with_backups(
         found.own_shortfall = shortfall(found.revision).or(found.own_shortfall.take());
         // After a rollback that this server has missed, a lower revision is the newer state.
         let is_discarded =
-            |point| catalog.graph.shortfall(&catalog.facts, history, &point) == Some(Shortfall::Discarded);
+            |point| catalog.graph.shortfall(&catalog.facts, history, &point) == Some(BackupShortfall::Discarded);
         let own = ArchivePoint { timeline: (*timeline).clone(), revision: found.revision };
         found.situation.has_newer_backup |=
             is_discarded(own) && catalog.newest(history).is_some_and(|one| !is_discarded(one.point));

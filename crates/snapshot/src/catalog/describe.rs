@@ -10,7 +10,7 @@ use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::record::RecordReason;
-use quorate_plan::history::shortfall::Shortfall;
+use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::start::KnownSnapshot;
 
 use crate::archive::describe::zoned_second;
@@ -79,8 +79,8 @@ impl Catalog {
     pub fn shortfall(&self, history: &History, point: &ArchivePoint, data: &str) -> Option<ErrorReport> {
         let (data, revision) = (data.to_owned(), point.revision);
         Some(ErrorReport::of(&match self.graph.shortfall(&self.facts, history, point)? {
-            Shortfall::Discarded => NotNewest::Discarded { data, head: self.describe_timeline(&history.head) },
-            Shortfall::Gap { known } if known.timeline == point.timeline => {
+            BackupShortfall::Discarded => NotNewest::Discarded { data, head: self.describe_timeline(&history.head) },
+            BackupShortfall::Gap { known } if known.timeline == point.timeline => {
                 let cover = self.facts.index.cover(&known.timeline, revision + 1, known.revision);
                 let why = match cover.missing.first() {
                     Some(gap) if gap.start() == gap.end() => format!("revision {} is missing", gap.end()),
@@ -89,7 +89,7 @@ impl Catalog {
                 };
                 NotNewest::Gap { data, revision, known: format!("revision {}", known.revision), why }
             }
-            Shortfall::Gap { known } => {
+            BackupShortfall::Gap { known } => {
                 let known = format!("revision {} of the later timeline {}", known.revision, known.timeline);
                 NotNewest::Gap { data, revision, known, why: "no snapshot reaches that revision".to_owned() }
             }
