@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use quorate_api::client::{RemoteConnection, RemoteError, with_timeout};
 use quorate_api::endpoints;
 use quorate_base::backoff::Backoff;
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic, system_error};
+use quorate_base::error::{Advice, AppError, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::secret::Secret;
@@ -237,7 +237,7 @@ async fn run_rounds(
             if started.elapsed() >= Duration::from_secs(1) && waiting.should_log(&why) {
                 let next = refusal.next.as_ref().map(|next| format!("{next}. While this server runs, add --yes"));
                 tracing::warn!(event = "founders-waiting", next, "{why}");
-                systemd::waiting_for(&why, next.as_deref());
+                systemd::waiting_with_advice(&why, next.map(|text| Advice { text, actions: refusal.actions.clone() }));
             }
         }
         if !founders.may_bootstrap() {

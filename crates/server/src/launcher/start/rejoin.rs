@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorReport, verbatim};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorReport, verbatim};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::text::escape_control;
@@ -17,7 +17,7 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
 use quorate_pki::token_holder::TokenHolder;
 use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
-use quorate_plan::command::CliInvocation;
+use quorate_plan::command::advise;
 use quorate_plan::rejoin;
 use quorate_plan::rejoin::{
     DivergedCluster, LocalMemberState, RejoinDecision, ReplaceReason, SurveyAnswer, SurveyHistory, SurveyRequest,
@@ -142,7 +142,10 @@ impl RejoinCheck<'_> {
                     None if is_decided => {
                         return self.retire(&own.cluster_id, &survey, why, RetiredReason::Damaged, None);
                     }
-                    until => describe_unusable(why, until),
+                    until => {
+                        let (why, next) = describe_unusable(why, until);
+                        (why, next.map(Advice::from))
+                    }
                 },
                 (RejoinDecision::Replace(why), _) => return self.replace_data(&own, &survey, &why).await,
                 (RejoinDecision::StayOut(removal), _) => {
@@ -155,7 +158,7 @@ impl RejoinCheck<'_> {
                 }
                 (RejoinDecision::Wait(reason), _) => self.describe_wait(&reason),
             };
-            report_wait(&why, next.as_deref(), &mut waiting);
+            report_wait(&why, next, &mut waiting);
             tokio::time::sleep(random::with_jitter(RETRY_INTERVAL)).await;
             // Survey all servers again, and reload the announcement in case it was withdrawn.
             survey = ClusterSurvey::default();
@@ -267,30 +270,30 @@ impl RejoinCheck<'_> {
     }
 
     /// Returns the message and the suggested next step for a reason to wait.
-    fn describe_wait(&self, reason: &WaitReason) -> (String, Option<String>) {
+    fn describe_wait(&self, reason: &WaitReason) -> (String, Option<Advice>) {
         match reason {
             WaitReason::LaterLife { node } => {
                 let next = format!(
                     "start {node} and any other stopped servers in its cluster. This server will then join them"
                 );
-                (format!("the cluster was reset or restored on {node}, which is not serving yet"), Some(next))
+                (format!("the cluster was reset or restored on {node}, which is not serving yet"), Some(next.into()))
             }
             WaitReason::Announced { node } => {
-                let next = format!(
+                let reset = self.config.invocation.server_action(&["--cluster-reset", "--force", "--yes"]);
+                let text = format!(
                     "start {node}, and this server will join it. If {node} is permanently lost, reset the cluster on \
-                     this server: {}",
-                    self.config.invocation.server("--cluster-reset --force")
+                     this server"
                 );
+                let next = advise(&text, reset.when(ActionCondition::ServersLost));
                 (format!("{node} began to reset or restore the cluster, and is not responding"), Some(next))
             }
             WaitReason::OldCopy { node } => {
-                let next = format!(
-                    "start the other servers. If they are permanently lost, reset the cluster on {node}: {}",
-                    CliInvocation::default().server("--cluster-reset")
-                );
+                let reset = AdvisedAction::quorate_on(node, ["server", "--cluster-reset", "--yes"]);
+                let text =
+                    format!("start the other servers. If they are permanently lost, reset the cluster on {node}");
                 (
                     format!("this server's data is an old copy, because it has lost log entries that {node} still has"),
-                    Some(next),
+                    Some(advise(&text, reset.when(ActionCondition::ServersLost))),
                 )
             }
         }
@@ -331,10 +334,14 @@ impl RejoinCheck<'_> {
 }
 
 /// Logs why this start is waiting, and reports it to systemd. `waiting` limits how often a reason is repeated.
-fn report_wait(why: &str, next: Option<&str>, waiting: &mut LogThrottle) {
+fn report_wait(why: &str, next: Option<Advice>, waiting: &mut LogThrottle) {
     if waiting.should_log(why) {
-        tracing::warn!(event = "rejoin-waiting", next = next.map(verbatim), "waiting to start etcd: {why}");
-        systemd::waiting_for(&format!("waiting to start etcd: {why}"), next);
+        tracing::warn!(
+            event = "rejoin-waiting",
+            next = next.as_ref().map(|next| verbatim(&next.text)),
+            "waiting to start etcd: {why}"
+        );
+        systemd::waiting_with_advice(&format!("waiting to start etcd: {why}"), next);
     }
 }
 
