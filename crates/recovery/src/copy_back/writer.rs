@@ -158,6 +158,7 @@ impl<'a> KeyWriter<'a> {
         let read =
             |path: &std::path::Path| std::fs::read(path).map_err(system_error("read this server's certificates"));
         let tls = TlsOptions::new()
+            .timeout(REQUEST_TIMEOUT)
             .ca_certificate(Certificate::from_pem(read(&data.certificate("server-ca").certificate)?))
             .identity(Identity::from_pem(read(&launcher.certificate)?, read(&launcher.key)?));
         let options =
