@@ -22,7 +22,6 @@ use quorate_etcd::client::ExpectedMember;
 use quorate_etcd::data_state::database_version;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
-use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::history::record::RecordReason;
 use quorate_plan::history::served::DataOrigin;
@@ -198,19 +197,15 @@ impl RecoveryOperation<'_> {
             OperationKind::Reset | OperationKind::Migration => RecordReason::Reset,
             OperationKind::Undo => RecordReason::Continued,
         };
-        let kept = || {
-            let cluster_id = &journal.before.as_ref()?.cluster_id;
-            let timeline = served::load(self.data).current.filter(|timeline| timeline.cluster_id == *cluster_id)?;
-            Some(ArchivePoint { timeline, revision: report.revision?.0 })
-        };
         let origin = DataOrigin {
             cluster_id: Some(journal.after.cluster_id.clone()),
             reason,
-            parent: if reason == RecordReason::Reset { kept() } else { self.provenance.point.clone() },
+            parent: self.provenance.point.clone(),
             source_end: self.provenance.history_end.clone(),
             built_ms: self.id.is_none().then(|| clock::unix_millis(clock::now())),
         };
-        served::update(self.data, |served| served.origin = Some(origin))?;
+        let before = journal.before.as_ref().map(|before| before.cluster_id.as_str());
+        served::update(self.data, |served| served.note_origin(origin, before, report.revision.map(|(kept, _)| kept)))?;
         Ok(())
     }
 

@@ -31,6 +31,12 @@ pub struct DataOrigin {
     pub built_ms: Option<u64>,
 }
 
+impl DataOrigin {
+    fn is_of(&self, cluster_id: &str) -> bool {
+        self.cluster_id.as_deref() == Some(cluster_id)
+    }
+}
+
 /// The contents of `server/timeline.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -41,6 +47,9 @@ pub struct ServedTimelines {
     pub clusters: Vec<String>,
     /// The origin of data that has not been served yet.
     pub origin: Option<DataOrigin>,
+    /// The origins of earlier data that has never been served, but that an undo or a rollback can bring back.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unserved: Vec<DataOrigin>,
     /// The changes of timeline that the records may not describe fully yet, oldest first.
     pub pending: Vec<TimelineChange>,
     /// The ID of a separate cluster that the server has set aside. Its backups do not prevent a new cluster.
@@ -70,11 +79,42 @@ impl ServedTimelines {
         self.origin = Some(DataOrigin { reason: RecordReason::Created, ..DataOrigin::default() });
     }
 
+    /// Notes the origin of data that is about to replace the data of the cluster `before`. `kept_revision` is the last
+    /// revision that a reset keeps.
+    pub fn note_origin(&mut self, mut origin: DataOrigin, before: Option<&str>, kept_revision: Option<i64>) {
+        self.set_origin_aside();
+        let reused = match origin.reason {
+            RecordReason::Reset => before,
+            RecordReason::Continued => origin.cluster_id.as_deref(),
+            _ => None,
+        };
+        if let Some(first) = reused.and_then(|id| self.unserved.iter().find(|one| one.is_of(id))) {
+            // No record describes that data, so the new record must say where it came from.
+            origin = DataOrigin { cluster_id: origin.cluster_id, built_ms: origin.built_ms, ..first.clone() };
+        } else if origin.reason == RecordReason::Reset {
+            // After an undo, the kept data is not from the timeline that was served last.
+            let timeline = self
+                .current
+                .clone()
+                .zip(before)
+                .map(|(last, id)| if last.cluster_id == id { last } else { Timeline::first(id) });
+            origin.parent = timeline.zip(kept_revision).map(|(timeline, revision)| ArchivePoint { timeline, revision });
+        }
+        self.origin = Some(origin);
+    }
+
+    fn set_origin_aside(&mut self) {
+        let is_built = |one: &DataOrigin| matches!(one.reason, RecordReason::Restored | RecordReason::Reset);
+        self.unserved.extend(self.origin.take().filter(is_built));
+        self.unserved.drain(..self.unserved.len().saturating_sub(MAX_SERVED_CLUSTERS));
+    }
+
     /// Checks whether a restore has created the cluster `cluster_id`, and its record may not have been written yet.
     #[must_use]
     pub fn is_restore_unrecorded(&self, cluster_id: &str) -> bool {
-        let mut origins = self.origin.iter().chain(self.pending.iter().map(|change| &change.origin));
-        origins.any(|one| one.reason == RecordReason::Restored && one.cluster_id.as_deref() == Some(cluster_id))
+        let mut origins =
+            self.origin.iter().chain(&self.unserved).chain(self.pending.iter().map(|change| &change.origin));
+        origins.any(|one| one.reason == RecordReason::Restored && one.is_of(cluster_id))
     }
 
     /// Notes that the server is serving `timeline` with a quorum.
@@ -83,7 +123,9 @@ impl ServedTimelines {
             return;
         }
         let is_for_it = |origin: &DataOrigin| origin.cluster_id.as_ref().is_none_or(|id| *id == timeline.cluster_id);
-        let origin = self.origin.take().filter(is_for_it).unwrap_or_default();
+        let origin = self.origin.iter().chain(&self.unserved).find(|one| is_for_it(one)).cloned().unwrap_or_default();
+        self.set_origin_aside();
+        self.unserved.retain(|one| !is_for_it(one));
         let from = self.current.replace(timeline.clone());
         self.pending.push(TimelineChange { from, to: timeline.clone(), origin, time_ms: now_ms });
         self.pending.drain(..self.pending.len().saturating_sub(MAX_SERVED_CLUSTERS));
@@ -94,9 +136,19 @@ impl ServedTimelines {
 }
 
 impl TimelineChange {
+    /// Returns the point that the data came from. For a reset after an undo, the server only remembers the cluster, so
+    /// this chooses that cluster's last timeline.
+    fn parent(&self, graph: &TimelineGraph) -> Option<ArchivePoint> {
+        let parent = self.origin.parent.clone()?;
+        let follows_undo = self.origin.reason == RecordReason::Reset
+            && self.from.as_ref().is_some_and(|from| *from != parent.timeline);
+        let last = graph.timelines().rfind(|one| follows_undo && one.cluster_id == parent.timeline.cluster_id);
+        Some(ArchivePoint { timeline: last.cloned().unwrap_or(parent.timeline), ..parent })
+    }
+
     /// Returns the final revision of each timeline that this change replaces.
     fn claims(&self, facts: &BackupFacts, graph: &TimelineGraph) -> BTreeMap<Timeline, i64> {
-        let DataOrigin { parent, source_end, built_ms, .. } = &self.origin;
+        let (DataOrigin { source_end, built_ms, .. }, parent) = (&self.origin, &self.parent(graph));
         let mut replaced: BTreeSet<Timeline> = self.from.iter().cloned().collect();
         // A rollback of the disk also rolls back the memory of the timelines since then.
         let is_earlier = |one: &&Timeline| one.cluster_id == self.to.cluster_id && one.number < self.to.number;
@@ -132,7 +184,7 @@ impl TimelineChange {
     pub fn missing_record(&self, facts: &BackupFacts, graph: &TimelineGraph, node: &str) -> Option<TimelineRecord> {
         let claims = self.claims(facts, graph).into_iter();
         let record = TimelineRecord {
-            parent: self.origin.parent.clone(),
+            parent: self.parent(graph),
             replaces: claims.map(|(timeline, revision)| ArchivePoint { timeline, revision }).collect(),
             ..TimelineRecord::new(self.to.clone(), self.origin.reason, node, self.time_ms)
         };
@@ -232,6 +284,42 @@ mod tests {
         assert_eq!(heads_after(folder.clone(), &reset_at(19)), "a c");
         let replaced = folder.record("b", RecordReason::Restored, 6, &[("a", 20)]).snapshot("b", 50, 7);
         assert_eq!(heads_after(replaced, &reset_at(20)), "b c", "the other servers have moved on");
+    }
+
+    /// Each step builds or serves a cluster. Every restore returns to revision 10 of `a`, and every reset keeps 20.
+    #[test]
+    fn record_names_the_real_parent_after_several_operations() {
+        use RecordReason::{Continued, Reset, Restored};
+        let folder = Folder::default().snapshot("a", 10, 1).snapshot("a", 20, 2);
+        for (steps, reason, revision) in [
+            ("restore b, serve b, undo a, reset c, serve c", Reset, 20),
+            ("restore b, undo a, reset c, serve c", Reset, 20),
+            ("restore b, restore c, undo b, serve b", Restored, 10),
+            ("restore b, restore c, serve b", Restored, 10),
+            ("restore b, restore c, serve c, undo b, serve b", Restored, 10),
+            ("restore b, reset c, serve c", Restored, 10),
+            ("reset b, reset c, serve c", Reset, 20),
+        ] {
+            let (mut served, mut before) = (ServedTimelines::default(), "a");
+            served.serve(&timeline("a"), 1);
+            for (verb, id) in steps.split(", ").filter_map(|step| step.split_once(' ')) {
+                let origin = |reason, parent| DataOrigin {
+                    cluster_id: Some(id.into()),
+                    reason,
+                    parent,
+                    ..DataOrigin::default()
+                };
+                match verb {
+                    "restore" => served.note_origin(origin(Restored, Some(point("a", 10))), Some(before), None),
+                    "reset" => served.note_origin(origin(Reset, None), Some(before), Some(20)),
+                    "undo" => served.note_origin(origin(Continued, None), Some(before), None),
+                    _ => served.serve(&timeline(id), 9000),
+                }
+                before = id;
+            }
+            let record = served.pending.last().unwrap().missing_record(&folder.facts, &folder.graph(), "n").unwrap();
+            assert_eq!((record.reason, record.parent), (reason, Some(point("a", revision))), "{steps}");
+        }
     }
 
     #[test]
