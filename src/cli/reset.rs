@@ -83,8 +83,6 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
     let serves_alone = matches!(request.action, RequestedRecovery::Reset | RequestedRecovery::Restore(_));
     if !request.dry_run && serves_alone {
         report.notes.extend(recovery_host::wait_until_serving(&config.data(), report.size)?);
-    } else if report.kind == Some(OperationKind::Undo) && !request.dry_run && config.snapshot.s3.is_on {
-        report.notes.push(offline::UNRECORDED_WARNING.to_owned());
     }
     if request.action == RequestedRecovery::NewCluster {
         output::print_stderr("The server is starting a new, empty cluster.\n");

@@ -217,11 +217,15 @@ async fn run_operation(
     })
 }
 
-/// Returns [`UNRECORDED_WARNING`] if the operation discards data that the bucket may have, and leaves the server stopped.
+/// Returns [`UNRECORDED_WARNING`] if the operation discards data that the bucket may have, and its command ends before
+/// the server is serving.
 fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<String> {
-    let discards = matches!(options.action, RecoveryAction::Restore { .. } | RecoveryAction::Undo { .. });
-    let stays_stopped = options.caller == RecoveryProcess::Command && !options.dry_run;
-    (discards && !options.is_newest && stays_stopped && config.snapshot.s3.is_on).then(|| UNRECORDED_WARNING.to_owned())
+    let is_undo = matches!(options.action, RecoveryAction::Undo { .. });
+    let is_rollback = matches!(options.action, RecoveryAction::Restore { .. }) && !options.is_newest;
+    let discards = !options.dry_run && (is_undo || is_rollback || options.leaves_stalled_restore);
+    // After `--undo-reset`, the server may have to wait for the other servers.
+    let ends_early = options.caller == RecoveryProcess::Command || (is_undo && !options.is_planned);
+    (discards && ends_early && config.snapshot.s3.is_on).then(|| UNRECORDED_WARNING.to_owned())
 }
 
 /// Retires this server's data, so that it takes the cluster's data at its next start.
