@@ -50,9 +50,26 @@ impl TimelineGraph {
         std::iter::successors(Some(whole(&history.head)), before).take(history.past.len() + 1).collect()
     }
 
+    /// Checks whether a restore has rolled back `point`, although a later backup has voided its claim. Until the
+    /// restored timeline has backups, it is not offered as a second head, so nothing else would reveal the rollback.
+    fn is_rolled_back_outside(&self, history: &History, point: &ArchivePoint) -> bool {
+        let trust = self.summary(&point.timeline).trust;
+        let claims = self.links.iter().filter(|link| link.older == point.timeline && link.trust >= trust);
+        let outside = claims.filter(|link| !link.is_outlived && !link.is_valid).map(|link| &link.newer);
+        let outside = outside.filter(|newer| !history.contains(newer) && !history.abandoned.contains(newer));
+        let unsaved = outside.map(|newer| self.summary(newer)).filter(|summary| !summary.has_backups);
+        let mut restores =
+            unsaved.filter_map(|summary| summary.origin.as_ref()).filter(|one| one.reason == RecordReason::Restored);
+        // A restore of the newest state has not discarded anything on purpose.
+        restores.any(|one| one.parent.as_ref().is_none_or(|parent| !one.replaces.contains(parent) && parent != point))
+    }
+
     /// Returns how `point` falls short of the newest known state of `history`, or `None` if it is that state.
     #[must_use]
     pub fn shortfall(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<BackupShortfall> {
+        if point.timeline == history.head && self.is_rolled_back_outside(history, point) {
+            return Some(BackupShortfall::Discarded);
+        }
         let spans = self.spans(history);
         let includes = |span: &TimelineSpan| {
             span.end.timeline == point.timeline && (!span.is_cut || point.revision <= span.end.revision)
@@ -103,6 +120,13 @@ mod tests {
             ("data from elsewhere", imported, "b", (20, Some(BackupShortfall::Discarded))),
             ("a segment without its base", after(Restored, 20).segment("b", 90, 95, 6), "b", (20, gap("b", 95))),
             ("a reset with later writes", after(Reset, 30), "b", (20, gap("a", 30))),
+            (
+                "a late backup of discarded data",
+                after(Restored, 10).snapshot("a", 35, 6),
+                "a",
+                (35, Some(BackupShortfall::Discarded)),
+            ),
+            ("a late backup after a recovery", after(Restored, 30).snapshot("a", 35, 6), "a", (35, None)),
             ("a new snapshot", after(Restored, 5).snapshot("b", 90, 6), "b", (90, None)),
         ] {
             assert_eq!(newest(&folder, head), expected, "{what}");
