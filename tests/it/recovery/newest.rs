@@ -77,6 +77,21 @@ fn discarded_data_only_returns_on_request() {
 }
 
 #[test]
+fn snapshot_restore_refuses_the_end_of_an_archive_that_is_behind() {
+    let mut node = Node::new(&Etcd::usual());
+    start_archiving(&mut node);
+    let latest = ["etcd", "snapshot-restore", "--name=@latest", "--dry-run"];
+    put(&node, "key", "archived");
+    node.quorate(&latest).succeeds();
+    node.stop();
+
+    let mut node = node.env("FAILPOINTS", "archive::segment=return(eio)");
+    node.start_ready();
+    put(&node, "key", "newer");
+    node.quorate(&latest).fails(ErrorCode::NewerDataElsewhere, &["quorate restore"]);
+}
+
+#[test]
 fn restore_if_new_needs_no_archive_but_waits_for_a_mistyped_bucket() {
     let store = Store::start();
     let mut node = server(&store).without_archive("only a snapshot may exist").arg("--restore-if-new=true");

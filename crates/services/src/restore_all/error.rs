@@ -1,7 +1,10 @@
 //! Errors from a restore of all servers.
 
-use quorate_base::error::{ErrorCode, ErrorReport, VerbatimCommand, diagnostic, verbatim};
+use quorate_base::error::{
+    ActionCondition, AdvisedAction, ErrorCode, ErrorReport, VerbatimCommand, diagnostic, verbatim,
+};
 use quorate_base::text::format_bytes;
+use quorate_plan::command::advise;
 
 /// Why a restore of all servers, or its undo, was rejected. The data in use is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +24,9 @@ pub enum RestoreAllError {
     NoRoom { node: String, free: u64, needed: u64, is_alone: bool },
     #[error("no snapshot for `{0}` has a valid signature")]
     NoneSigned(String),
+    /// `@latest` has resolved to the moment with this name.
+    #[error("this cluster has newer data than the archive, which ends at {0}")]
+    ArchiveBehind(String),
     #[error("{0} is not the file that was signed")]
     NotSignedFile(String),
     #[error("{node} built different data from the same snapshot")]
@@ -82,6 +88,10 @@ diagnostic! { RestoreAllError {
         "to use one of these snapshots anyway, specify it by its full name. To list the snapshots, run: quorate \
          etcd-snapshot ls --all-nodes"
     ),
+    Self::ArchiveBehind(moment) => NewerDataElsewhere(advise(
+        "to discard the newer data, name that moment",
+        AdvisedAction::quorate(["restore", moment.as_str()]).when(ActionCondition::LossAccepted)
+    )),
     Self::NotSignedFile(_) => SnapshotCorrupt("choose another snapshot: quorate etcd-snapshot ls --all-nodes"),
     Self::DataDiffers { .. } => RestoreCheckFailed("run the same version of quorate on all servers, and try again"),
     Self::OutdatedKeepLeases { .. } => RestoreCheckFailed(

@@ -12,6 +12,8 @@ use quorate_plan::authenticity::{self, SignatureState, SignedBackup};
 use quorate_plan::restore_choice::{self, ServerMatch};
 use quorate_plan::snapshot_name;
 use quorate_plan::snapshot_select::LATEST;
+use quorate_recovery::offline::is_newest_state;
+use quorate_recovery::revision::database_revision;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::fetch::{Provenance, ResolvedBackup, listed_from};
 use quorate_snapshot::list;
@@ -117,6 +119,17 @@ impl SnapshotMatch {
     }
 }
 
+/// Returns the cluster's revision or, without a quorum, the revision in this server's database.
+async fn current_revision(state: &ServerState) -> Result<i64, AppError> {
+    if let Ok(mut client) = state.context.etcd().await
+        && let Ok(revision) = client.revision().await
+    {
+        return Ok(revision);
+    }
+    let data = state.context.data.clone();
+    Ok(blocking(move || database_revision(&data)).await?)
+}
+
 /// Finds the snapshot or the moment that the request names.
 pub(super) async fn find(
     state: &ServerState,
@@ -129,6 +142,8 @@ pub(super) async fn find(
     let places = manage::stores(&state.snapshots, request.s3.clone())?;
     let dirs = with_rke1_dirs(places.dir.clone());
     let locator = SnapshotLocator { dirs, ..places.locator(false, log_notice) };
+    // Read this before the flush, because clients keep writing.
+    let current = if is_newest_state(&request.snapshot) { Some(current_revision(state).await?) } else { None };
     let (here, mut notes, provenance) =
         match locator.resolve(&request.snapshot, Box::pin(moments::flush(&state.snapshots))).await {
             Err(failure) if matches!(failure.code(), ErrorCode::SnapshotNotFound | ErrorCode::NoGoodSnapshot) => {
@@ -141,6 +156,17 @@ pub(super) async fn find(
                 (Ok(SnapshotMatch::of_resolved(resolved).await?), notes, provenance)
             }
         };
+    if let (Some(current), Some(point), Ok(found)) = (current, &provenance.point, &here) {
+        let (owner, id) = (&locator.owner, &point.timeline.cluster_id);
+        let is_earlier = if *id == owner.cluster_id {
+            point.revision < current
+        } else {
+            owner.lives.iter().any(|life| life.cluster_id == *id)
+        };
+        if is_earlier {
+            return Err(RestoreAllError::ArchiveBehind(found.name.clone()).into());
+        }
+    }
     // Anything but an exact file name selects the newest of several snapshots, and another server may have a newer one.
     // A planted file may also be named like the base name of a signed snapshot on another server.
     let keys = blocking(BackupKeys::load).await?;
