@@ -5,6 +5,8 @@
 //! capped, because deriving a key costs CPU time and memory before anything has been authenticated. A server derives
 //! the key for its own salt only once, and caches it.
 
+use std::sync::Arc;
+
 use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::hkdf;
 use parking_lot::Mutex;
@@ -96,19 +98,8 @@ impl PasswordKey {
     /// # Errors
     /// Fails for the same reasons as [`Self::derive`].
     pub fn derive_once(password: &str, parameters: &KdfParameters) -> Result<Self, PkiError> {
-        static KEPT: Mutex<Vec<(Secret, KdfParameters, PasswordKey)>> = Mutex::new(Vec::new());
-        let kept = || KEPT.lock();
-        let is_same = |(of, with, _): &&(Secret, KdfParameters, Self)| of.reveal() == password && with == parameters;
-        if let Some((_, _, key)) = kept().iter().find(is_same) {
-            return Ok(key.clone());
-        }
-        let key = Self::derive(password, parameters)?;
-        let mut kept = kept();
-        if kept.len() == MAX_CACHED_KEYS {
-            kept.remove(0);
-        }
-        kept.push((Secret::new(password.to_owned()), *parameters, key.clone()));
-        Ok(key)
+        static CACHE: KeyCache = KeyCache(Mutex::new(Vec::new()));
+        CACHE.get_or_derive(password, parameters, || Self::derive(password, parameters))
     }
 
     /// Derives an independent subkey for one purpose, with HKDF-SHA256 (RFC 5869).
@@ -122,9 +113,62 @@ impl PasswordKey {
     }
 }
 
+struct CachedKey {
+    password: Secret,
+    parameters: KdfParameters,
+    /// Locked during the derivation, because many tasks of a starting server need the same key at once.
+    key: Mutex<Option<PasswordKey>>,
+}
+
+/// The most recently added keys, oldest first.
+struct KeyCache(Mutex<Vec<Arc<CachedKey>>>);
+
+impl KeyCache {
+    fn entry(&self, password: &str, parameters: &KdfParameters) -> Arc<CachedKey> {
+        let mut all = self.0.lock();
+        if let Some(found) = all.iter().find(|one| one.password.reveal() == password && one.parameters == *parameters) {
+            return found.clone();
+        }
+        if all.len() == MAX_CACHED_KEYS {
+            all.remove(0);
+        }
+        let password = Secret::new(password.to_owned());
+        let new = Arc::new(CachedKey { password, parameters: *parameters, key: Mutex::new(None) });
+        all.push(new.clone());
+        new
+    }
+
+    fn get_or_derive(
+        &self,
+        password: &str,
+        parameters: &KdfParameters,
+        derive: impl FnOnce() -> Result<PasswordKey, PkiError>,
+    ) -> Result<PasswordKey, PkiError> {
+        let entry = self.entry(password, parameters);
+        let mut cached = entry.key.lock();
+        let key = cached.take().map_or_else(derive, Ok)?;
+        Ok(cached.insert(key).clone())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_callers_share_one_derivation() {
+        let (cache, count, parameters) = (KeyCache(Mutex::default()), Mutex::new(0), &KdfParameters::FOR_BACKUPS);
+        let derive = || {
+            *count.lock() += 1;
+            PasswordKey::derive("a", parameters)
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| cache.get_or_derive("a", parameters, derive).unwrap());
+            }
+        });
+        assert_eq!(*count.lock(), 1);
+    }
 
     #[test]
     fn the_same_password_and_salt_give_the_same_key() {
