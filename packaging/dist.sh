@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds the release artifacts from an executable: an archive, a Debian package, and their checksums.
 #
-#   dist.sh EXECUTABLE DIR
+#   dist.sh EXECUTABLE DIR [GZIP-LEVEL]
 #
 # The output is reproducible, because timestamps come from SOURCE_DATE_EPOCH, root owns all files, and entries are
 # sorted.
@@ -9,6 +9,7 @@ set -eu
 
 executable=${1:?"usage: dist.sh EXECUTABLE DIR"}
 out=${2:?"usage: dist.sh EXECUTABLE DIR"}
+level=${3:-}
 cd "$(dirname "$0")/.."
 
 say() { printf 'dist: %s\n' "$*" >&2; }
@@ -62,7 +63,7 @@ mkdir "$tree"
 pages "$tree"
 cp "$stage/quorate" systemd/quorate-server.service packaging/install.sh packaging/uninstall.sh "$tree/"
 tar --mode=u=rwX,go=rX --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" --format=ustar -C "$stage" -cf - "$name" |
-    gzip -n >"$out/$name.tar.gz"
+    gzip -n ${level:+"-$level"} >"$out/$name.tar.gz"
 
 package=quorate_${version}_$machine.deb
 tree=$stage/package
@@ -100,7 +101,7 @@ CONTROL
 find "$tree" -type d -exec chmod 755 {} +
 find "$tree" -newermt "@$SOURCE_DATE_EPOCH" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 # gzip is enough, because the largest part of the package is the embedded etcd, which is already compressed.
-dpkg-deb --root-owner-group -Zgzip --build "$tree" "$out/$package" >/dev/null
+dpkg-deb --root-owner-group -Zgzip ${level:+"-z$level"} --build "$tree" "$out/$package" >/dev/null
 
 (cd "$out" && sha256sum "$name.tar.gz" "$package" >SHA256SUMS)
 say "$(cd "$out" && du -h "$name.tar.gz" "$package" | tr "\n\t" "  ")"

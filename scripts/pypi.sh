@@ -31,7 +31,8 @@ fi
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 printf '%s\n' "$packages" >"$dir/requirements"
-if ! "$dir/bin/pip" install --quiet --disable-pip-version-check -r "$dir/requirements" >"$log" 2>&1; then
+# The tests import few of the modules, so compiling all of them would take most of the time.
+if ! "$dir/bin/pip" install --quiet --no-compile --disable-pip-version-check -r "$dir/requirements" >"$log" 2>&1; then
     tail -n 3 "$log" >&2
     rm -rf "$dir"
     say 'cannot install the packages, so the tests that need Python tools are skipped'

@@ -27,5 +27,6 @@ if ! debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,curl,ca-c
     say 'debootstrap failed, so the tests that boot Debian are skipped'
     exit 3
 fi
-rm -rf "$dir"/var/cache/apt/archives/*.deb
+# The tests only install local packages, and apt would spend seconds on the package lists at every call.
+rm -rf "$dir"/var/cache/apt/archives/*.deb "$dir"/var/lib/apt/lists/*_*
 touch "$dir/.complete"
