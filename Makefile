@@ -72,9 +72,10 @@ test-quick:
 	scripts/run_tests.py --unit --filters-from tests/quick.txt
 	@echo 'To also test other etcd versions, databases, Kubernetes, the browser and the packages: make test ALL=1'
 
+# With LINT=1, the Rust linters use the CPU time that the tests leave idle.
 test-all: setup-test matrix embedded docs dist-test test-root pypi debian-tools conda container-tools checker
 	python3 -B -m unittest discover --quiet -s scripts
-	$(RUN_TESTS) $(addprefix --skip ,$(SOAK_ONLY))
+	$(RUN_TESTS) $(addprefix --skip ,$(SOAK_ONLY)) $(if $(LINT),--meanwhile 'make lint-rust')
 
 # Selects the program without the fault-injection feature, but keeps the features of its dependencies the same.
 # Otherwise, cargo would check the dependencies again, which takes minutes.
@@ -216,7 +217,7 @@ test-build: setup
 # Builds the archive and the package for the installation tests, as `make dist` does, but from the test executable.
 dist-test: embedded
 	packaging/setup.sh dist
-	packaging/dist.sh target/embedded/quorate target/dist/test
+	packaging/dist.sh target/embedded/quorate target/dist/test 1
 
 # A minimal Debian system for the installation tests to boot. Without it, those tests are reported as skipped.
 test-root:

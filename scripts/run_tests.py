@@ -34,6 +34,8 @@ IDLE_INTERVAL = 0.5
 POLL_INTERVAL = 0.02
 # The seconds for which the processes of a killed test may clean up.
 CLEANUP_TIMEOUT = 40
+# The seconds for which the command in --meanwhile may continue after the last test.
+BACKGROUND_TIMEOUT = 1800
 # These tests are about disks, or hide /dev behind their own mounts. The other tests keep their files in memory.
 ON_DISK = re.compile(r"containers |quorate_base |it (install::|launch::(faults|health)::|restore::(places|syscalls)::)")
 DISK_DIR = tempfile.gettempdir()
@@ -183,27 +185,66 @@ def kill(running: Sequence[RunningTest]) -> None:
         job.signal_group(signal.SIGKILL)
 
 
+class BackgroundCommand:
+    """A shell command that only gets the CPU time that the tests leave unused."""
+
+    def __init__(self, command: str) -> None:
+        self.command, self.output = command, tempfile.TemporaryFile()
+        self.process = subprocess.Popen(
+            ["nice", "-n19", "sh", "-c", command],
+            stdin=subprocess.DEVNULL,
+            stdout=self.output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        # If the kernel groups processes by session, a nice value only counts within the session. See sched(7).
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{self.process.pid}/autogroup").write_text("19")
+
+    def is_running(self) -> bool:
+        return self.process.poll() is None
+
+    def wait(self) -> str | None:
+        """Returns the command's output if it has failed."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            if self.process.wait(BACKGROUND_TIMEOUT) == 0:
+                return None
+        self.output.seek(0)
+        return self.output.read().decode(errors="replace")
+
+    def close(self) -> None:
+        if self.is_running():
+            os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+        self.output.close()
+
+
 class IdleMeter:
-    def __init__(self) -> None:
-        self.since, self.idle_before = time.monotonic(), self.idle_seconds()
+    def __init__(self, background: BackgroundCommand | None) -> None:
+        self.background = background
+        self.since, self.ticks = time.monotonic(), self.read_ticks()
 
     @staticmethod
-    def idle_seconds() -> float:
+    def read_ticks() -> Counter[str]:
         own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         rows = (line.split() for line in Path("/proc/stat").read_text().splitlines())
-        return sum(int(row[4]) for row in rows if row[0] in own) / os.sysconf("SC_CLK_TCK")
+        return sum((Counter(nice=int(row[2]), idle=int(row[4])) for row in rows if row[0] in own), Counter())
 
     def has_room(self) -> bool:
         """Returns true at most once in each interval, so that the load of a new test shows before the next starts."""
         elapsed = time.monotonic() - self.since
         if elapsed < IDLE_INTERVAL:
             return False
-        before, self.since, self.idle_before = self.idle_before, time.monotonic(), self.idle_seconds()
-        return self.idle_before - before >= MIN_IDLE_SHARE * elapsed * CPUS
+        before, self.since, self.ticks = self.ticks, time.monotonic(), self.read_ticks()
+        spent = self.ticks - before
+        spare = spent["idle"] + (spent["nice"] if self.background and self.background.is_running() else 0)
+        return spare / os.sysconf("SC_CLK_TCK") >= MIN_IDLE_SHARE * elapsed * CPUS
 
 
-def run(tests: Sequence[Test], options: argparse.Namespace) -> Iterator[Result]:
-    queue, meter = list(tests), IdleMeter()
+def run(
+    tests: Sequence[Test], options: argparse.Namespace, background: BackgroundCommand | None = None
+) -> Iterator[Result]:
+    queue, meter = list(tests), IdleMeter(background)
     running: list[RunningTest] = []
     try:
         while queue or running:
@@ -243,6 +284,7 @@ def report(results: Sequence[Result], left_out: int) -> None:
     totals = "; ".join(f"{counts[outcome]} {outcome.value}" for outcome in Outcome)
     verdict = "FAILED" if counts[Outcome.FAILED] else "ok"
     print(f"\ntest result: {verdict}. {totals}; {left_out} filtered out; finished in {time.monotonic() - begun:.0f}s")
+    sys.stdout.flush()
 
 
 @contextlib.contextmanager
@@ -284,6 +326,7 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     add("--jobs", type=int, default=MAX_JOBS, help="the most tests that run at once (default: %(default)s)")
     add("--time-limit", type=float, default=900, metavar="SECONDS", help="for each test (default: %(default)s)")
     add("--forbid-skips", action="store_true", help="fail a skipped test, unless it lacks something optional")
+    add("--meanwhile", metavar="COMMAND", help="also run this at the lowest priority, and fail if it fails")
     add("--show-output", action="store_true", help="also print the output of the tests that pass")
     options = parser.parse_intermixed_args(args)
     if options.jobs < 1:
@@ -306,14 +349,21 @@ def main() -> int:
     selected.sort(key=lambda test: (not any(text in str(test) for text in slow), test.is_unit, str(test)))
     print(f"running {len(selected)} tests", flush=True)
     results = []
-    with test_environment():
-        for result in run(selected, options):
+    with contextlib.ExitStack() as cleanup:
+        background = None
+        if options.meanwhile:
+            background = cleanup.enter_context(contextlib.closing(BackgroundCommand(options.meanwhile)))
+        cleanup.enter_context(test_environment())
+        for result in run(selected, options, background):
             results.append(result)
             word = "ok" if result.outcome is Outcome.PASSED else result.outcome.name
             print(f"test {result.test.suite}::{result.test.name} ... {word} <{result.seconds:.1f}s>", flush=True)
             if result.outcome is Outcome.FAILED or options.show_output:
                 print(result.output, flush=True)
-    report(results, len(tests) - len(selected))
+        report(results, len(tests) - len(selected))
+        if background and (output := background.wait()) is not None:
+            print(f"{output}\nFAILED: {background.command}")
+            return 1
     return int(any(result.outcome is Outcome.FAILED for result in results))
 
 

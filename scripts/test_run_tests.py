@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import tempfile
 import unittest
 from pathlib import Path
 
-from run_tests import Outcome, Result, Test, parse_options, read_filters, run, select
+from run_tests import BackgroundCommand, Outcome, Result, Test, parse_options, read_filters, run, select
 
 PASS = "echo 'test result: ok. 1 passed; 0 failed'"
 
@@ -48,6 +49,11 @@ class RunnerTest(unittest.TestCase):
         first, second = self.run_script(script, names=("install::a", "install::b"))
         self.assertEqual([first.outcome, second.outcome], [Outcome.PASSED] * 2)
         self.assertGreaterEqual(second.started, first.started + first.seconds)
+
+    def test_background_command_has_the_lowest_priority_and_reports_a_failure(self) -> None:
+        for command, expected in [("nice", None), ("nice; false", "19\n"), ("false", "")]:
+            with contextlib.closing(BackgroundCommand(command)) as background:
+                self.assertEqual(background.wait(), expected)
 
     def test_filters_select_tests_and_must_match(self) -> None:
         tests = [
