@@ -125,6 +125,19 @@ impl<'a, I: ReadAt + ?Sized> BoltDatabase<'a, I> {
         Ok(())
     }
 
+    /// Like [`Self::walk_bucket`], but skips the pages before the key `from`. `visitor` may get a few smaller keys.
+    pub fn walk_bucket_from(
+        &self,
+        name: &[u8],
+        from: &[u8],
+        visitor: &mut impl BucketVisitor,
+    ) -> Result<(), ReadError> {
+        let Some(bucket) = self.top_level()?.remove(name) else { return Ok(()) };
+        let mut walk = TreeWalker::new(self.image, self.meta)?;
+        walk.first_key = from;
+        walk.walk_bucket_pairs(&bucket, 0, visitor).map(drop)
+    }
+
     /// Returns the last key in a top-level bucket. Only the few pages on the right edge of its tree are read.
     pub fn last_key(&self, name: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
         let Some(bucket) = self.top_level()?.remove(name) else { return Ok(None) };

@@ -29,6 +29,7 @@ pub mod page;
 pub mod protobuf;
 pub mod raft_snapshot;
 mod read_at;
+pub mod recent;
 pub mod schema;
 pub mod wal;
 pub mod walk;

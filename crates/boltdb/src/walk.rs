@@ -86,6 +86,8 @@ pub(super) struct TreeWalker<'a, I: ?Sized> {
     /// The number of pages that have been read so far.
     read: u64,
     pub(super) single_child_branches: u64,
+    /// Pages that only have smaller keys than this are skipped.
+    pub(super) first_key: &'a [u8],
 }
 
 /// The header and the location of a page whose remaining bytes may not have been read yet.
@@ -128,6 +130,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             buffers: Vec::new(),
             read: 0,
             single_child_branches: 0,
+            first_key: &[],
         })
     }
 
@@ -152,7 +155,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
 
     /// Visits the pairs of one bucket. `value` is the bucket's entry in the list of top-level buckets, and `offset` is
     /// the file position of the page that holds that entry.
-    fn walk_bucket_pairs(
+    pub(super) fn walk_bucket_pairs(
         &mut self,
         value: &[u8],
         offset: u64,
@@ -380,6 +383,9 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             bounds.check(key, key, page)?;
             last = Some(key);
             let to = children.get(index + 1).map(|(next, _)| next.to_vec()).or_else(|| bounds.to.clone());
+            if to.as_deref().is_some_and(|to| to < self.first_key) {
+                continue;
+            }
             let inside = KeyBounds { from: Some(key.to_vec()), to };
             if self.walk_subtree(*child, &inside, depth + 1, each)?.is_break() {
                 return Ok(ControlFlow::Break(()));

@@ -12,14 +12,16 @@ use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE, SQLITE_LOCK_FILE, S
 use quorate_base::durable::{DirError, DirHandle, PathContext as _, PendingDir, WriteError};
 use quorate_base::error::diagnostic;
 use quorate_base::{datadir, durable};
+use quorate_boltdb::keyspace;
 use quorate_boltdb::membership::InitialMembership;
+use quorate_boltdb::recent::RecentRecords;
 use rusqlite::{Connection, OpenFlags};
 
 use crate::auth::table::AuthTable;
 use crate::engine::export;
 use crate::import::{ImportError, import};
 use crate::lost_writes::{self, DataVersion, LaterWrites};
-use crate::store::{StoreError, StoreIdentity};
+use crate::store::{self, StoreError, StoreIdentity};
 use crate::wal_integrity::check::{SqliteFiles, WalMismatch};
 use crate::wal_integrity::{check, session};
 
@@ -114,6 +116,31 @@ pub fn file_size(data: &DataDir) -> u64 {
 /// Returns the server's current data, as opposed to retired data, as an etcd database. See [`etcd_database`].
 pub fn database_in_use(data: &DataDir) -> Result<Option<File>, DatastoreError> {
     data.open_member()?.map_or(Ok(None), |member| etcd_database(data, &member))
+}
+
+/// Returns the records after `revision` in the server's current data, like [`RecentRecords::read`]. No server may be
+/// running on the directory.
+pub fn records_after(data: &DataDir, revision: i64, max_bytes: usize) -> Result<RecentRecords, DatastoreError> {
+    let Some(member) = data.open_member()? else { return Ok(RecentRecords::default()) };
+    let Some(file) = OfflineSqlite::open(data, &member)? else {
+        let Some(file) = datadir::database_name(&member)? else { return Ok(RecentRecords::default()) };
+        let read = RecentRecords::read(&file, revision, max_bytes).map_err(std::io::Error::other);
+        return Ok(read.on("read the database in", member.path())?);
+    };
+    let read = |connection: &Connection| {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        if store::compact_revision(connection)? <= revision {
+            store::scan(connection, store::first_row_from(connection, revision + 1)?, |row| {
+                let (mut key, mut value) = (Vec::new(), Vec::new());
+                keyspace::encode(&row.change(), &mut key, &mut value);
+                bytes += key.len() + value.len();
+                records.push((key, value));
+                Ok(bytes <= max_bytes)
+            })?;
+        }
+        Ok(if bytes <= max_bytes { RecentRecords(records) } else { RecentRecords::default() })
+    };
+    Ok(read(&file.connection).map_err(|source| read_error(&member, source))?)
 }
 
 /// Checks whether authentication is enabled in the server's SQLite file, without exporting the file. Returns `None` if
