@@ -23,7 +23,7 @@
 //! | Starting a server | [`start`], [`founding`], [`join`], [`rejoin`], [`clone`] |
 //! | Running etcd | [`child`], [`defrag`], [`rolling`], [`roster`], [`timeout`] |
 //! | Health and checks | [`health`], [`cluster_health`], [`disk_space`], [`condition`], [`check_row`] |
-//! | Taking snapshots | [`schedule`], [`stagger`], [`snapshot_name`], [`uploads`] |
+//! | Taking snapshots | [`schedule`], [`stagger`], [`snapshot_name`], [`uploads`], [`at_risk`] |
 //! | Choosing backups | [`history`], [`archive`], [`retention`], [`snapshot_owner`], [`snapshot_select`] |
 //! | Reset and restore | [`restore`], [`reset_check`], [`restore_vote`], [`revision`] |
 //! | An etcd that quorate does not run | [`external`] |
@@ -34,6 +34,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod archive;
+pub mod at_risk;
 pub mod authenticity;
 pub mod bootstrap;
 pub mod check_row;

@@ -5,21 +5,21 @@ use proptest::prelude::*;
 use crate::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use crate::archive::name::{SegmentName, Timeline};
 
-pub(super) fn timeline() -> Timeline {
+pub(crate) fn timeline() -> Timeline {
     Timeline::first("a")
 }
 
-pub(super) fn ms(revision: i64) -> u64 {
+pub(crate) fn ms(revision: i64) -> u64 {
     revision.unsigned_abs() * 1000
 }
 
 /// Returns an archive with bases at these revisions, and segments with these first and last revisions. Each file has 10
 /// bytes.
-pub(super) fn index(bases: &[i64], segments: &[(i64, i64)]) -> ArchiveIndex {
+pub(crate) fn index(bases: &[i64], segments: &[(i64, i64)]) -> ArchiveIndex {
     index_on(&timeline(), bases, segments)
 }
 
-pub(super) fn index_on(timeline: &Timeline, bases: &[i64], segments: &[(i64, i64)]) -> ArchiveIndex {
+pub(crate) fn index_on(timeline: &Timeline, bases: &[i64], segments: &[(i64, i64)]) -> ArchiveIndex {
     let base = |revision: &i64| BaseSnapshot {
         timeline: timeline.clone(),
         name: format!("base-{revision}"),
@@ -38,14 +38,14 @@ pub(super) fn index_on(timeline: &Timeline, bases: &[i64], segments: &[(i64, i64
     ArchiveIndex { bases: bases.iter().map(base).collect(), segments: segments.iter().map(segment).collect() }
 }
 
-pub(super) fn any_index() -> impl Strategy<Value = ArchiveIndex> {
+pub(crate) fn any_index() -> impl Strategy<Value = ArchiveIndex> {
     let segment = (2i64..55, 0i64..10).prop_map(|(first, more)| (first, first + more));
     let parts = (prop::collection::vec(1i64..60, 0..5), prop::collection::vec(segment, 0..14));
     parts.prop_map(|(bases, segments)| index(&bases, &segments))
 }
 
 /// Checks, one revision at a time, whether some base can be replayed up to `revision`.
-pub(super) fn is_restorable(index: &ArchiveIndex, revision: i64) -> bool {
+pub(crate) fn is_restorable(index: &ArchiveIndex, revision: i64) -> bool {
     let is_stored = |revision| index.segments.iter().any(|segment| segment.name.contains(revision));
     index.bases.iter().any(|base| base.revision <= revision && (base.revision + 1..=revision).all(is_stored))
 }

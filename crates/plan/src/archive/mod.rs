@@ -9,7 +9,7 @@
 
 pub mod clock;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 pub mod index;
 pub mod intervals;
 pub mod moment;

@@ -1,12 +1,16 @@
 //! Decides which server uploads the archive, and what it uploads.
 //!
-//! There is no lock. Every server has its own copy of the changes, and lists the end of the bucket once a minute. A
+//! There is no lock. Every server has its own copy of the changes, and learns from the uploader what the bucket has. A
 //! server takes over if the bucket lacks changes that it has had for some time, which also covers a server with bad
 //! credentials. Two uploaders do no harm, because a revision has the same changes on every server.
 
+use std::time::Duration;
+
 use crate::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
-use crate::archive::name::Timeline;
+use crate::archive::name::{SegmentName, Timeline};
+use crate::archive::outline::add_to_outline;
 use crate::archive::resolve::{ArchivePoint, choose_base};
+use crate::at_risk::check::SafePoint;
 
 /// The files that a bucket lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +26,15 @@ impl MissingFiles {
     pub fn oldest_ms(&self) -> Option<u64> {
         let segments = self.segments.iter().map(|segment| segment.name.last_ms);
         segments.chain(self.base.as_ref().map(|base| base.created_ms)).min()
+    }
+
+    /// Returns the earliest time at which the first missing write may have been made, in Unix milliseconds. The servers
+    /// end their segments at different revisions, so `bucket` can have the beginning of the oldest missing segment.
+    #[must_use]
+    pub fn first_write_ms(&self, bucket: &ArchiveIndex) -> Option<u64> {
+        let oldest = &self.segments.first()?.name;
+        let run = bucket.runs(&oldest.timeline).into_iter().find(|run| (run.first..=run.last).contains(&oldest.first));
+        Some(run.map_or(0, |run| run.last_ms).clamp(oldest.first_ms.min(oldest.last_ms), oldest.last_ms))
     }
 }
 
@@ -59,6 +72,29 @@ pub fn missing_files(
     let mut segments: Vec<StoredSegment> = local.segments_of(timeline).filter(is_missing).cloned().collect();
     segments.sort_by_key(|segment| segment.name.last);
     MissingFiles { segments, base }
+}
+
+/// Returns an outline of the changes that another server's `safe` point proves to be in the bucket, and that `bucket`
+/// does not list yet. Its size is estimated from the `local` segments.
+#[must_use]
+pub fn vouched_changes(local: &ArchiveIndex, bucket: &ArchiveIndex, safe: &SafePoint) -> Option<StoredSegment> {
+    let (ArchivePoint { timeline, revision: last }, after_base) = (&safe.point, safe.base_revision? + 1);
+    let run = bucket.runs(timeline).into_iter().find(|run| (run.first..=run.last).contains(&after_base));
+    let first = Some(run.map_or(after_base, |run| run.last + 1)).filter(|first| first <= last)?;
+    let size = local.segments_of(timeline).filter(|own| (first..=*last).contains(&own.name.last)).map(|own| own.size);
+    let empty = SegmentName::empty(timeline.clone(), String::new(), first);
+    let name = SegmentName { last: *last, first_ms: safe.time_ms, last_ms: safe.time_ms, ..empty };
+    let mut outline = Vec::new();
+    add_to_outline(&mut outline, StoredSegment { name, size: size.sum(), is_local: false });
+    outline.pop()
+}
+
+/// Returns how old a write may get before a server uploads it in place of the uploader. `interval` is
+/// `etcd-archive-interval`, and `grace` is the time that an upload may take. The `successor` is the leader while no
+/// server claims to be uploading.
+#[must_use]
+pub fn takeover_delay(interval: Duration, grace: Duration, is_successor: bool) -> Duration {
+    interval + if is_successor { grace / 5 } else { grace }
 }
 
 /// What a server knows after it has listed the bucket.
@@ -108,7 +144,34 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_server_waits_from_the_first_write_that_the_bucket_lacks() {
+        let local = index(&[1], &[(2, 9), (10, 19)]);
+        for (uploaded, expected) in [(5, Some(5)), (9, Some(10)), (14, Some(14)), (19, None)] {
+            let bucket = index(&[1], &[(2, uploaded)]);
+            let missing = missing_files(&local, &bucket, &timeline(), true, u64::MAX);
+            assert_eq!(missing.first_write_ms(&bucket), expected.map(ms), "{uploaded}");
+        }
+    }
+
     proptest! {
+        #[test]
+        fn a_safe_point_only_vouches_for_the_changes_after_its_base(
+            bucket in any_index(),
+            base in 1i64..60,
+            length in 0i64..20,
+        ) {
+            let point = ArchivePoint { timeline: timeline(), revision: base + length };
+            let safe = SafePoint { point, time_ms: 1, base_revision: Some(base), users: None };
+            let mut extended = bucket.clone();
+            extended.segments.extend(vouched_changes(&bucket, &bucket, &safe));
+            for revision in 1..90 {
+                let has = |index: &ArchiveIndex| index.segment_with(&timeline(), revision).is_some();
+                prop_assert_eq!(has(&extended), has(&bucket) || (base + 1..=base + length).contains(&revision));
+            }
+            prop_assert_eq!(vouched_changes(&bucket, &extended, &safe), None);
+        }
+
         #[test]
         fn one_round_makes_the_newest_change_restorable(local in any_index(), mut bucket in any_index()) {
             let missing = missing_files(&local, &bucket, &timeline(), true, u64::MAX);

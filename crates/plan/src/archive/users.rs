@@ -42,6 +42,13 @@ pub fn pause_after_base(duration: Duration) -> Duration {
     duration.saturating_mul(PAUSE_FACTOR).max(MIN_USERS_BASE_INTERVAL)
 }
 
+/// Checks whether authentication has been turned on since the users `saved`. Such a change does not wait for
+/// [`pause_after_base`], because a restore without it would let every client in.
+#[must_use]
+pub fn is_newly_enabled(current: Option<AuthVersion>, saved: Option<AuthVersion>) -> bool {
+    current.is_some_and(|current| current.is_enabled) && !saved.is_some_and(|saved| saved.is_enabled)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

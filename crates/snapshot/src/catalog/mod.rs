@@ -11,11 +11,13 @@
 //! | Read and write timeline records | `records`, `served` |
 //! | Link the backups of earlier versions | `authority` |
 //! | Describe an answer, and what it has passed over | `describe` |
+//! | Find what a new machine would restore from the bucket | `safe_point` |
 
 mod authority;
 pub mod describe;
 mod outline;
 pub mod records;
+mod safe_point;
 mod segments;
 pub mod served;
 mod stores;

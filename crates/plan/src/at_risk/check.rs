@@ -1,0 +1,199 @@
+//! The evidence about a bucket: what a listing has found, how uploads extend it, and which server lists it next.
+//!
+//! One server checks the bucket for the whole cluster, because a listing costs money. The other servers read its result
+//! from its status.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::index::ArchiveIndex;
+use crate::archive::name::{SegmentName, Timeline};
+use crate::archive::resolve::ArchivePoint;
+use crate::archive::users::AuthVersion;
+
+/// The state that a new machine would restore from the bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SafePoint {
+    pub point: ArchivePoint,
+    /// A time at which etcd had this state, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The revision of the base that the state is replayed from. Without a base, no segment can extend the state.
+    pub base_revision: Option<i64>,
+    /// The users and roles of the state, if its snapshot's manifest has them.
+    pub users: Option<AuthVersion>,
+}
+
+/// The result of listing a bucket, extended by the segments that the same server has uploaded since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketCheck {
+    /// The endpoint, the bucket and the folder.
+    pub place: String,
+    /// The timeline that the server was serving.
+    pub timeline: Timeline,
+    pub safe_point: Option<SafePoint>,
+    /// The revision of the timeline's oldest base.
+    pub oldest_base: Option<i64>,
+    /// True if a record in the bucket claims that another timeline has replaced this timeline.
+    pub is_replaced: bool,
+    /// The time since the listing began, in milliseconds. It is not a date, because the servers' clocks may differ.
+    pub age_ms: u64,
+}
+
+impl BucketCheck {
+    /// Returns the safe point if the bucket has a copy of the current timeline.
+    #[must_use]
+    pub fn current_copy(&self) -> Option<&SafePoint> {
+        self.safe_point.as_ref().filter(|safe| safe.point.timeline == self.timeline)
+    }
+
+    /// Moves the safe point to the end of a segment that has been uploaded, unless there is a gap before the segment.
+    pub fn extend(&mut self, uploaded: &SegmentName) {
+        let is_continued = |safe: &&mut SafePoint| {
+            safe.base_revision.is_some()
+                && safe.point.timeline == uploaded.timeline
+                && uploaded.contains(safe.point.revision + 1)
+        };
+        if let Some(safe) = self.safe_point.as_mut().filter(is_continued) {
+            (safe.point.revision, safe.time_ms) = (uploaded.last, uploaded.last_ms);
+        }
+    }
+
+    /// Checks whether the bucket has lost files that `believed`, which was listed before this check, relies on.
+    #[must_use]
+    pub fn contradicts(&self, believed: &ArchiveIndex) -> bool {
+        let windows = believed.all_windows(&self.timeline);
+        let (Some(oldest), Some(newest)) = (windows.first(), windows.last().filter(|_| !self.is_replaced)) else {
+            return false;
+        };
+        self.current_copy().is_none_or(|safe| safe.point.revision < newest.last_revision)
+            || self.oldest_base.is_none_or(|base| base > oldest.first_revision)
+    }
+
+    #[must_use]
+    pub const fn age(&self) -> Duration {
+        Duration::from_millis(self.age_ms)
+    }
+}
+
+/// A check, and whether the server that has made it uploads the archive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReportedCheck {
+    pub check: BucketCheck,
+    pub is_from_uploader: bool,
+}
+
+/// Chooses the check to rely on. Only the uploader's check follows each new segment, so it beats a later listing.
+/// `interval` is the usual time between two checks.
+#[must_use]
+pub fn best_check(
+    reported: impl IntoIterator<Item = ReportedCheck>,
+    place: &str,
+    timeline: &Timeline,
+    interval: Duration,
+) -> Option<ReportedCheck> {
+    let applies = |ReportedCheck { check, .. }: &ReportedCheck| {
+        check.place == place && check.timeline == *timeline && check.age() <= interval * 2
+    };
+    reported.into_iter().filter(applies).max_by_key(|one| {
+        let uploaded = one.is_from_uploader.then(|| one.check.current_copy().map(|safe| safe.point.revision));
+        (uploaded, Reverse(one.check.age_ms))
+    })
+}
+
+/// A server's place in the order in which the servers check the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckerRank {
+    Uploader,
+    Leader,
+    Other,
+}
+
+/// Returns the time until this server has to check the bucket. `age` is the age of the check that it relies on. A
+/// server with a lower rank waits a little longer, so it usually finds that another server has checked already.
+#[must_use]
+pub fn next_check(age: Option<Duration>, rank: CheckerRank, interval: Duration) -> Duration {
+    let stagger = match rank {
+        CheckerRank::Uploader => Duration::ZERO,
+        CheckerRank::Leader => interval / 20,
+        CheckerRank::Other => interval / 10,
+    };
+    age.map_or(Duration::ZERO, |age| (interval + stagger).saturating_sub(age))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::archive::fixtures::{any_index, index, is_restorable, ms, timeline};
+
+    const INTERVAL: Duration = Duration::from_secs(100);
+
+    /// Returns a check that has found the revisions from `base` to `revision`.
+    pub fn check(base: i64, revision: i64) -> BucketCheck {
+        let point = ArchivePoint { timeline: timeline(), revision };
+        BucketCheck {
+            place: "bucket".to_owned(),
+            timeline: timeline(),
+            safe_point: Some(SafePoint { point, time_ms: ms(revision), base_revision: Some(base), users: None }),
+            oldest_base: Some(base),
+            is_replaced: false,
+            age_ms: 20_000,
+        }
+    }
+
+    #[test]
+    fn a_check_reveals_deleted_files() {
+        let believed = index(&[1, 15], &[(2, 9), (10, 29)]);
+        for (what, found, expected) in [
+            ("nothing is missing", check(1, 29), false),
+            ("later uploads", check(1, 40), false),
+            ("a segment", check(1, 15), true),
+            ("the oldest base", check(15, 29), true),
+            ("everything", BucketCheck { safe_point: None, oldest_base: None, ..check(1, 1) }, true),
+        ] {
+            assert_eq!(found.contradicts(&believed), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn only_a_recent_check_of_the_same_bucket_and_timeline_counts() {
+        let reported = |check, is_from_uploader| ReportedCheck { check, is_from_uploader };
+        let aged = |revision, age_ms| BucketCheck { age_ms, ..check(1, revision) };
+        for (what, all, expected) in [
+            ("the newest", vec![reported(aged(5, 9), false), reported(aged(4, 1), false)], Some(4)),
+            ("the uploader's", vec![reported(aged(5, 9), true), reported(aged(4, 1), false)], Some(5)),
+            ("outdated", vec![reported(aged(5, 200_001), true)], None),
+            ("another bucket", vec![reported(BucketCheck { place: "old".into(), ..check(1, 5) }, true)], None),
+            (
+                "another timeline",
+                vec![reported(BucketCheck { timeline: timeline().next(), ..check(1, 5) }, true)],
+                None,
+            ),
+        ] {
+            let best = best_check(all, "bucket", &timeline(), INTERVAL);
+            assert_eq!(best.and_then(|best| Some(best.check.safe_point?.point.revision)), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn every_server_would_check_within_two_minutes() {
+        let ranks = [CheckerRank::Uploader, CheckerRank::Leader, CheckerRank::Other];
+        assert_eq!(ranks.map(|rank| next_check(Some(Duration::ZERO), rank, INTERVAL).as_secs()), [100, 105, 110]);
+        assert_eq!(next_check(None, CheckerRank::Other, INTERVAL), Duration::ZERO);
+    }
+
+    proptest! {
+        #[test]
+        fn uploads_only_lead_to_points_that_can_be_restored(uploaded in any_index(), base in 1i64..40) {
+            let (mut found, mut bucket) = (check(base, base), index(&[base], &[]));
+            for segment in uploaded.segments {
+                found.extend(&segment.name);
+                bucket.segments.push(segment);
+                prop_assert!(is_restorable(&bucket, found.current_copy().unwrap().point.revision));
+            }
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Works out what would be lost if all servers died now, by comparing etcd with the last [check](check) of the bucket.
+//!
+//! The answer may overstate the loss, because the evidence is a few seconds old. It only understates the loss if
+//! someone has deleted files from the bucket since the check.
+
+pub mod check;
+
+use std::fmt;
+
+use quorate_base::text::short_age;
+use serde::{Deserialize, Serialize};
+
+use self::check::BucketCheck;
+use crate::archive::resolve::ArchivePoint;
+use crate::archive::users::AuthVersion;
+
+/// What the settings send to the bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BucketUploads {
+    #[default]
+    Nothing,
+    Snapshots,
+    /// Snapshots and the archive of changes.
+    #[serde(other)]
+    Changes,
+}
+
+/// How much of the data would be lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RiskExtent {
+    Nothing,
+    /// The writes after the safe point, or changes to users and roles.
+    Changes,
+    Everything,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl RiskExtent {
+    pub const ALL: [Self; 4] = [Self::Nothing, Self::Changes, Self::Everything, Self::Unknown];
+
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Nothing => "nothing",
+            Self::Changes => "changes",
+            Self::Everything => "everything",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// What would be lost if all servers died now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataAtRisk {
+    pub extent: RiskExtent,
+    /// The number of revisions after the safe point. They cannot be counted across a restore or a reset.
+    pub writes: Option<u64>,
+    /// The age of the first of these writes.
+    pub seconds: Option<u64>,
+    /// Whether changes to users and roles would be lost, or `None` if etcd does not reveal them.
+    pub users: Option<bool>,
+    /// The state that a new machine would restore from the bucket.
+    pub safe_point: Option<ArchivePoint>,
+    pub checked_seconds_ago: Option<u64>,
+    /// Why the extent is unknown.
+    pub reason: Option<String>,
+    pub uploads: BucketUploads,
+    /// True if the loss has stayed well above what the settings promise.
+    pub is_overdue: bool,
+}
+
+/// What a server with S3 knows about its etcd and its bucket.
+#[derive(Clone, Debug)]
+pub struct RiskFacts {
+    pub uploads: BucketUploads,
+    /// The check to rely on, or why there is none.
+    pub check: Result<BucketCheck, String>,
+    /// etcd's revision, or `None` if it is not serving.
+    pub revision: Option<i64>,
+    /// True if the archive is following etcd, so that etcd is known to be on the check's timeline.
+    pub is_recording: bool,
+    /// A time before which the first write after the safe point was not made, in Unix milliseconds.
+    pub first_write_ms: Option<u64>,
+    pub users: Option<AuthVersion>,
+    pub now_ms: u64,
+}
+
+impl DataAtRisk {
+    /// Returns the answer for a server that has no bucket.
+    #[must_use]
+    pub fn without_bucket() -> Self {
+        Self { extent: RiskExtent::Everything, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn assess(facts: &RiskFacts) -> Self {
+        let blank = Self { uploads: facts.uploads, ..Self::default() };
+        let check = match &facts.check {
+            Ok(check) => check,
+            Err(why) => return Self { reason: Some(why.clone()), ..blank },
+        };
+        let checked = Self { checked_seconds_ago: Some(check.age().as_secs()), ..blank };
+        let unknown = |known: Self, why: &str| Self { reason: Some(why.to_owned()), ..known };
+        if check.is_replaced {
+            return unknown(checked, "a record in the bucket claims that a restore has replaced this cluster");
+        }
+        let Some(safe) = &check.safe_point else { return Self { extent: RiskExtent::Everything, ..checked } };
+        let known = Self { safe_point: Some(safe.point.clone()), ..checked };
+        let Some(revision) = facts.revision else { return unknown(known, "this server is not serving") };
+        let is_same_timeline = safe.point.timeline == check.timeline;
+        // A member that is being recorded can only be behind the uploader. Any other etcd may have gone back.
+        if is_same_timeline && revision < safe.point.revision && !facts.is_recording {
+            return unknown(known, "the bucket has a later revision than etcd");
+        }
+        let writes = is_same_timeline.then(|| (revision - safe.point.revision).max(0).unsigned_abs());
+        let since_ms = facts.first_write_ms.filter(|_| is_same_timeline).unwrap_or(0).max(safe.time_ms);
+        let seconds = (writes != Some(0)).then(|| facts.now_ms.saturating_sub(since_ms).div_ceil(1000).max(1));
+        let users = facts.users.map(|users| !users.is_covered_by(safe.users));
+        let extent = if seconds.is_some() || users == Some(true) { RiskExtent::Changes } else { RiskExtent::Nothing };
+        Self { extent, writes, seconds, users, ..known }
+    }
+
+    /// Checks whether more is at risk than the writes of the last `promised_seconds`.
+    #[must_use]
+    pub fn exceeds(&self, promised_seconds: u64) -> bool {
+        self.extent != RiskExtent::Nothing && (self.writes.is_none() || self.seconds > Some(promised_seconds))
+    }
+
+    /// Describes the loss, without its evidence.
+    #[must_use]
+    pub fn loss(&self) -> String {
+        let age = self.seconds.map(short_age);
+        let writes = age.map(|age| match self.writes {
+            None => format!("the writes of the last {age}"),
+            Some(1) => format!("1 write of the last {age}"),
+            Some(count) => format!("{count} writes of the last {age}"),
+        });
+        let users = (self.users == Some(true)).then(|| "changes to users and roles".to_owned());
+        match self.extent {
+            RiskExtent::Changes => writes.into_iter().chain(users).collect::<Vec<_>>().join(", and "),
+            RiskExtent::Nothing if self.users.is_none() => "no writes".to_owned(),
+            extent => extent.word().to_owned(),
+        }
+    }
+
+    /// Returns why everything is at risk, or why the loss is unknown.
+    #[must_use]
+    pub fn cause(&self) -> Option<&str> {
+        match self.extent {
+            RiskExtent::Everything if self.uploads == BucketUploads::Nothing => Some("no backups are sent to S3"),
+            RiskExtent::Everything => Some("the bucket has no backup of this cluster's data"),
+            _ => self.reason.as_deref(),
+        }
+    }
+
+    /// Names the option that would reduce the loss, if there is one.
+    #[must_use]
+    pub const fn remedy(&self) -> Option<&'static str> {
+        match self.uploads {
+            BucketUploads::Nothing => Some("To survive the loss of all servers, set etcd-s3."),
+            BucketUploads::Snapshots => Some("To upload every write within seconds, set etcd-s3-archive: true."),
+            BucketUploads::Changes => None,
+        }
+    }
+}
+
+/// Describes the loss, its cause and the age of the evidence.
+impl fmt::Display for DataAtRisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.loss())?;
+        if let Some(cause) = self.cause() {
+            write!(f, ", because {cause}")?;
+        } else if self.users.is_none() {
+            f.write_str("; changes to users and roles cannot be checked")?;
+        }
+        self.checked_seconds_ago.map_or(Ok(()), |age| write!(f, " (bucket checked {} ago)", short_age(age)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::check::tests::check;
+    use super::*;
+    use crate::archive::fixtures::{ms, timeline};
+
+    fn facts(safe: i64, revision: i64) -> RiskFacts {
+        RiskFacts {
+            uploads: BucketUploads::Changes,
+            check: Ok(check(1, safe)),
+            revision: Some(revision),
+            is_recording: true,
+            first_write_ms: None,
+            users: Some(AuthVersion::default()),
+            now_ms: ms(safe) + 3_600_000,
+        }
+    }
+
+    #[test]
+    fn the_loss_follows_the_evidence() {
+        use RiskExtent::{Changes, Everything, Nothing, Unknown};
+        let with = |check| RiskFacts { check: Ok(check), ..facts(5, 9) };
+        let recent = RiskFacts { first_write_ms: Some(facts(5, 9).now_ms - 7000), ..facts(5, 9) };
+        let users = RiskFacts { users: Some(AuthVersion { revision: 4, is_enabled: true }), ..facts(5, 5) };
+        for (what, facts, extent, writes, seconds, exceeds) in [
+            ("idle", facts(5, 5), Nothing, Some(0), None, false),
+            ("a write after an idle hour", recent, Changes, Some(4), Some(7), false),
+            ("no upload for an hour", facts(5, 9), Changes, Some(4), Some(3600), true),
+            ("only users", users, Changes, Some(0), None, false),
+            ("a follower behind the uploader", facts(5, 4), Nothing, Some(0), None, false),
+            ("etcd went back", RiskFacts { is_recording: false, ..facts(5, 4) }, Unknown, None, None, true),
+            ("not serving", RiskFacts { revision: None, ..facts(5, 5) }, Unknown, None, None, true),
+            ("a failed check", RiskFacts { check: Err("403".into()), ..facts(5, 5) }, Unknown, None, None, true),
+            ("an empty bucket", with(BucketCheck { safe_point: None, ..check(1, 5) }), Everything, None, None, true),
+            ("replaced", with(BucketCheck { is_replaced: true, ..check(1, 9) }), Unknown, None, None, true),
+            (
+                "just restored",
+                with(BucketCheck { timeline: timeline().next(), ..check(1, 5) }),
+                Changes,
+                None,
+                Some(3600),
+                true,
+            ),
+        ] {
+            let risk = DataAtRisk::assess(&facts);
+            let found = (risk.extent, risk.writes, risk.seconds, risk.exceeds(70));
+            assert_eq!(found, (extent, writes, seconds, exceeds), "{what}");
+        }
+    }
+
+    #[test]
+    fn the_summary_has_the_count_the_age_and_the_evidence() {
+        let facts = RiskFacts { now_ms: ms(5) + 7000, ..facts(5, 417) };
+        assert_eq!(DataAtRisk::assess(&facts).to_string(), "412 writes of the last 7s (bucket checked 20s ago)");
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_is_at_risk_only_if_the_bucket_has_every_write(safe in 1i64..20, revision in 1i64..20) {
+            let risk = DataAtRisk::assess(&facts(safe, revision));
+            prop_assert_eq!(risk.extent == RiskExtent::Nothing, safe >= revision);
+            prop_assert!(safe + risk.writes.unwrap().cast_signed() >= revision);
+        }
+    }
+}
