@@ -244,6 +244,21 @@ groups:
             the cause, run `quorate etcd-snapshot s3-check`.
           runbook: docs/backup/snapshots.md#check-the-archive
 
+      # The servers compare the data at risk with their own settings, so this rule needs no threshold.
+      - alert: QuorateBackupsAtRisk
+        expr: |
+          min by (cluster) (quorate_at_risk_overdue unless on (cluster, instance) quorate:server_down) == 1
+            unless on (cluster) ALERTS{alertname=~"QuorateUploadsFail|QuorateArchiveBehind"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The bucket of cluster {{ $labels.cluster }} is not up to date."
+          description: >-
+            A loss of all servers would cost much more data than the settings allow. To see how much, and why, run
+            `quorate status`.
+          runbook: docs/backup/s3.md#see-what-is-at-risk
+
       # This lasts longer than the 10 minutes that a server waits between two base snapshots.
       - alert: QuorateArchiveGap
         expr: |

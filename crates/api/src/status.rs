@@ -10,6 +10,8 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::child::handle::ChildState;
 use quorate_pki::CertificateExpiry;
 use quorate_pki::backup::KeyId;
+use quorate_plan::at_risk::DataAtRisk;
+use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::etcd_advisories::SecurityWarning;
@@ -91,6 +93,12 @@ pub struct ServerStatus {
     /// The archive of changes, if it is on.
     #[serde(default)]
     pub archive: Option<ArchiveStatus>,
+    /// What would be lost if all servers died now. Earlier versions do not report it.
+    #[serde(default)]
+    pub at_risk: Option<DataAtRisk>,
+    /// This server's last check of the bucket. Only the response for the other servers has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_check: Option<BucketCheck>,
     pub certificates: Vec<CertificateValidity>,
     /// The cluster's maintenance mode, while it is on.
     #[serde(default)]
@@ -198,6 +206,18 @@ pub struct PolledStatus {
     pub certificates: Vec<CertificateValidity>,
     #[serde(default)]
     pub encryption: Option<EncryptionStatus>,
+    #[serde(default)]
+    pub archive: Option<ArchiveStatus>,
+    #[serde(default)]
+    pub bucket_check: Option<BucketCheck>,
+}
+
+impl PolledStatus {
+    /// Checks whether the server considers itself the uploader of the archive.
+    #[must_use]
+    pub fn is_uploading(&self) -> bool {
+        self.archive.as_ref().is_some_and(|archive| archive.is_uploading)
+    }
 }
 
 /// The status of the `quorate server` process.

@@ -32,7 +32,8 @@ pub(super) fn read(builder: &mut OptionParser<'_>, config: &Config) -> ArchiveCo
     let retention =
         read_duration(&options::ETCD_ARCHIVE_RETENTION, |age| *age >= HOUR, "at least 1h. For months, use `mo`");
     let max_size = builder.parse_single(&options::ETCD_ARCHIVE_MAX_SIZE, parse_bytes).unwrap_or_default();
-    ArchiveConfig { is_on, uploads, interval, retention, max_size }
+    let has_default_uploads = !builder.resolved.is_set(&options::ETCD_S3_ARCHIVE);
+    ArchiveConfig { is_on, uploads, has_default_uploads, interval, retention, max_size }
 }
 
 /// Warns if `etcd-s3-archive` is on, but nothing is uploaded.

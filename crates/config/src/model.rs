@@ -103,6 +103,8 @@ pub struct ArchiveConfig {
     pub is_on: bool,
     /// The value of `etcd-s3-archive`. [`SnapshotConfig::uploads_archive`] also considers the other options.
     pub uploads: bool,
+    /// True if `etcd-s3-archive` is not set, so that [`SnapshotConfig::with_cluster_default`] decides `uploads`.
+    pub has_default_uploads: bool,
     /// The longest time for which a change waits before it is written.
     pub interval: Duration,
     pub retention: Duration,
@@ -150,6 +152,13 @@ impl SnapshotConfig {
     #[must_use]
     pub fn uploads_archive(&self) -> bool {
         self.archive.is_on && self.archive.uploads && self.s3.is_on
+    }
+
+    /// Returns these settings for a cluster that does or does not upload its archive by default.
+    #[must_use]
+    pub fn with_cluster_default(&self, uploads: bool) -> Self {
+        let uploads = if self.archive.has_default_uploads { uploads } else { self.archive.uploads };
+        Self { archive: ArchiveConfig { uploads, ..self.archive.clone() }, ..self.clone() }
     }
 
     /// Returns the snapshot directory, which defaults to `server/db/snapshots` in the data directory.

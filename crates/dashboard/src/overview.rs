@@ -11,7 +11,8 @@ use quorate_api::members::MemberRole;
 use quorate_api::status::{Reachability, ServerStatus, ServerView};
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
-use quorate_base::text::format_bytes;
+use quorate_base::text::{format_bytes, short_age};
+use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::check_row::EXPIRY_WARNING_DAYS;
 use quorate_plan::condition::HealthCondition;
 
@@ -161,6 +162,7 @@ fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now
                     dd { @if status.failures_tolerated > 0 { (status.failures_tolerated) } @else if is_partly_seen { "unknown" } @else { "none" } }
                     dd { @if status.size.voters > 1 { "of " (spell_count(status.size.voters, "server")) } @else { "single server" } }
                 }
+                @if let Some(risk) = &status.at_risk { (risk_key_figure(risk)) }
                 (render_key_figure("Last good snapshot", &ago(last_at), &last.map_or_else(String::new, |last| format_bytes(last.size))))
                 @if let Some(uploads) = uploads {
                     div {
@@ -183,6 +185,18 @@ fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now
                     }
                 }
             }
+        }
+    }
+}
+
+/// Renders what would be lost if all servers died now.
+fn risk_key_figure(risk: &DataAtRisk) -> Markup {
+    let checked = risk.checked_seconds_ago.map(|age| format!("bucket checked {} ago", short_age(age)));
+    html! {
+        div {
+            dt { "At risk" }
+            dd { @if risk.is_overdue { span.is.attention { (risk.loss()) } } @else { (risk.loss()) } }
+            dd title=[risk.remedy()] { (risk.cause().or(checked.as_deref()).unwrap_or_default()) }
         }
     }
 }

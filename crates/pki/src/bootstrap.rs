@@ -37,6 +37,9 @@ pub struct BootstrapRecord {
     /// that they can still verify the record.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_strong_token: bool,
+    /// True if the cluster uploads its archive unless `etcd-s3-archive` is set. The HMAC does not cover it either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uploads_archive: bool,
     /// The HMAC of the version, the cluster ID, the generation and the seal.
     #[serde(with = "hex::serde")]
     code: Vec<u8>,
@@ -62,8 +65,15 @@ impl RecordKey {
 impl BootstrapRecord {
     /// Creates a record and signs it with `key`.
     pub fn new(cluster_id: String, generation: u64, seal: SealedCaBundle, key: &RecordKey) -> Result<Self, PkiError> {
-        let mut record =
-            Self { version: VERSION, cluster_id, generation, seal, has_strong_token: false, code: Vec::new() };
+        let mut record = Self {
+            version: VERSION,
+            cluster_id,
+            generation,
+            seal,
+            has_strong_token: false,
+            uploads_archive: false,
+            code: Vec::new(),
+        };
         record.code = hmac::sign(&key.0, &record.signed_bytes()?).as_ref().to_vec();
         Ok(record)
     }

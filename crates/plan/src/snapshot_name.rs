@@ -69,6 +69,12 @@ impl NamePrefix {
         Self("after-restore".to_owned())
     }
 
+    /// Returns the base name of snapshots taken because the bucket had no copy of the current timeline.
+    #[must_use]
+    pub fn initial_upload() -> Self {
+        Self("initial-upload".to_owned())
+    }
+
     /// Returns the base name of snapshots taken after a rotation of the token or the CAs.
     #[must_use]
     pub fn after_rotation() -> Self {

@@ -25,6 +25,7 @@ use quorate_snapshot::manifest::Manifest;
 use crate::client_certs::ClientCertStatus;
 use crate::etcd_health::EtcdHealth;
 use crate::on_event::{EventHook, EventKind};
+use crate::snapshots::bucket_watch::figure::at_risk;
 use crate::state::ServerState;
 
 /// If etcd takes longer than this to start, the status also explains what etcd is waiting for.
@@ -77,9 +78,11 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let wanted = uploads.active().into_iter().filter(|upload| upload.is_enabled(&s3));
     let upload = wanted.max_by_key(|upload| upload.failures);
     let is_external = state.context.external.is_some();
+    let archive = state.snapshots.archive.facts(&state.snapshots.settings.borrow());
     ServerFacts {
         external: state.context.external.as_ref().map(|service| service.facts()),
-        archive: state.snapshots.archive.facts(&state.snapshots.settings.borrow()),
+        archive,
+        at_risk: at_risk(&state.snapshots, &state.view),
         not_serving,
         database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },
         shares_database: state.context.binary.datastore.is_shared(),

@@ -45,6 +45,8 @@ pub struct ServerContext {
     pub copied_tokens: CopiedTokens,
     /// The CAs sealed with the current token, as stored in etcd. It is `None` until they are stored.
     pub seal: watch::Receiver<Option<Arc<SealedCaBundle>>>,
+    /// Whether the cluster uploads its archive unless `etcd-s3-archive` is set. It is `None` until etcd has been asked.
+    pub uploads_by_default: watch::Sender<Option<bool>>,
     /// The executable that serves the etcd API, with its version and datastore.
     pub binary: InstalledEtcd,
     /// Set if this server monitors an external etcd. In that case there is no child, and `binary` is never run.

@@ -2,6 +2,7 @@
 //! abandon`, which settles a split between two of them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
@@ -21,6 +22,9 @@ use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
+use crate::cli::status::fetch_fresh;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Show what can be restored
 ///
@@ -122,7 +126,14 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     })??;
     match &args.verb {
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
-        None => backups_list::print(&catalog, &block_on(catalog.outline(|_| true))??.windows(), args.output)?,
+        None => {
+            let windows = block_on(catalog.outline(|_| true))??.windows();
+            // The figure is about the server's own bucket, so it would mislead beside any other listing.
+            let is_own = context.stores.overrides.is_empty() && args.url.is_none();
+            let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
+            let at_risk = status.and_then(|status| status.at_risk);
+            backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
+        }
     }
     catalog.require_all_stores().map(|()| AppExitCode::Done)
 }

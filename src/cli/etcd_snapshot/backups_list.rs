@@ -7,6 +7,7 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
@@ -176,7 +177,12 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
     text
 }
 
-pub(super) fn print(catalog: &Catalog, windows: &[ArchiveWindow], format: OutputFormat) -> Result<(), AppError> {
+pub(super) fn print(
+    catalog: &Catalog,
+    windows: &[ArchiveWindow],
+    at_risk: Option<&DataAtRisk>,
+    format: OutputFormat,
+) -> Result<(), AppError> {
     let mut histories = catalog.graph.histories();
     // A running server selects its own timeline even if a copy has claimed to replace it.
     let own = catalog.choice.chosen().filter(|own| !histories.contains(own) && catalog.newest(own).is_some());
@@ -185,12 +191,20 @@ pub(super) fn print(catalog: &Catalog, windows: &[ArchiveWindow], format: Output
         std::cmp::Reverse((is_selected(catalog, history), catalog.graph.summary(&history.head).last_ms))
     });
     let items: Vec<HistoryItem> = histories.iter().map(|history| describe(catalog, history, windows)).collect();
-    if output::print_structured(&serde_json::json!({ "histories": items }), format)? {
+    if output::print_structured(&serde_json::json!({ "histories": items, "at_risk": at_risk }), format)? {
         return Ok(());
     }
     let texts: Vec<String> =
         histories.iter().zip(&items).map(|(history, item)| to_text(catalog, history, item)).collect();
     output::print_stdout(&texts.join("\n"))?;
+    if let Some(risk) = at_risk {
+        let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();
+        let separator = if texts.len() > 1 { "\n" } else { "" };
+        output::print_stdout(&format!(
+            "{separator}{}{remedy}",
+            labelled_row("at risk", &escape_control(&risk.to_string()))
+        ))?;
+    }
     if histories.is_empty() {
         output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
     } else if catalog.choice.candidates().len() > 1 {

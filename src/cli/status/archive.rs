@@ -1,7 +1,7 @@
 //! Describes the archive of changes for the table of `quorate status`.
 
 use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
-use quorate_base::text::{format_bytes, short_age};
+use quorate_base::text::{escape_control, format_bytes, short_age};
 use quorate_snapshot::archive::describe::local_time;
 
 use crate::cli::output::plural;
@@ -20,7 +20,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     let Some(oldest) = current else {
         // A store that has failed may never have been listed.
         return match &store.last_failure {
-            Some(why) => format!("nothing is known to be restorable: {}", quorate_base::text::escape_control(why)),
+            Some(why) => format!("nothing is known to be restorable: {}", escape_control(why)),
             None => "nothing can be restored yet".to_owned(),
         };
     };
@@ -36,5 +36,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     };
     let baseless = if store.is_base_missing { "; newer changes need a new snapshot" } else { "" };
     let (from, size) = (from.split('.').next().unwrap_or_default(), format_bytes(store.bytes));
-    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}", store.revision)
+    let failure = store.last_failure.as_ref().map(|why| format!("; last error: {}", escape_control(why)));
+    let failure = failure.unwrap_or_default();
+    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}{failure}", store.revision)
 }

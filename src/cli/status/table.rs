@@ -456,6 +456,10 @@ pub(super) fn render(status: &ServerStatus, columns: usize) -> String {
     for (index, line) in status.archive.iter().flat_map(archive::lines).enumerate() {
         rows.row(if index == 0 { "changes" } else { "" }, line);
     }
+    if let Some(risk) = &status.at_risk {
+        rows.row("at risk", escape_control(&risk.to_string()));
+        risk.remedy().iter().for_each(|remedy| rows.row("", remedy));
+    }
     for (index, line) in status.encryption.iter().flat_map(encryption::lines).enumerate() {
         rows.row(if index == 0 { "encryption" } else { "" }, line);
     }

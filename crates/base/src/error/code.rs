@@ -756,6 +756,9 @@ codes! {
     ArchiveNotPruned "archive-not-pruned" Failed
         "Old files could not be deleted from the archive on disk or in S3, so it keeps growing and keeps deleted keys.",
         "Fix the cause that the message reports. The server keeps retrying.";
+    BackupsAtRisk "backups-at-risk" Failed
+        "For three minutes, the bucket has lacked much more data than the settings allow, or could not be checked.",
+        "Run `quorate etcd-snapshot s3-check`, fix what it reports, and then run `quorate backup`.";
     ChangesCorrupt "changes-corrupt" Failed
         "A segment of the archive is damaged, or replaying the archive does not reproduce a snapshot.",
         "Take a snapshot, so that later moments do not depend on the damaged files, and check the disk or the bucket.";

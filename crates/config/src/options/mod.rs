@@ -631,11 +631,14 @@ pub const ETCD_ARCHIVE_MAX_SIZE: OptionSpec = live(spec(
     "Maximum size of the archive on this server, not counting its newest base snapshot.",
 ));
 
-pub const ETCD_S3_ARCHIVE: OptionSpec = live(spec(
-    "etcd-s3-archive",
-    OptionKind::Switch,
-    "false",
-    "Also upload the recorded changes, so that they survive the loss of all servers. Requires etcd-s3.",
+pub const ETCD_S3_ARCHIVE: OptionSpec = live(with_default_note(
+    "on, except for an external etcd and for clusters that were created before 0.5.0",
+    spec(
+        "etcd-s3-archive",
+        OptionKind::Switch,
+        "",
+        "Also upload the recorded changes, so that they survive the loss of all servers. Requires etcd-s3.",
+    ),
 ));
 
 // Options for S3.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_base::host::disk::DiskUsage;
 
+use crate::at_risk::DataAtRisk;
 use crate::client_access::{ClientAccess, ClientRefusal};
 use crate::cluster_health::ObservedServer;
 use crate::command::CliInvocation;
@@ -89,6 +90,7 @@ pub struct ServerFacts {
     /// Set if the server monitors an external etcd instead of running its own.
     pub external: Option<ExternalFacts>,
     pub archive: ArchiveFacts,
+    pub at_risk: DataAtRisk,
     /// Why etcd is not serving clients, or `None` if it is serving.
     pub not_serving: Option<String>,
     /// The next step to suggest if the shared database is the reason why etcd is not serving.

@@ -16,6 +16,7 @@
 //! | `no-quorum`, `member-…`, `clock-offset` | [`cluster_health::assess`] | `services::cluster::view` |
 //! | `snapshot…`, `uploads-failing` | `upload_problem`, `overdue_problems` and others | `services::snapshots` |
 //! | `archive-…` | `archive::assess` | `services::snapshots::archive` |
+//! | `backups-at-risk` | `at_risk::assess` | `services::snapshots::bucket_watch` |
 //! | `backup-key…` | `backup_keys::assess` | `services::snapshots::key_files`, `services::token_copy` |
 //! | `rotation-not-backed-up` | `backup_keys::assess` | `services::snapshots::after_rotation` |
 //! | `certificate-lost` | `lost_certificate_problem` | `services::disk_sample` |
@@ -31,6 +32,7 @@
 //! | `operation-undecided` | `undecided_restore_problem` | `services::restore_all` |
 
 mod archive;
+mod at_risk;
 mod backup_keys;
 mod external;
 mod facts;
@@ -119,6 +121,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(degraded_problems(seen));
     problems.extend(archive::assess(seen));
     problems.extend(backup_keys::assess(seen));
+    problems.extend(at_risk::assess(seen, &problems));
     // The sort is stable, so causes stay ahead of their consequences among problems of equal severity.
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.condition));
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);

@@ -55,6 +55,9 @@ pub struct ServedTimelines {
     /// The ID of a separate cluster that the server has set aside. Its backups do not prevent a new cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left: Option<String>,
+    /// The ID of the cluster that uploads its archive by default. It is empty while that cluster is being created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uploading_cluster: Option<String>,
 }
 
 /// A server's change from one timeline to another.
@@ -70,12 +73,19 @@ pub struct TimelineChange {
 impl ServedTimelines {
     /// Notes that the server has no data. It has not left its timeline on purpose, so it must not claim to replace it.
     pub fn forget_data(&mut self) {
-        (self.current, self.origin) = (None, None);
+        (self.current, self.origin, self.uploading_cluster) = (None, None, None);
+    }
+
+    /// Checks whether this server has created the cluster `cluster_id`, or has seen that it uploads its archive by
+    /// default.
+    #[must_use]
+    pub fn uploads_by_default(&self, cluster_id: Option<&str>) -> bool {
+        self.uploading_cluster.as_deref().is_some_and(|id| id.is_empty() || Some(id) == cluster_id)
     }
 
     /// Notes that the server is about to create an empty cluster.
     pub fn begin_empty(&mut self) {
-        self.current = None;
+        (self.current, self.uploading_cluster) = (None, Some(String::new()));
         self.origin = Some(DataOrigin { reason: RecordReason::Created, ..DataOrigin::default() });
     }
 
@@ -83,6 +93,7 @@ impl ServedTimelines {
     /// revision that a reset keeps.
     pub fn note_origin(&mut self, mut origin: DataOrigin, before: Option<&str>, kept_revision: Option<i64>) {
         self.set_origin_aside();
+        self.uploading_cluster.take_if(|id| id.is_empty());
         let reused = match origin.reason {
             RecordReason::Reset => before,
             RecordReason::Continued => origin.cluster_id.as_deref(),

@@ -198,9 +198,10 @@ impl FirstStart<'_> {
         let data = self.data.clone();
         let record = blocking(move || {
             let bundle = CaBundle::load(&data)?;
-            let record =
+            let mut record =
                 BootstrapRecord::new(format!("{id:x}"), 0, SealedCaBundle::of_data(&data)?, &RecordKey::of(&bundle)?)?
                     .with_strength_of(&quorate_pki::token::load(&data)?);
+            record.uploads_archive = true;
             Ok::<_, PkiError>((format!("{BOOTSTRAP_KEY_PREFIX}{}", record.seal.id()), record.encode()?))
         });
         let (key, value) = record.await??;

@@ -48,8 +48,8 @@ use quorate_services::settings::SettingsService;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::snapshots::uploads::queue::UploadQueue;
 use quorate_services::snapshots::{
-    after_restore, after_rotation, after_upgrade, archive, drill, key_files, schedule, timelines,
-    uploads as upload_queue,
+    after_restore, after_rotation, after_upgrade, archive, bucket_watch, drill, key_files, schedule, timelines,
+    upload_default, uploads as upload_queue,
 };
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
@@ -59,6 +59,7 @@ use quorate_services::{
     client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, root_user,
     token as service_token,
 };
+use quorate_snapshot::catalog::served;
 use quorate_sql::flags;
 use tokio::sync::{mpsc, watch};
 
@@ -109,7 +110,8 @@ pub(super) fn assemble(
     let (monitor, health) =
         HealthMonitor::new(&config, &data, name, handle.clone(), certificates_seen.clone(), defragmentation.clone());
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
-    let (snapshot_settings, snapshot_seen) = watch::channel(config.snapshot.clone());
+    let (snapshot_settings, snapshot_seen) =
+        watch::channel(first_settings(&config, &data, prepared.remembered.as_ref()));
     let (storage_watch, storage) = StorageMonitor::new(&data, prepared.lock, snapshot_seen.clone(), handle.watch());
     let ((seal, seal_seen), (rescued, rescued_seen)) = (watch::channel(None), watch::channel(None));
     let ((commands, commands_seen), (stopping, stopping_seen)) = (mpsc::channel(1), watch::channel(false));
@@ -126,6 +128,7 @@ pub(super) fn assemble(
         directory: ServerDirectory::from_record(prepared.remembered.as_ref().or(prepared.intended.as_ref())),
         token: prepared.token,
         seal: seal_seen,
+        uploads_by_default: watch::Sender::new(None),
         fsync_p99: prepared.fsync_p99,
         child: handle.watch(),
         health: health.clone(),
@@ -164,6 +167,7 @@ pub(super) fn assemble(
     tasks.spawn_finite("on-event", on_event::run(event_runner));
     tasks.spawn("rescue", rescue::save_vanished(state.clone(), rescued));
     tasks.spawn("timing", timing::run(timing));
+    tasks.spawn("upload-default", upload_default::run(state.context.clone(), snapshot_settings.clone()));
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
     start_services(&mut tasks, &state, relay);
     start_peer_tasks(&mut tasks, &state, prepared.remote, prepared.opens_remote_later, prepared.copy);
@@ -197,6 +201,12 @@ pub(super) fn assemble(
         unready: UnreadyRuns::default(),
     };
     Ok(AssembledServer { launcher, launch })
+}
+
+/// Returns the snapshot settings until etcd is serving, with the cluster's default as far as this server remembers it.
+fn first_settings(config: &Config, data: &DataDir, remembered: Option<&ClusterRecord>) -> SnapshotConfig {
+    let cluster_id = remembered.map(|record| record.cluster_id.as_str());
+    config.snapshot.with_cluster_default(served::load(data).uploads_by_default(cluster_id))
 }
 
 /// Creates the relay for clients without a certificate, if any URL is configured for them.
@@ -339,7 +349,8 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
         let restore = state.restore.clone();
         async move { restore.wait_until_decided().await }
     };
-    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), decided()));
+    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), decided()));
+    tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), decided()));
     tasks.spawn("after-rotation", after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided()));
     tasks.spawn_finite("after-restore", after_restore::run(state.snapshots.clone()));
     tasks.spawn_finite("after-upgrade", after_upgrade::run(state.snapshots.clone(), decided()));

@@ -22,6 +22,8 @@ use quorate_plan::cluster_record::DistrustCause;
 use quorate_services::cluster::reset_watch;
 use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::members::leader;
+use quorate_services::snapshots::archive;
+use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::state::ServerState;
 use tokio::task::JoinSet;
 
@@ -173,13 +175,23 @@ impl EffectRunner {
         });
     }
 
-    /// Stops etcd and ends its supervisor. If `at_once` is set, etcd is killed.
-    pub(crate) fn stop_etcd(&mut self, handle: &SupervisorHandle, at_once: bool) {
+    /// Stops etcd gracefully and for good. If `snapshots` is given, it then uploads the rest of the archive.
+    pub(crate) fn stop_etcd(&mut self, handle: &SupervisorHandle, snapshots: Option<Arc<SnapshotService>>) {
         let handle = handle.clone();
         self.running.spawn(async move {
-            let ended = if at_once { handle.kill_and_shut_down().await } else { handle.shut_down().await };
+            let ended = handle.shut_down().await;
+            if let Some(snapshots) = snapshots.filter(|_| ended.is_ok()) {
+                archive::finish(&snapshots).await;
+            }
             EffectOutcome::EtcdGone(ended.map_err(AppError::from))
         });
+    }
+
+    /// Kills etcd, and does not start it again.
+    pub(crate) fn kill_etcd(&mut self, handle: &SupervisorHandle) {
+        let handle = handle.clone();
+        self.running
+            .spawn(async move { EffectOutcome::EtcdGone(handle.kill_and_shut_down().await.map_err(AppError::from)) });
     }
 
     /// Removes the reset flag, unless etcd is serving a different cluster from the recorded cluster.

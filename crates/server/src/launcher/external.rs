@@ -28,7 +28,7 @@ use quorate_services::external::{ExternalService, monitor};
 use quorate_services::on_event::EventHook;
 use quorate_services::rolling::LauncherControls;
 use quorate_services::scheduler::Scheduler;
-use quorate_services::snapshots::{archive, drill, schedule, uploads};
+use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, uploads};
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token_copy::CopiedTokens;
@@ -134,6 +134,7 @@ fn assemble(
         directory: ServerDirectory::from_record(None),
         token: port.token,
         seal: seal_seen,
+        uploads_by_default: watch::Sender::new(Some(false)),
         binary: InstalledEtcd::unused()?,
         external: Some(service.clone()),
         fsync_p99: std::time::Duration::ZERO,
@@ -185,7 +186,8 @@ fn start_tasks(
     tasks.spawn("uploads", uploads::run(state.snapshots.clone()));
     tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
-    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), async {}));
+    tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), async {}));
+    tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
@@ -260,9 +262,10 @@ impl Watcher {
         self.stopping.send_replace(true);
         let snapshots = &self.state.snapshots;
         let finished = async {
+            let _archiving = snapshots.archive.running.lock().await;
             let _saving = snapshots.lock.acquire("the server is stopping", true).await;
             let _drilling = snapshots.drilling.lock().await;
-            let _archiving = snapshots.archive.running.lock().await;
+            archive::finish(snapshots).await;
         };
         let _ = tokio::time::timeout(stop_timeout(), finished).await;
         let _ = tokio::time::timeout(RESPONSE_DRAIN_TIMEOUT, self.state.answers.closed()).await;

@@ -294,8 +294,13 @@ impl Launcher {
             ShutdownAction::MoveLeadership => self.effects.move_leadership(&self.state),
             // If the data is being replaced, kill etcd. A graceful stop would spend seconds looking for a new leader,
             // and a kill loses no acknowledged writes.
-            ShutdownAction::StopEtcd => self.effects.stop_etcd(&self.handle, self.is_replacing_data()),
-            ShutdownAction::KillEtcd => self.effects.stop_etcd(&self.handle, true),
+            ShutdownAction::StopEtcd if self.is_replacing_data() => self.effects.kill_etcd(&self.handle),
+            // A server that restarts uploads the rest afterwards, and a server that has failed may have the wrong data.
+            ShutdownAction::StopEtcd => {
+                let is_final = !self.starts_again && self.failure.is_none();
+                self.effects.stop_etcd(&self.handle, is_final.then(|| self.state.snapshots.clone()));
+            }
+            ShutdownAction::KillEtcd => self.effects.kill_etcd(&self.handle),
             ShutdownAction::Finish => return true,
         }
         false
@@ -369,7 +374,11 @@ impl Launcher {
         let outcome = self.reloader.apply(read, &mut self.config);
         self.state.context.pending_restart.lock().clone_from(&self.reloader.pending_restart);
         self.effects.check_certificates(&self.state.context.data, self.config.certificate_names());
-        let _ = self.snapshot_settings.send(self.config.snapshot.clone());
+        self.snapshot_settings.send_modify(|running| {
+            let default = *self.state.context.uploads_by_default.borrow();
+            let guess = running.archive.has_default_uploads && running.archive.uploads;
+            *running = self.config.snapshot.with_cluster_default(default.unwrap_or(guess));
+        });
         let _ = self.maintenance_settings.send(self.config.maintenance.clone());
         self.state.client_certs.configure(self.config.client_certificates.clone());
         self.reloaded = Some(outcome);

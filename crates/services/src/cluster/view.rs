@@ -107,6 +107,11 @@ impl ViewService {
         self.view.borrow().clone()
     }
 
+    /// Returns a receiver that is notified after each poll.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<ServersView>>> {
+        self.view.subscribe()
+    }
+
     /// Returns the latest view. If it is stale or the members have changed, this first waits briefly for a new poll.
     pub async fn recent(&self) -> Option<Arc<ServersView>> {
         let members = self.cluster.context.health.borrow().facts().ok().map(|facts| facts.member_list.clone());

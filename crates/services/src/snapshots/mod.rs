@@ -3,11 +3,13 @@
 //! Start with `service`, which holds the shared state and the history for the status and metrics. `save` takes one
 //! snapshot at a time, either on request or when `schedule` finds one due. `uploads` copies snapshots to S3, and
 //! `drill` rehearses a restore. `manage` and `contents` handle client requests for existing snapshots.
+//! `bucket_watch` checks what the bucket can restore.
 
 pub mod after_restore;
 pub mod after_rotation;
 pub mod after_upgrade;
 pub mod archive;
+pub mod bucket_watch;
 pub mod contents;
 pub mod drill;
 pub mod key_files;
@@ -18,4 +20,5 @@ pub mod service;
 mod slot;
 mod survey_schedule;
 pub mod timelines;
+pub mod upload_default;
 pub mod uploads;

@@ -26,7 +26,7 @@ use quorate_snapshot::{dir, save};
 use quorate_sql::datastore;
 
 use crate::snapshots::service::{
-    RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history,
+    INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history,
 };
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::token;
@@ -140,8 +140,12 @@ pub(super) async fn save_in_background(
 }
 
 /// Saves a compressed snapshot in `dir` as a base for the archive. It does not count as a snapshot in the log, the
-/// metrics or the history. Returns `None` if another operation needs the database, or if the server is stopping.
-pub(super) async fn save_archive_base(service: &SnapshotService, dir: PathBuf) -> Result<Option<Manifest>, AppError> {
+/// metrics or the history. Returns `None` if another operation needs the database, or if `cancelled` completes first.
+pub(super) async fn save_archive_base(
+    service: &SnapshotService,
+    dir: PathBuf,
+    cancelled: impl Future<Output = ()>,
+) -> Result<Option<Manifest>, AppError> {
     let job = JobControl::default();
     let Some(_turn) = service.lock.acquire_in_background(&job) else { return Ok(None) };
     let command = SaveCommand::automatic(ARCHIVE_BASE.parse().unwrap_or_default(), ARCHIVE_BASE);
@@ -149,7 +153,7 @@ pub(super) async fn save_archive_base(service: &SnapshotService, dir: PathBuf) -
     let mut saving = Box::pin(save_to_directory(service, command, &job, |_, _| {}));
     let saved = tokio::select! {
         saved = &mut saving => saved,
-        () = service.context.wait_for_shutdown() => {
+        () = cancelled => {
             job.cancel();
             saving.await
         }
@@ -172,7 +176,8 @@ async fn save_exclusive(
     let limit = service.settings.borrow().timeout;
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
-    let is_background = [RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
+    let is_background =
+        [INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
     let (done, is_late) = {
         let mut saving = std::pin::pin!(save_to_directory(service, command, &job, progress));

@@ -34,6 +34,7 @@ use crate::context::ServerContext;
 use crate::database_lock::DatabaseLock;
 use crate::on_event;
 use crate::snapshots::archive::state::ArchiveService;
+use crate::snapshots::bucket_watch::state::BucketWatch;
 use crate::snapshots::uploads::queue::{SaveLabels, UploadQueue, duration_histogram};
 
 /// The `reason` in the manifest of a scheduled snapshot.
@@ -44,6 +45,8 @@ pub(crate) const ROTATION_REASON: &str = "after-rotation";
 pub(crate) const UPGRADE_REASON: &str = "after-upgrade";
 /// The `reason` in the manifest of a snapshot that is taken after a restore on a new machine.
 pub(crate) const RESTORE_REASON: &str = "after-restore";
+/// The `reason` in the manifest of a snapshot that is taken because the bucket has no copy of the current timeline.
+pub(crate) const INITIAL_UPLOAD_REASON: &str = "initial-upload";
 
 /// How long a status request waits for the snapshots to be listed again.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -84,7 +87,10 @@ pub struct SnapshotService {
     pub(crate) last_named: AtomicU64,
     pub uploads: UploadQueue,
     pub archive: ArchiveService,
+    pub bucket: BucketWatch,
     pub timelines: watch::Sender<TimelineState>,
+    /// The timeline that the server has last served with a quorum.
+    pub(crate) served: watch::Sender<Option<Timeline>>,
     /// The timeline of the last survey, and whether the bucket has its record.
     pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
@@ -115,7 +121,9 @@ impl SnapshotService {
             last_named: AtomicU64::new(0),
             uploads,
             archive: ArchiveService::default(),
+            bucket: BucketWatch::default(),
             timelines: watch::Sender::default(),
+            served: watch::Sender::default(),
             record_upload: Mutex::default(),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),

@@ -61,6 +61,8 @@ struct TimelineKeeper {
     configured: Option<(SavedSettings, Secret)>,
     /// The IDs of the records that the last survey has found.
     known: BTreeSet<String>,
+    /// The IDs of the records that were in the bucket after the last survey.
+    uploaded: BTreeSet<String>,
     /// True if a claim on the timeline cannot be voided until the archive has been compared with the bucket.
     awaits_comparison: bool,
     bucket: Option<S3Store>,
@@ -88,6 +90,7 @@ pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()
         let archive_changed = service.archive.next_change();
         let timeline = keeper.current_timeline(&service).await;
         if let Some(timeline) = &timeline {
+            service.served.send_if_modified(|served| served.replace(timeline.clone()).as_ref() != Some(timeline));
             Box::pin(keeper.round(&service, &mut schedule, timeline)).await;
         }
         tokio::select! {
@@ -137,7 +140,7 @@ impl TimelineKeeper {
         needs_survey |= service.archive.is_timeline_confirmed(&service.settings.borrow())
             && std::mem::take(&mut self.awaits_comparison);
         if !needs_survey && is_leader(service) && schedule.take_poll() {
-            needs_survey = self.has_new_records(service).await.unwrap_or(true);
+            needs_survey = self.have_records_changed(service).await.unwrap_or(true);
         }
         if !needs_survey {
             return;
@@ -158,7 +161,8 @@ impl TimelineKeeper {
         }
     }
 
-    async fn has_new_records(&self, service: &SnapshotService) -> Result<bool, AppError> {
+    /// Checks whether there are new records, or whether someone has deleted records from the bucket.
+    async fn have_records_changed(&self, service: &SnapshotService) -> Result<bool, AppError> {
         let dir = dir(service);
         let mut all = blocking(move || records::read_local(&dir)).await??;
         let s3 = service.settings.borrow().s3.clone();
@@ -167,7 +171,11 @@ impl TimelineKeeper {
             let Some(store) = self.bucket.as_ref().filter(|store| *store.bucket.target() == target) else {
                 return Ok(true);
             };
-            all.extend(records::read_bucket(store).await?);
+            let in_bucket = records::read_bucket(store).await?;
+            if !self.uploaded.is_subset(&in_bucket.iter().map(|file| file.id.clone()).collect()) {
+                return Ok(true);
+            }
+            all.extend(in_bucket);
         }
         Ok(all.iter().any(|file| !self.known.contains(&file.id)))
     }
@@ -203,12 +211,17 @@ impl TimelineKeeper {
         let is_complete = publish(service, &catalog);
         catalog.require_all_stores()?;
         self.bucket = catalog.bucket.as_ref().map(|bucket| bucket.0.clone());
+        self.uploaded = catalog.bucket_records.iter().map(|file| file.id.clone()).collect();
         if let Some(store) = &self.bucket {
             let known = || catalog.facts.records.iter().chain(&catalog.settings_records);
             let counts = |file: &&RecordFile| known().any(|known| known.id == file.id);
             let is_missing = |file: &&RecordFile| !catalog.bucket_records.iter().any(|there| there.is_same(file));
             for file in catalog.local_records.iter().filter(counts).filter(is_missing) {
                 file.upload(store).await?;
+                self.uploaded.insert(file.id.clone());
+                if file.record.reason != RecordReason::Configured {
+                    service.bucket.request_check();
+                }
             }
         }
         self.known = catalog.local_records.iter().chain(&catalog.bucket_records).map(|file| file.id.clone()).collect();

@@ -25,6 +25,7 @@ use quorate_plan::membership::ListedMember;
 
 use crate::cluster::service::ClusterService;
 use crate::context::ServerContext;
+use crate::snapshots::upload_default;
 use crate::token::error::TokenError;
 use crate::token::record::{OpenedRecord, RecordVerifier, record_key};
 use crate::token::replaced_seals;
@@ -53,6 +54,7 @@ pub(super) async fn reconcile(
     for _ in 0..MAX_ATTEMPTS {
         let trust = RecordVerifier::load(&service.context, facts.cluster_id.clone()).await?;
         let listing = trust.list(client, opened).await?;
+        upload_default::learn(&service.context, &facts.cluster_id, listing.uploads_archive).await;
         let state = load_state(service).await?;
         let shares_database = service.context.binary.datastore.is_shared();
         let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1 && !shares_database);
@@ -83,7 +85,7 @@ pub(super) async fn reconcile(
         let (record, is_new) = match &action {
             BootstrapAction::OutdatedCas => return Err(TokenError::OutdatedCas),
             BootstrapAction::Replace { generation } => {
-                let record = seal_new_record(&trust, *generation).await?;
+                let record = seal_new_record(&service.context, &trust, *generation).await?;
                 faults::point("bootstrap::sealed").map_err(system_error("store the sealed CAs"))?;
                 (record, true)
             }
@@ -173,10 +175,15 @@ pub(super) fn publish_seal(service: &TokenService, seal: Option<SealedCaBundle>)
 }
 
 /// Creates a bootstrap record that contains this server's CAs, sealed with the token in `trust`.
-pub(super) async fn seal_new_record(trust: &RecordVerifier, generation: u64) -> Result<BootstrapRecord, TokenError> {
+pub(super) async fn seal_new_record(
+    context: &ServerContext,
+    trust: &RecordVerifier,
+    generation: u64,
+) -> Result<BootstrapRecord, TokenError> {
     let key = trust.token.key().await?;
     let seal = SealedCaBundle::close(&trust.bundle, &key, &trust.token.parameters())?;
-    let record = BootstrapRecord::new(trust.cluster_id.clone(), generation, seal, &trust.key)?;
+    let mut record = BootstrapRecord::new(trust.cluster_id.clone(), generation, seal, &trust.key)?;
+    record.uploads_archive = *context.uploads_by_default.borrow() == Some(true);
     let password = trust.token.password();
     Ok(blocking(move || record.with_strength_of(&password)).await?)
 }

@@ -50,6 +50,8 @@ pub(super) struct BootstrapListing {
     pub(super) revision: i64,
     /// The total number of keys under the prefix, including malformed keys.
     pub(super) count: i64,
+    /// True if a record has the default to upload the archive. After a restore, that is the record of the old cluster.
+    pub(super) uploads_archive: bool,
 }
 
 /// Returns the etcd key of the record with this seal ID.
@@ -144,14 +146,20 @@ impl RecordVerifier {
         opened: &mut Option<OpenedRecord>,
     ) -> Result<BootstrapListing, TokenError> {
         let keys = client.own_keys(BOOTSTRAP_KEY_PREFIX).await?;
-        let mut listing =
-            BootstrapListing { found: Vec::new(), records: Vec::new(), revision: keys.revision, count: keys.count };
+        let mut listing = BootstrapListing {
+            found: Vec::new(),
+            records: Vec::new(),
+            revision: keys.revision,
+            count: keys.count,
+            uploads_archive: false,
+        };
         for name in keys.names {
             let Ok(key) = String::from_utf8(name) else { continue };
             if !is_record_key(&key) {
                 continue;
             }
             let Some(value) = client.own_value(&key).await? else { continue };
+            listing.uploads_archive |= BootstrapRecord::unverified(&value).is_some_and(|one| one.uploads_archive);
             let (content, record) = self.classify(&key, &value, opened).await?;
             listing.records.extend(record.map(|record| (key.clone(), record)));
             listing.found.push(ObservedBootstrapKey { key, content });

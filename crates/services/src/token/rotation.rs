@@ -108,7 +108,7 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
     let generation = newest.max(state.generation).max(state.replaced_by.unwrap_or(0)).saturating_add(1);
     // Seal the record with the new token.
     trust.token = TokenHolder::new(password.clone())?.current();
-    let record = seal_new_record(&trust, generation).await?;
+    let record = seal_new_record(&service.context, &trust, generation).await?;
     let pending = PendingRotation::new(generation, record.seal.id(), &password);
     replaced_seals::record(service).await;
     faults::point("token::begun").map_err(system_error("start the token rotation"))?;

@@ -160,7 +160,12 @@ impl ScopeQuery<'_> {
             .as_ref()
             .is_some_and(|history| history.past.iter().any(|timeline| timeline.cluster_id == self.owner.cluster_id));
         let is_for_cluster = |listed: &ListedSnapshot| {
-            let automatic = [NamePrefix::after_rotation(), NamePrefix::after_upgrade(), NamePrefix::after_restore()];
+            let automatic = [
+                NamePrefix::after_rotation(),
+                NamePrefix::after_upgrade(),
+                NamePrefix::after_restore(),
+                NamePrefix::initial_upload(),
+            ];
             listed.origin().slot.is_some() || automatic.iter().any(|base| self.has_base(listed, &base.to_string()))
         };
         let is_preferred = |listed: &ListedSnapshot| self.is_own(listed) || (is_member && is_for_cluster(listed));

@@ -17,10 +17,13 @@ use quorate_base::clock;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::child::output;
 use quorate_etcd::log_line;
+use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::snapshots::archive::users;
+use quorate_services::snapshots::bucket_watch::figure::at_risk;
 use quorate_services::state::ServerState;
 use quorate_services::{condition, etcd_metrics};
 
@@ -34,6 +37,7 @@ type Labels = [(&'static str, String); 1];
 pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply> {
     server.view.refresh_if_stale();
     let wal_fsync = server.context.metrics.fsync_histogram(etcd_metrics::MAX_SAMPLE_AGE).await.quantile_99();
+    users::observe(&server.snapshots, false).await;
     let s3 = server.snapshots.settings.borrow().s3.clone();
     let sample = server.disk_sampler.sample(&server.context, None, s3).await;
     let mut text = String::new();
@@ -77,6 +81,7 @@ fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &Dr
     }
     register_snapshot_metrics(&mut registry, server);
     register_archive_metrics(&mut registry, server);
+    register_risk_metrics(&mut registry, &at_risk(&server.snapshots, &server.view));
     register_drill_metrics(&mut registry, drills_done);
     let days = Family::<Labels, Gauge>::default();
     for certificate in status::certificate_validities(server) {
@@ -272,6 +277,26 @@ fn register_archive_metrics(registry: &mut Registry, server: &ServerState) {
     register("archive_gaps", "Number of gaps in the current timeline", None, &|store| Some(store.gaps as u64));
     let help = "1 if no snapshot reaches the newest changes in the local archive";
     register_gauge(registry, "archive_base_missing", help, None, f64::from(u8::from(archive.is_base_missing)));
+}
+
+fn register_risk_metrics(registry: &mut Registry, risk: &DataAtRisk) {
+    let extents = Family::<Labels, Gauge>::default();
+    for extent in RiskExtent::ALL {
+        extents.get_or_create(&[("extent", extent.word().to_owned())]).set(i64::from(extent == risk.extent));
+    }
+    registry.register("at_risk", "1 for the extent of what would be lost if all servers died now", extents);
+    let help = "1 if the data at risk has stayed well above what the settings promise";
+    register_gauge(registry, "at_risk_overdue", help, None, f64::from(u8::from(risk.is_overdue)));
+    let seconds = risk.seconds.or((risk.writes == Some(0)).then_some(0));
+    for (name, help, unit, value) in [
+        ("at_risk_writes", "Number of revisions that the bucket cannot restore", None, risk.writes),
+        ("at_risk", "Age of the oldest write that the bucket cannot restore", Some(Unit::Seconds), seconds),
+    ] {
+        #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats; both are below 2^53")]
+        if let Some(value) = value {
+            register_gauge(registry, name, help, unit, value as f64);
+        }
+    }
 }
 
 fn register_drill_metrics(registry: &mut Registry, record: &DrillRecord) {

@@ -26,6 +26,8 @@ use quorate_services::client_certs::ClientCertStatus;
 use quorate_services::cluster::poll::ServersView;
 use quorate_services::disk_sample::DiskSample;
 use quorate_services::etcd_health::EtcdHealth;
+use quorate_services::snapshots::archive::users;
+use quorate_services::snapshots::bucket_watch::figure::at_risk;
 use quorate_services::snapshots::timelines;
 use quorate_services::state::ServerState;
 use quorate_services::{auth_bypass, condition, token_copy};
@@ -44,13 +46,14 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
         if is_for_person || *state.context.health.borrow() == EtcdHealth::Unknown {
             state.context.defragmentation.check_and_wait(EXTERNAL_POLL_TIMEOUT).await;
         }
+        users::observe(&state.snapshots, is_for_person).await;
         let mut status = build_own_status(&state).await;
         let warning = auth_bypass::check_external(external, auth_bypass::versions_in(&status), is_for_person).await;
         status.warnings.extend(warning);
         return stream::respond(Ok(status));
     }
     let view = async { if is_for_person { state.view.fresh().await } else { state.view.recent().await } };
-    let (sample, view) = tokio::join!(sample_disk(&state), view);
+    let (sample, view, ()) = tokio::join!(sample_disk(&state), view, users::observe(&state.snapshots, is_for_person));
     let mut status = build_status(&state, &sample, condition::assess_now(&state));
     status.encryption = Some(encryption_status(&state).await);
     cluster_status::add_to_status(&mut status, &state, view.as_deref());
@@ -67,7 +70,8 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
 /// `GET /v1/status/own`: returns the status without information about the other servers. Those servers use this route
 /// to poll this server.
 pub async fn own_status(State(state): State<Arc<ServerState>>) -> JsonResponse<ServerStatus> {
-    stream::respond(Ok(build_own_status(&state).await))
+    let status = build_own_status(&state).await;
+    stream::respond(Ok(ServerStatus { bucket_check: state.snapshots.bucket.own_check(), ..status }))
 }
 
 async fn build_own_status(state: &ServerState) -> ServerStatus {
@@ -114,6 +118,7 @@ fn build_status(
         }),
         _ => None,
     };
+    let archive = state.snapshots.archive.status(&state.snapshots.settings.borrow());
     ServerStatus {
         old_data: sample.old_data.clone(),
         healthy: condition == HealthCondition::Healthy,
@@ -158,7 +163,9 @@ fn build_status(
         failures_tolerated: 0,
         snapshots: snapshots_status(state, sample),
         encryption: None,
-        archive: state.snapshots.archive.status(&state.snapshots.settings.borrow()),
+        archive,
+        at_risk: Some(at_risk(&state.snapshots, &state.view)),
+        bucket_check: None,
         certificates: certificate_validities(state),
         maintenance: None,
         rolling: state.rolling.current_step(),

@@ -27,7 +27,7 @@ pub(super) struct BucketSurvey {
 }
 
 /// Lists the bucket as a server that is on `timeline`.
-pub(super) async fn open_catalog(
+pub(crate) async fn open_catalog(
     service: &SnapshotService,
     bucket: &BucketArchive,
     timeline: &Timeline,
@@ -85,5 +85,5 @@ pub(super) async fn send_base(
             file.left.extend((state != MultipartState::Over).then_some(begun));
         });
     };
-    Box::pin(bucket.write_base(local, base, notify)).await
+    Box::pin(bucket.write_base(local, base, notify)).await.inspect(|_| service.bucket.request_check())
 }

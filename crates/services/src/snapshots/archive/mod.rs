@@ -3,6 +3,8 @@
 //! Four loops share the `state`: `record` writes segments, `upkeep` takes bases and prunes, `upload` copies the archive
 //! to the bucket, and `users` notices changes to users and roles. None of them ever ends the server. A failure is
 //! logged and reported in the status, and the loop tries again.
+//!
+//! A shutdown saves changed users, ends the recording and uploads it. Once etcd has exited, `tail` adds its last writes.
 
 mod bucket_upkeep;
 pub mod moments;
@@ -10,26 +12,77 @@ mod record;
 mod resume;
 pub mod search;
 pub mod state;
+mod tail;
 mod timing;
 mod upkeep;
 mod upload;
-mod users;
+mod uploader;
+pub mod users;
 mod writer;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use quorate_base::error::AppError;
+use quorate_base::log_failure;
+use tokio::time::timeout;
+
+pub(crate) use self::bucket_upkeep::open_catalog;
+use crate::cluster::view::ViewService;
 use crate::snapshots::service::SnapshotService;
+
+/// How long the uploads may take once etcd has exited.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the archive until the server stops. `decided` completes once this server's data is no longer a restore on
 /// trial.
-pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
+pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
-    let _running = service.archive.running.lock().await;
+    let (running, mut exiting) = (service.archive.running.lock().await, service.archive.exiting.subscribe());
     let (recorded, is_recorded) = tokio::sync::oneshot::channel();
     let record = async {
-        Box::pin(record::run(&service)).await;
+        let ended = Box::pin(record::run(&service)).await;
         drop(recorded);
+        ended
     };
-    let users = Box::pin(users::run(&service));
-    tokio::join!(record, users, Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, is_recorded)));
+    let users = async {
+        let unsent = Box::pin(users::run(&service)).await;
+        service.archive.closing.send_replace(true);
+        unsent
+    };
+    let (upkeep, upload) = (Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, &view, is_recorded)));
+    let (ended, users, (), mut uploader) = tokio::join!(record, users, upkeep, upload);
+    drop(running);
+
+    let _ = exiting.wait_for(|is_exiting| *is_exiting).await;
+    if !service.settings.borrow().uploads_archive() {
+        return;
+    }
+    let upload = async {
+        if let Some(ended) = ended
+            && let Err(failure) = tail::store(&service, ended).await
+        {
+            log_failure!(warn, failure.to_report(), "cannot archive etcd's last writes");
+        }
+        upload::upload_everything(&service, &mut uploader).await?;
+        match &users {
+            Some(users) => users::upload_last(&service, users).await,
+            None => Ok(()),
+        }
+    };
+    let uploaded = timeout(FINISH_TIMEOUT, Box::pin(upload)).await;
+    if let Err(failure) = uploaded.unwrap_or_else(|_| Err(AppError::from(upload::UploadStalled))) {
+        log_failure!(
+            warn,
+            failure.to_report(),
+            event = "archive-upload-incomplete",
+            "the newest archived changes may not be in the bucket; they are uploaded at the next start"
+        );
+    }
+}
+
+/// Uploads everything that the bucket lacks. Call it once etcd has exited, if the server is not going to start again.
+pub async fn finish(service: &SnapshotService) {
+    service.archive.exiting.send_replace(true);
+    let _ = timeout(FINISH_TIMEOUT + Duration::from_secs(1), service.archive.exiting.closed()).await;
 }

@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::resume::{OpenedWatch, WatchError, open_watch};
 use crate::snapshots::archive::state::{BucketComparison, log_ignored};
+use crate::snapshots::archive::tail::EndedRecording;
 use crate::snapshots::archive::timing::{RevisionPoller, read_clocks};
 use crate::snapshots::archive::writer::{SegmentWriter, check_space, reserved_bytes};
 use crate::snapshots::service::SnapshotService;
@@ -50,8 +51,9 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a shutdown waits for the watch to deliver etcd's last changes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Records changes whenever the archive is on and etcd is serving, until the server stops.
-pub(super) async fn run(service: &Arc<SnapshotService>) {
+/// Records changes whenever the archive is on and etcd is serving, until the server stops. Returns the end of
+/// the recording if it has lasted until then.
+pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<EndedRecording> {
     let (context, archive) = (&service.context, &service.archive);
     let (mut settings, mut health) = (service.settings.clone(), context.health.clone());
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
@@ -64,11 +66,18 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
             let before = archive.state.borrow().position.clone();
             let opened = tokio::select! {
                 opened = Box::pin(Recorder::open(service, &config)) => opened,
-                () = context.wait_for_shutdown() => return,
+                () = archive.wait_until_closing() => return None,
             };
             let ended = match opened {
                 Ok(recorder) => Box::pin(recorder.run(&config)).await,
                 Err(failure) => Err(failure),
+            };
+            let ended = match ended {
+                Ok(ended) if *archive.closing.borrow() => {
+                    archive.update(|state| state.is_recording = false);
+                    return Some(ended);
+                }
+                ended => ended,
             };
             let has_advanced = archive.state.borrow().position != before;
             if has_advanced || ended.is_ok() {
@@ -100,7 +109,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
         });
         tokio::select! {
             biased;
-            () = context.wait_for_shutdown() => return,
+            () = archive.wait_until_closing() => return None,
             () = sleep(if config.archive.is_on { pause } else { MAX_RETRY_INTERVAL }) => {}
             Ok(()) = health.changed(), if config.archive.is_on && !is_wanted => {}
             Ok(()) = settings.changed() => {}
@@ -181,6 +190,7 @@ impl<'a> Recorder<'a> {
             state.local.behind_since_ms = state.local.behind_since_ms.filter(|_| !is_current);
             state.local.failure = state.local.failure.take().filter(|_| !is_current);
             (state.position, state.is_recording, state.has_quorum) = (Some(after), true, true);
+            state.received = revision;
         });
         Ok(Self {
             service,
@@ -223,6 +233,7 @@ impl<'a> Recorder<'a> {
                 self.end_segment();
             }
         }
+        self.service.archive.note(|state| state.received = self.received());
         Ok(())
     }
 
@@ -264,7 +275,7 @@ impl<'a> Recorder<'a> {
     }
 
     /// Records changes until the watch ends, and then stores what it has received.
-    async fn run(mut self, config: &SnapshotConfig) -> Result<(), AppError> {
+    async fn run(mut self, config: &SnapshotConfig) -> Result<EndedRecording, AppError> {
         let ended = self.follow(config).await?;
         // An open stream would delay etcd's shutdown, or make it hold back changes.
         self.stream.close();
@@ -273,7 +284,7 @@ impl<'a> Recorder<'a> {
         while let Some(written) = self.writing.join_next().await {
             self.publish(written)?;
         }
-        ended
+        ended.map(|()| EndedRecording { segment: self.segment, writer: self.writer })
     }
 
     /// Follows the watch. The outer error means that a segment could not be written, so that nothing after it may be
@@ -291,7 +302,7 @@ impl<'a> Recorder<'a> {
                 Ok(()) = async { settings.wait_for(is_changed).await.map(drop) } => {}
                 Ok(()) = async { child.wait_for(|child| !is_running(service, child)).await.map(drop) } => {}
                 Ok(()) = async { comparison.wait_for(|now| *now == BucketComparison::Requested).await.map(drop) } => {}
-                () = context.wait_for_shutdown() => {}
+                () = service.archive.wait_until_closing() => {}
             }
         });
         let mut wanted = service.archive.wanted.subscribe();

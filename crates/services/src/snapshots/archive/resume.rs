@@ -21,6 +21,7 @@ use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::timeout;
 
+use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::state::BucketComparison;
 use crate::snapshots::service::SnapshotService;
 
@@ -169,6 +170,14 @@ async fn choose_timeline(
     service.archive.note(|state| _ = state.position.take_if(|position| position.timeline != chosen));
     service.archive.comparison.send_replace(outcome);
     chosen
+}
+
+/// Compares etcd with the bucket once recording has ended, so that the last changes may be uploaded.
+pub(super) async fn compare_with_bucket(service: &SnapshotService, config: &SnapshotConfig) -> Result<(), AppError> {
+    let mut client = connect(service).await?;
+    let (head, index) = (client.head().await?, service.archive.state.borrow().index.clone());
+    choose_timeline(service, config, &mut client, &head, &index).await;
+    Ok(())
 }
 
 fn log_fork(timeline: &Timeline, revision: i64) {

@@ -10,13 +10,14 @@ use quorate_base::{clock, faults};
 use quorate_config::SnapshotConfig;
 use quorate_etcd::changes::ClusterHead;
 use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
-use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::timing::ClockReading;
 use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::health::{ArchiveDelay, ArchiveFacts};
 use quorate_snapshot::archive::listing::{IgnoredFile, describe_ignored};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// How long a change may wait, in addition to `etcd-archive-interval`, before that is a problem. It leaves time for
 /// another server to take over the uploads.
@@ -69,6 +70,8 @@ pub(super) struct ArchiveState {
     pub position: Option<ArchivePoint>,
     /// True while etcd is being watched, and is known to continue the timeline in `position`.
     pub is_recording: bool,
+    /// The last revision that the watch has delivered.
+    pub received: i64,
     /// True if the recorder's last linearizable read has succeeded, so that it is not missing any writes.
     pub has_quorum: bool,
     /// When the previous watch received its last change.
@@ -81,6 +84,8 @@ pub(super) struct ArchiveState {
     pub base_failure: Option<ErrorReport>,
     pub bucket: StoreState,
     pub is_uploading: bool,
+    /// The version of etcd's users and roles, and when it was read.
+    pub users: Option<(AuthVersion, Instant)>,
     /// The version of etcd's users and roles, if no local base has it.
     pub unsaved_users: Option<AuthVersion>,
     /// Set while the base with the newest users and roles cannot be uploaded.
@@ -201,6 +206,10 @@ pub struct ArchiveService {
     pub(super) comparison: watch::Sender<BucketComparison>,
     /// Held until the loops have stored their last changes during a shutdown.
     pub running: tokio::sync::Mutex<()>,
+    /// Becomes true during a shutdown, once the recorder is no longer needed for a last base.
+    pub(super) closing: watch::Sender<bool>,
+    /// Becomes true once etcd has exited for good. The archive's task drops its receiver after its last upload.
+    pub(super) exiting: watch::Sender<bool>,
 }
 
 impl ArchiveService {
@@ -225,6 +234,40 @@ impl ArchiveService {
     pub fn timeline(&self) -> Option<Timeline> {
         let state = self.state.borrow();
         state.position.as_ref().filter(|_| state.is_recording).map(|position| position.timeline.clone())
+    }
+
+    pub(super) async fn wait_until_closing(&self) {
+        let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
+    }
+
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.state.borrow().is_uploading
+    }
+
+    /// Returns the last revision that the recorder has received, while it is recording.
+    pub(crate) fn received_revision(&self) -> Option<i64> {
+        let state = self.state.borrow();
+        state.is_recording.then_some(state.received)
+    }
+
+    /// Returns the version of etcd's users and roles when it was last read, whether or not the archive is on.
+    pub(crate) fn users(&self) -> Option<AuthVersion> {
+        self.state.borrow().users.map(|(version, _)| version)
+    }
+
+    /// Returns a time before which the first write after `point` was not made, in Unix milliseconds. It is `None` unless
+    /// the recorder was watching etcd at that time.
+    pub(crate) fn first_write_after(&self, point: &ArchivePoint) -> Option<u64> {
+        let (state, next) = (self.state.borrow(), point.revision + 1);
+        let position = state.position.as_ref().filter(|position| position.timeline == point.timeline)?;
+        if state.backlog.as_ref().is_some_and(|backlog| backlog.end.revision >= next) {
+            return None;
+        }
+        if next > position.revision {
+            return state.local.behind_since_ms;
+        }
+        let has_write = |name: &&SegmentName| name.timeline == point.timeline && name.contains(next);
+        state.index.segments.iter().rev().map(|segment| &segment.name).find(has_write).map(|name| name.first_ms)
     }
 
     /// Returns a future that completes at the next change to the index or the position, or when recording starts or

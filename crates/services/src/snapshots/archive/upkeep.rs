@@ -15,7 +15,7 @@ use quorate_config::SnapshotConfig;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, prune};
 use quorate_plan::archive::trust;
-use quorate_plan::archive::users::{AuthVersion, pause_after_base};
+use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::store::LocalArchive;
 use tokio::time::{Instant, sleep};
@@ -198,14 +198,15 @@ impl Upkeep {
         // The members of an external etcd can disagree about the version, so one base for each version has to suffice.
         let has_new_users = users.is_some()
             && users != self.saved_users
-            && self.next_users_base.is_none_or(|next| Instant::now() >= next);
+            && (is_newly_enabled(users, self.saved_users)
+                || self.next_users_base.is_none_or(|next| Instant::now() >= next));
         let for_users = has_new_users.then_some(BaseReason::UsersChanged);
         let Some(reason) = reason.filter(|_| !is_early).or(for_users) else { return Ok(()) };
         // Waiting for a base that is being saved is not a problem, however long a large database takes.
         let since_ms = archive.state.borrow().baseless_since_ms;
         archive.note(|state| state.baseless_since_ms = since_ms.filter(|_| state.base_failure.is_some()));
         let begun = Instant::now();
-        let saved = save_base(service, local).await;
+        let saved = save_base(service, local, service.context.wait_for_shutdown()).await;
         let failure = saved.as_ref().err().map(AppError::to_report);
         archive.note(|state| (state.baseless_since_ms, state.base_failure) = (since_ms, failure));
         let pause = match &saved {
@@ -224,8 +225,12 @@ impl Upkeep {
     }
 }
 
-/// Saves a base and returns its revision. Returns `None` if the database is busy.
-async fn save_base(service: &Arc<SnapshotService>, local: &LocalArchive) -> Result<Option<i64>, AppError> {
+/// Saves a base and returns its revision. Returns `None` if the database is busy, or if `cancelled` completes first.
+pub(super) async fn save_base(
+    service: &SnapshotService,
+    local: &LocalArchive,
+    cancelled: impl Future<Output = ()>,
+) -> Result<Option<i64>, AppError> {
     let (here, reserved) = (local.clone(), reserved_bytes(service));
     // The reserve includes room for a copy of the database. Compression usually makes the base much smaller than that.
     blocking(move || {
@@ -233,7 +238,7 @@ async fn save_base(service: &Arc<SnapshotService>, local: &LocalArchive) -> Resu
         Ok::<_, AppError>(durable::create_dir(&here.root(), PRIVATE_DIR_MODE)?)
     })
     .await??;
-    Ok(save_archive_base(service, local.bases_dir()).await?.map(|manifest| manifest.revision))
+    Ok(save_archive_base(service, local.bases_dir(), cancelled).await?.map(|manifest| manifest.revision))
 }
 
 async fn prune_local(service: &SnapshotService, local: &LocalArchive, limits: ArchiveLimits) -> Result<(), AppError> {

@@ -7,23 +7,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::error::{AppError, ReportDeduplicator, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::{clock, faults, log_failure};
 use quorate_config::SnapshotConfig;
 use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::BaseSnapshot;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::retention::BaseReason;
 use quorate_plan::archive::users::AuthVersion;
 use quorate_snapshot::archive::listing::{ArchiveListing, KnownFiles};
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
 use quorate_snapshot::protection::key_files;
 use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::snapshots::archive::bucket_upkeep::send_base;
 use crate::snapshots::archive::state::{BucketComparison, FailingUpload};
+use crate::snapshots::archive::upkeep::save_base;
 use crate::snapshots::service::SnapshotService;
 
 /// The interval at which the uploader lists the bucket. The intervals here are derived from it.
@@ -35,7 +37,17 @@ const TAKEOVER_POLLS: u32 = 40;
 /// The number of failed polls in a row after which the operator is warned.
 const MAX_FAILED_POLLS: u32 = 8;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a status request or a shutdown waits for the version of the users.
+const PROMPT_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for a base with changed users.
+const LAST_BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const REVISION_METRIC: &str = "etcd_debugging_auth_revision ";
+
+#[derive(Debug, thiserror::Error)]
+#[error("a snapshot could not be saved within {} s", LAST_BASE_TIMEOUT.as_secs())]
+struct UsersNotSaved;
+
+diagnostic!(UsersNotSaved => ArchiveBehind("start the server again, and take a snapshot: quorate backup"));
 
 fn poll_interval() -> Duration {
     faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", LIST_INTERVAL) / POLLS_PER_LIST_INTERVAL
@@ -43,7 +55,7 @@ fn poll_interval() -> Duration {
 
 /// The users and roles that etcd has, and the settings under which they are archived.
 #[derive(Clone, PartialEq, Eq)]
-struct ObservedUsers {
+pub(super) struct ObservedUsers {
     timeline: Timeline,
     version: AuthVersion,
     config: SnapshotConfig,
@@ -61,8 +73,9 @@ struct UsersWatcher {
     logged: ReportDeduplicator,
 }
 
-/// Polls the version of the users while changes are being recorded, until the server stops.
-pub(super) async fn run(service: &Arc<SnapshotService>) {
+/// Polls the version of the users while changes are being recorded, until the server stops. It then saves a last base
+/// if they have changed. Returns the users if the bucket may lack them.
+pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers> {
     let mut watcher = UsersWatcher::default();
     let polls = async {
         loop {
@@ -79,6 +92,61 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
     tokio::select! {
         () = service.context.wait_for_shutdown() => {}
         () = polls => {}
+    }
+    let timeline = service.archive.timeline()?;
+    let version = timeout(PROMPT_READ_TIMEOUT, read_version(service, None)).await.ok().flatten();
+    let version = version.or(service.archive.users()).filter(|version| !version.is_initial())?;
+    let seen = ObservedUsers { timeline, version, config: service.settings.borrow().clone() };
+    if watcher.is_archived && watcher.observed.as_ref() == Some(&seen) {
+        return None;
+    }
+    if let Err(failure) = Box::pin(save_last(service, &seen)).await {
+        log_failure!(warn, failure.to_report(), "cannot archive the last changes to users and roles");
+    }
+    Some(seen)
+}
+
+/// Saves a base with the users `seen` during a shutdown, unless there already is such a base.
+async fn save_last(service: &SnapshotService, seen: &ObservedUsers) -> Result<(), AppError> {
+    let deadline = Instant::now() + LAST_BASE_TIMEOUT;
+    // Any other snapshot is being cancelled.
+    let _ = timeout_at(deadline, service.lock.wait_until_free()).await;
+    if seen.version.is_covered_by(newest_local_users(service, seen).await?.and_then(|(version, _)| version)) {
+        return Ok(());
+    }
+    let local = LocalArchive(seen.config.place(&service.context.data));
+    let revision = save_base(service, &local, sleep_until(deadline)).await?.ok_or(UsersNotSaved)?;
+    let reason = BaseReason::UsersChanged;
+    tracing::info!(event = "archive-base-saved", revision, ?reason, "saved a base snapshot for the archive");
+    Ok(())
+}
+
+/// Uploads the base that [`run`] has left, unless the bucket already has its users.
+pub(super) async fn upload_last(service: &SnapshotService, seen: &ObservedUsers) -> Result<(), AppError> {
+    let local = LocalArchive(seen.config.place(&service.context.data));
+    match newest_local_users(service, seen).await? {
+        Some((Some(version), base)) if base.is_encrypted || !seen.config.encryption.is_on() => {
+            Box::pin(upload(service, &seen.config, &local, &base, version)).await.map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn newest_local_users(
+    service: &SnapshotService,
+    seen: &ObservedUsers,
+) -> Result<Option<(Option<AuthVersion>, BaseSnapshot)>, AppError> {
+    let (local, known) = (LocalArchive(seen.config.place(&service.context.data)), known_files(service));
+    Ok(newest_users(&blocking(move || local.list_bases(&known)).await??, &seen.timeline))
+}
+
+/// Reads the version of the users for the status. Unless `must_be_fresh`, a recent reading will do. It never takes long.
+pub async fn observe(service: &SnapshotService, must_be_fresh: bool) {
+    let max_age = if must_be_fresh { Duration::ZERO } else { poll_interval() };
+    let known = service.archive.state.borrow().users;
+    let is_needed = service.settings.borrow().s3.is_on && service.context.facts().is_ok();
+    if is_needed && known.is_none_or(|(_, at)| at.elapsed() >= max_age) {
+        let _ = timeout(PROMPT_READ_TIMEOUT, read_version(service, known.map(|(version, _)| version))).await;
     }
 }
 
@@ -114,8 +182,15 @@ async fn fetch_metrics(service: &SnapshotService) -> Option<(Arc<str>, Option<Et
     Some((external.etcd.metrics_page(&source.url).await?.into(), Some(source.client)))
 }
 
-/// Reads the version of the users. `previous` is the last version that was read on this timeline.
+/// Reads and publishes the version of the users. `previous` is the last version that was read on this timeline.
 async fn read_version(service: &SnapshotService, previous: Option<AuthVersion>) -> Option<AuthVersion> {
+    let began = Instant::now();
+    let version = query_version(service, previous).await?;
+    service.archive.note(|state| state.users = Some((version, began)));
+    Some(version)
+}
+
+async fn query_version(service: &SnapshotService, previous: Option<AuthVersion>) -> Option<AuthVersion> {
     let (page, client) = fetch_metrics(service).await?;
     // Prometheus prints a million as `1e+06`.
     let revision: f64 = page.lines().find_map(|line| line.strip_prefix(REVISION_METRIC))?.trim().parse().ok()?;
@@ -173,8 +248,7 @@ impl UsersWatcher {
             return Ok(true);
         }
         let local = LocalArchive(seen.config.place(&service.context.data));
-        let (here, known) = (local.clone(), known_files(service));
-        let newest = newest_users(&blocking(move || here.list_bases(&known)).await??, &seen.timeline);
+        let newest = newest_local_users(service, seen).await?;
         let is_saved = seen.version.is_covered_by(newest.as_ref().and_then(|(version, _)| *version));
         let unsaved = Some(seen.version).filter(|_| !is_saved);
         if service.archive.state.borrow().unsaved_users != unsaved {

@@ -34,7 +34,9 @@ use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use quorate_snapshot::{dir, list, manifest};
 
-use crate::snapshots::service::{RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService, UPGRADE_REASON};
+use crate::snapshots::service::{
+    INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService, UPGRADE_REASON,
+};
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::snapshots::uploads::queue::{NewestUpload, PendingUploadEntry};
 use crate::snapshots::{manage, service};
@@ -149,7 +151,8 @@ async fn upload_one(
                 "snapshot uploaded and verified"
             );
             let is_automatic =
-                [SCHEDULED_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&manifest.reason.as_str());
+                [SCHEDULED_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
+                    .contains(&manifest.reason.as_str());
             let base: Option<NamePrefix> = manifest.base.parse().ok();
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;
@@ -229,6 +232,7 @@ async fn record_completed_upload(
     });
     if pending.options.is_empty() {
         service.uploads.record_check(&service.context.data, config, None);
+        service.bucket.request_check();
     }
     delete_local_copies(service).await;
 }

@@ -1,0 +1,16 @@
+//! Reports that a loss of all servers would cost much more than the settings promise.
+
+use quorate_base::error::{Advice, ErrorCode};
+
+use crate::condition::{HealthCondition, HealthProblem, problem};
+use crate::health::facts::ServerFacts;
+
+/// Returns the problem, unless one of the problems `found` already names its cause.
+pub(super) fn assess(seen: &ServerFacts, found: &[HealthProblem]) -> Option<HealthProblem> {
+    let is_explained = found.iter().any(|one| matches!(one.code, ErrorCode::UploadsFailing | ErrorCode::ArchiveBehind));
+    let risk = Some(&seen.at_risk).filter(|risk| risk.is_overdue && !is_explained)?;
+    let (check, save) = (seen.invocation.action(&["etcd-snapshot", "s3-check"]), seen.invocation.action(&["backup"]));
+    let next = Advice::new(format!("check the bucket: {check}. Then upload a snapshot: {save}"), [check, save]);
+    let message = format!("the bucket is not up to date. At risk if all servers are lost: {risk}");
+    Some(problem(HealthCondition::Degraded, ErrorCode::BackupsAtRisk, message, next))
+}

@@ -1,0 +1,66 @@
+//! Archives the writes that etcd has accepted between the end of the watch and its exit, by reading its database.
+//!
+//! An open watch would delay etcd's shutdown, so recording ends first. Without this step, those writes would only reach
+//! the bucket at the next start, which a server that is being retired never has.
+
+use std::sync::Arc;
+
+use quorate_base::clock;
+use quorate_base::datadir::DataDir;
+use quorate_base::error::AppError;
+use quorate_base::job::blocking;
+use quorate_boltdb::keyspace;
+use quorate_boltdb::recent::RecentRecords;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_snapshot::archive::segment::{RevisionTime, SegmentBuilder};
+use quorate_sql::datastore;
+
+use crate::snapshots::archive::writer::{SegmentWriter, reserved_bytes};
+use crate::snapshots::service::SnapshotService;
+
+/// A longer tail is left for the next start. etcd cannot accept this much in the seconds that a shutdown takes.
+const MAX_TAIL_BYTES: usize = 256 << 20;
+
+/// The state of a recorder that has stored everything that it has received.
+pub(super) struct EndedRecording {
+    /// The next segment, which is empty.
+    pub segment: SegmentBuilder,
+    pub writer: SegmentWriter,
+}
+
+/// Adds the revisions that follow `segment` in the database of the stopped etcd, up to the first gap. This blocks.
+fn read_tail(data: &DataDir, mut segment: SegmentBuilder) -> Result<SegmentBuilder, AppError> {
+    let RecentRecords(records) = datastore::records_after(data, segment.name().last, MAX_TAIL_BYTES)?;
+    let changes: Result<Vec<_>, _> = records.iter().map(|(key, value)| keyspace::change(key, value)).collect();
+    let time = RevisionTime { ms: clock::unix_millis(clock::now()), is_late: true };
+    for revision in
+        changes.unwrap_or_default().chunk_by(|one, next| one.record.revision.main == next.record.revision.main)
+    {
+        if revision.iter().any(|change| change.record.revision.main != segment.name().last + 1) {
+            break;
+        }
+        segment.push(time, revision.iter().copied());
+    }
+    Ok(segment)
+}
+
+/// Stores the tail as a segment. etcd must have exited.
+pub(super) async fn store(service: &Arc<SnapshotService>, ended: EndedRecording) -> Result<(), AppError> {
+    let EndedRecording { segment, writer } = ended;
+    let end = ArchivePoint { timeline: segment.name().timeline.clone(), revision: segment.name().last };
+    // An external etcd and a shared database outlive this server, and keep their writes.
+    let owns_data = service.context.external.is_none() && !service.context.binary.datastore.is_shared();
+    if !owns_data || service.archive.state.borrow().position.as_ref() != Some(&end) {
+        return Ok(());
+    }
+    let data = service.context.data.clone();
+    let segment = blocking(move || read_tail(&data, segment)).await??;
+    if segment.size() > 0 {
+        let stored = writer.write(segment, reserved_bytes(service)).await?;
+        service.archive.update(|state| {
+            state.position = Some(ArchivePoint { revision: stored.name.last, ..end });
+            state.index.segments.push(stored);
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,559 @@
+//! Keeps track of the archive in the bucket, uploads what it lacks, and prunes it. `quorate_plan::archive::upload`
+//! decides whether this server is the uploader, and what the bucket lacks.
+//!
+//! A server that is not the uploader follows the uploader's reports, and only lists the bucket if a change is overdue.
+//!
+//! While encryption is on, nothing plain is uploaded. An older plain segment is encrypted on its way to the bucket, and
+//! a plain base is held back until `upkeep` has taken an encrypted base.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_base::durable::PathContext as _;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::job::{WorkerPanicked, blocking};
+use quorate_base::{clock, faults, log_failure};
+use quorate_config::encryption::EncryptionConfig;
+use quorate_pki::backup::KeyId;
+use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
+use quorate_plan::archive::name::{SegmentName, Timeline};
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::retention::max_base_age_ms;
+use quorate_plan::archive::upload::{
+    MissingFiles, UploaderFacts, missing_files, should_upload, takeover_delay, vouched_changes,
+};
+use quorate_plan::at_risk::check::ReportedCheck;
+use quorate_snapshot::archive::listing::KnownFiles;
+use quorate_snapshot::archive::protect::ProtectedSegment;
+use quorate_snapshot::archive::segment::SegmentDamage;
+use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
+use quorate_snapshot::protection::key_files;
+use quorate_snapshot::protection::keyring::{self, BackupKeys};
+use quorate_snapshot::protection::new_backup::BackupProtection;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::view::ViewService;
+use crate::snapshots::archive::bucket_upkeep;
+use crate::snapshots::archive::bucket_upkeep::BucketSurvey;
+use crate::snapshots::archive::state::log_ignored;
+use crate::snapshots::bucket_watch::evidence::current_check;
+use crate::snapshots::bucket_watch::state::place_of;
+use crate::snapshots::service::SnapshotService;
+use crate::snapshots::timelines::is_leader;
+
+/// How often the end of the archive is listed while there are changes, and the other servers cannot be asked instead.
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+/// The upload of a segment may take this fraction of the list interval before another server takes over.
+const UPLOADS_PER_LIST_INTERVAL: u32 = 6;
+/// How many list intervals another server is given to upload a base, which may be large.
+const BASE_TAKEOVER_INTERVALS: u32 = 10;
+/// How often the whole archive is listed and pruned.
+pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often a server that does not prune lists the whole archive, although no check has contradicted it.
+const OUTLINE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The time until the first pruning after a start, and until another attempt after a failure.
+const PRUNE_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// How long uploads wait for the outline of the bucket. After that, they start with the segments after the newest
+/// bases.
+const OUTLINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of older segments that one round uploads, so that they never hold up the current timeline for long.
+const MAX_BACKLOG_SEGMENTS: usize = 20;
+/// The number of segments that a shutdown uploads at once. At other times, they arrive in order, and leave no gap.
+const MAX_CONCURRENT_UPLOADS: usize = 8;
+
+#[derive(Debug, thiserror::Error)]
+#[error("no snapshot in the bucket reaches the newest changes")]
+struct BaseMissing;
+
+diagnostic!(BaseMissing => ArchiveGap("start the server again, and take a snapshot: quorate backup"));
+
+pub(super) fn list_interval() -> Duration {
+    faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", LIST_INTERVAL)
+}
+
+fn prune_interval(usual: Duration) -> Duration {
+    faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", usual)
+}
+
+fn upload_grace() -> Duration {
+    list_interval() / UPLOADS_PER_LIST_INTERVAL
+}
+
+/// What the other servers have reported about their uploads in the last poll.
+#[derive(Clone, Copy)]
+struct OtherUploaders {
+    has_any: bool,
+    /// False if some server may be uploading without saying so, as the servers that back up an external etcd do.
+    is_certain: bool,
+}
+
+impl OtherUploaders {
+    fn of(service: &SnapshotService, view: &ViewService) -> Self {
+        let is_alone = service.context.external.is_none() && !view.has_others();
+        let Some(view) = view.latest() else {
+            return Self { has_any: false, is_certain: is_alone };
+        };
+        Self {
+            has_any: view.statuses.values().any(quorate_api::status::PolledStatus::is_uploading),
+            is_certain: view.statuses.len() + 1 >= view.servers.len(),
+        }
+    }
+}
+
+/// Reads a segment, and encrypts it if it was written before encryption was turned on. The inner error means that only
+/// this file is unusable. This blocks.
+fn read_for_upload(
+    local: &LocalArchive,
+    name: &SegmentName,
+) -> Result<Result<ProtectedSegment, SegmentDamage>, AppError> {
+    let file = match local.read_intact(name) {
+        Ok(file) if !name.is_encrypted && keyring::settings().is_on() => file,
+        read => return Ok(read),
+    };
+    let keys = BackupKeys::load();
+    let encrypted = file.encrypted_for(&BackupProtection::decide(&keys)?.recipients, &keys);
+    Ok(Ok(encrypted.on("encrypt", &local.segment_path(name))?))
+}
+
+/// Uploads a local segment. Returns `None` if it is unusable.
+async fn upload_segment(
+    service: &SnapshotService,
+    bucket: &BucketArchive,
+    segment: StoredSegment,
+) -> Result<Option<StoredSegment>, AppError> {
+    let local = LocalArchive(service.archive.state.borrow().dir.clone());
+    let (here, name) = (local.clone(), segment.name.clone());
+    match blocking(move || read_for_upload(&here, &name)).await?? {
+        Ok(file) => Ok(Some(Box::pin(bucket.write(file)).await?)),
+        // Leave the gap for another server to fill. Without the segment, the archive also takes a new base.
+        Err(why) => {
+            tracing::warn!(path = %local.segment_path(&segment.name).display(), %why, "not uploading an unusable segment");
+            service.archive.update(|state| state.index.segments.retain(|other| *other != segment));
+            Ok(None)
+        }
+    }
+}
+
+/// What this server knows about the archive in the bucket.
+pub(super) struct Uploader {
+    pub bucket: BucketArchive,
+    /// This cluster's files in the bucket. Only the newest segments are listed one by one, and the others are outlined.
+    index: ArchiveIndex,
+    /// False while `index` only has the newest base of each timeline, and the segments after it.
+    is_outlined: bool,
+    /// True if `index` only has validly signed files.
+    is_enforced: bool,
+    /// The settings under which the bucket was listed.
+    pub encryption: EncryptionConfig,
+    /// The token keys that the bucket's key file is known to have.
+    published_keys: Option<Vec<KeyId>>,
+    /// When the last listing of the whole archive began.
+    outlined: Instant,
+    /// The time of the connection, in Unix milliseconds. No file is overdue before it.
+    connected_ms: u64,
+    /// The timeline that was last listed, and when.
+    listed: Option<(Timeline, Instant)>,
+    /// The number of listings in a row that have found segments which no server had reported.
+    unreported_uploads: u32,
+    /// When `index` last gained files from a listing or a base's upload. An earlier check cannot contradict it.
+    learned: Instant,
+    next_prune: Instant,
+    next_outline: Instant,
+    /// The pruning and outlining of the bucket, which runs beside the uploads.
+    surveying: JoinSet<Result<BucketSurvey, AppError>>,
+    /// The number of segments that `index` had when the survey began, and its bases.
+    before_survey: (usize, Vec<BaseSnapshot>),
+    is_uploading: bool,
+    /// The upload of a base, which runs beside the uploads of segments.
+    sending_base: JoinSet<Result<BaseSnapshot, AppError>>,
+    base_failure: Option<AppError>,
+}
+
+impl Uploader {
+    pub(super) async fn connect(
+        service: &SnapshotService,
+        bucket: BucketArchive,
+        timeline: &Timeline,
+        encryption: EncryptionConfig,
+    ) -> Result<Self, AppError> {
+        let catalog = bucket_upkeep::open_catalog(service, &bucket, timeline).await?;
+        log_ignored(&catalog.ignored);
+        let is_own = bucket_upkeep::own_timelines(&catalog);
+        let outline = timeout(OUTLINE_TIMEOUT, Box::pin(catalog.outline(&is_own))).await.ok().transpose()?;
+        let is_outlined = outline.is_some();
+        let mut index = outline.unwrap_or(catalog.facts.index);
+        index.retain_timelines(is_own);
+        let mut uploader = Self {
+            bucket,
+            index,
+            is_outlined,
+            is_enforced: catalog.is_enforced,
+            encryption,
+            published_keys: None,
+            outlined: Instant::now(),
+            connected_ms: clock::unix_millis(clock::now()),
+            listed: None,
+            unreported_uploads: 0,
+            learned: Instant::now(),
+            next_outline: Instant::now() + if is_outlined { prune_interval(OUTLINE_INTERVAL) } else { Duration::ZERO },
+            next_prune: Instant::now()
+                + if is_outlined { prune_interval(PRUNE_RETRY_INTERVAL) } else { Duration::ZERO },
+            surveying: JoinSet::new(),
+            before_survey: (0, Vec::new()),
+            is_uploading: false,
+            sending_base: JoinSet::new(),
+            base_failure: None,
+        };
+        uploader.forget_unlisted_bases();
+        Ok(uploader)
+    }
+
+    pub(super) fn place(&self) -> String {
+        place_of(self.bucket.0.bucket.target())
+    }
+
+    /// Drops the bases whose segments have not been listed yet, because those segments would seem to be missing.
+    fn forget_unlisted_bases(&mut self) {
+        let all = self.index.bases.clone();
+        let is_newest = |base: &BaseSnapshot| {
+            !all.iter().any(|other| other.timeline == base.timeline && other.revision > base.revision)
+        };
+        self.index.bases.retain(|base| self.is_outlined || is_newest(base));
+    }
+
+    /// Returns what the bucket lacks of the current timeline or, if `is_current` is false, of all other timelines.
+    fn missing(&self, service: &SnapshotService, is_current: bool) -> MissingFiles {
+        let max_age_ms = max_base_age_ms(service.settings.borrow().archive.retention_ms());
+        let state = service.archive.state.borrow();
+        let current = state.position.as_ref().map(|position| &position.timeline);
+        let mut all = MissingFiles::default();
+        for timeline in state.index.timelines().into_iter().filter(|one| (Some(*one) == current) == is_current) {
+            let missing = missing_files(&state.index, &self.index, timeline, is_current, max_age_ms);
+            all.segments.extend(missing.segments);
+            all.base = missing.base;
+        }
+        all
+    }
+
+    pub(super) fn publish(&self, service: &SnapshotService) {
+        let behind_since_ms = self.missing(service, true).oldest_ms();
+        service.archive.note(|state| {
+            state.bucket.describe(&self.index);
+            (state.bucket.behind_since_ms, state.is_uploading) = (behind_since_ms, self.is_uploading);
+        });
+    }
+
+    /// Uploads what is missing if this server is the uploader, or has to become it. Returns how long to wait if nothing
+    /// changes.
+    pub(super) async fn round(
+        &mut self,
+        service: &Arc<SnapshotService>,
+        view: &ViewService,
+    ) -> Result<Duration, AppError> {
+        let position = service.archive.state.borrow().position.clone();
+        let Some(timeline) = position.map(|position| position.timeline) else { return Ok(PRUNE_INTERVAL) };
+        while let Some(done) = self.surveying.try_join_next() {
+            self.finish_survey(service, done);
+        }
+        self.follow_checks(service, view);
+        // Ask the other servers first, because that is free. Assume that the uploader is gone until they answer.
+        if !self.is_uploading
+            && self.next_listing(service, &timeline, true).is_some_and(|wait| wait.is_zero())
+            && view.latest().is_some()
+        {
+            view.fresh().await;
+            self.follow_checks(service, view);
+        }
+        let others = OtherUploaders::of(service, view);
+        let is_successor = !others.has_any && is_leader(service);
+        let is_sole_uploader =
+            self.is_uploading && others.is_certain && !others.has_any && self.last_listed(&timeline).is_some();
+        if !is_sole_uploader && self.next_listing(service, &timeline, is_successor).is_some_and(|wait| wait.is_zero()) {
+            let new_writers = self.list(service, &timeline).await?;
+            self.decide(service, &timeline, &new_writers, others);
+        }
+        self.publish(service);
+        let mut has_backlog = false;
+        if self.is_uploading {
+            self.start_base(service).await?;
+            let (current, older) = (self.missing(service, true).segments, self.missing(service, false).segments);
+            has_backlog = older.len() > MAX_BACKLOG_SEGMENTS;
+            let segments = current.into_iter().chain(older.into_iter().take(MAX_BACKLOG_SEGMENTS)).collect();
+            self.upload_segments(service, segments, 1).await?;
+        }
+        // The leader prunes in an idle cluster, which may have no uploader.
+        let prunes = self.is_uploading || is_successor;
+        let next_survey = if prunes { self.next_prune.min(self.next_outline) } else { self.next_outline };
+        if self.surveying.is_empty() && Instant::now() >= next_survey {
+            self.start_survey(service, timeline.clone(), prunes);
+        }
+        self.base_failure.take().map_or(Ok(()), Err)?;
+        let until_listing = self.next_listing(service, &timeline, true).map(|wait| wait.max(upload_grace() / 5));
+        let until_survey = self.surveying.is_empty().then(|| next_survey.saturating_duration_since(Instant::now()));
+        Ok(if has_backlog {
+            Duration::ZERO
+        } else {
+            until_listing.into_iter().chain(until_survey).min().unwrap_or(PRUNE_INTERVAL)
+        })
+    }
+
+    /// Uploads all that the bucket lacks of the current timeline, whether or not this server is the uploader.
+    pub(super) async fn upload_everything(&mut self, service: &Arc<SnapshotService>) -> Result<(), AppError> {
+        let position = service.archive.state.borrow().position.clone();
+        let Some(ArchivePoint { timeline, revision }) = position else { return Ok(()) };
+        if self.missing(service, true) != MissingFiles::default() {
+            self.base_failure = None;
+            // The other servers may have uploaded most of it, and may still be uploading.
+            self.list(service, &timeline).await?;
+            self.start_base(service).await?;
+            self.upload_segments(service, self.missing(service, true).segments, MAX_CONCURRENT_UPLOADS).await?;
+            while let Some(sent) = self.sending_base.join_next().await {
+                self.record_base(sent);
+            }
+            self.base_failure.take().map_or(Ok(()), Err)?;
+        }
+        let reached = self.index.all_windows(&timeline).pop().map(|window| window.last_revision);
+        if reached < Some(revision) { Err(BaseMissing.into()) } else { Ok(()) }
+    }
+
+    /// Adds the changes that the uploader has reported to `index`, and has the whole archive listed again if a check has
+    /// found that files are gone.
+    fn follow_checks(&mut self, service: &SnapshotService, view: &ViewService) {
+        let reported = current_check(service, view).filter(|reported| reported.check.place == self.place());
+        let Some(ReportedCheck { check, is_from_uploader }) = reported else { return };
+        if check.age() < self.learned.elapsed() && self.surveying.is_empty() && check.contradicts(&self.index) {
+            (self.next_outline, self.learned, self.listed) = (Instant::now(), Instant::now(), None);
+        }
+        let vouched = |safe| vouched_changes(&service.archive.state.borrow().index, &self.index, safe);
+        if let Some(changes) = check.current_copy().filter(|_| is_from_uploader && !self.is_uploading).and_then(vouched)
+        {
+            self.index.segments.push(changes);
+            self.unreported_uploads = 0;
+        }
+    }
+
+    fn last_listed(&self, timeline: &Timeline) -> Option<Instant> {
+        self.listed.as_ref().filter(|(listed, _)| listed == timeline).map(|(_, at)| *at)
+    }
+
+    /// Returns how long the oldest missing file has been waiting. The time before the connection does not count.
+    fn waited(&self, since_ms: u64) -> Duration {
+        Duration::from_millis(clock::unix_millis(clock::now()).saturating_sub(since_ms.max(self.connected_ms)))
+    }
+
+    /// Returns the time until the oldest missing segment is overdue, or `None` if no segment is missing.
+    fn until_overdue(&self, service: &SnapshotService, missing: &MissingFiles, is_successor: bool) -> Option<Duration> {
+        let delay = takeover_delay(service.settings.borrow().archive.interval, upload_grace(), is_successor);
+        Some(delay.saturating_sub(self.waited(missing.first_write_ms(&self.index)?)))
+    }
+
+    /// Returns the time until the end of the archive has to be listed, or `None` if the bucket lacks nothing.
+    fn next_listing(&self, service: &SnapshotService, timeline: &Timeline, is_successor: bool) -> Option<Duration> {
+        let missing = Some(self.missing(service, true)).filter(|missing| *missing != MissingFiles::default())?;
+        let Some(listed) = self.last_listed(timeline) else { return Some(Duration::ZERO) };
+        let regular = list_interval().saturating_sub(listed.elapsed());
+        // An uploader that reports nothing is only checked at the regular interval, because each listing costs money. A
+        // single finding may be the last segment of an uploader that has died.
+        let overdue = self.until_overdue(service, &missing, is_successor);
+        let overdue = overdue.map(|wait| if self.unreported_uploads > 1 { wait.max(regular) } else { wait });
+        if self.is_uploading { Some(regular) } else { overdue.into_iter().chain(missing.base.map(|_| regular)).min() }
+    }
+
+    /// Lists what other servers have uploaded, and returns the writers of the new segments.
+    async fn list(&mut self, service: &SnapshotService, timeline: &Timeline) -> Result<Vec<String>, AppError> {
+        // Start at the end of the previous listing, because another uploader's segments may lie between our own.
+        let others = self.index.segments_of(timeline).filter(|segment| segment.name.last_ms < self.listed_ms());
+        let base = self.index.bases_of(timeline).map(|base| base.revision).max();
+        let previous = others.map(|segment| segment.name.last).max().or(base).unwrap_or(0);
+        let needed = self.missing(service, true).segments.first().map(|oldest| oldest.name.first);
+        let from = needed.filter(|_| !self.is_uploading).unwrap_or(previous);
+        let mut listed = self.bucket.list_from(timeline, from, self.known()).await?.index.segments;
+        let known: HashSet<_> = self.index.segments_of(timeline).map(|segment| &segment.name).collect();
+        let outlined: Vec<_> =
+            self.index.segments_of(timeline).filter(|one| one.is_outline() && one.name.last >= from).collect();
+        let is_outlined = |segment: &StoredSegment| {
+            outlined.iter().any(|one| one.name.contains(segment.name.first) && one.name.contains(segment.name.last))
+        };
+        listed.retain(|segment| !known.contains(&segment.name) && !is_outlined(segment));
+        let new_writers: Vec<String> = listed.iter().map(|segment| segment.name.writer.clone()).collect();
+        self.index.segments.extend(listed);
+        if self.missing(service, true).base.is_some() {
+            self.refresh_bases(service).await?;
+        }
+        (self.listed, self.learned) = (Some((timeline.clone(), Instant::now())), Instant::now());
+        Ok(new_writers)
+    }
+
+    /// Decides whether this server uploads from now on. The end of the archive must have just been listed.
+    fn decide(
+        &mut self,
+        service: &SnapshotService,
+        timeline: &Timeline,
+        new_writers: &[String],
+        others: OtherUploaders,
+    ) {
+        let (missing, is_leader) = (self.missing(service, true), is_leader(service));
+        let base_delay = match (others.has_any || service.context.external.is_some(), is_leader) {
+            (true, _) => list_interval() * BASE_TAKEOVER_INTERVALS,
+            (false, true) => Duration::ZERO,
+            (false, false) => list_interval() / 2,
+        };
+        let is_segment_overdue =
+            self.until_overdue(service, &missing, !others.has_any && is_leader).is_some_and(|wait| wait.is_zero());
+        let newest = self.index.segments_of(timeline).max_by_key(|segment| segment.name.last);
+        let is_uploading = should_upload(&UploaderFacts {
+            node: &service.context.config.node_name,
+            was_uploading: self.is_uploading,
+            is_leader: is_leader && !others.has_any,
+            newest_writer: newest.map(|segment| segment.name.writer.as_str()),
+            new_writers,
+            is_overdue: is_segment_overdue
+                || missing.base.is_some_and(|base| self.waited(base.created_ms) >= base_delay),
+        });
+        self.unreported_uploads = if new_writers.is_empty() { 0 } else { self.unreported_uploads.saturating_add(1) };
+        if is_uploading && (!self.is_uploading || !new_writers.is_empty()) {
+            // This server's check lacks the segments from the other servers, so its uploads could not extend it.
+            service.bucket.request_check();
+        }
+        if std::mem::replace(&mut self.is_uploading, is_uploading) != is_uploading {
+            let message = if is_uploading {
+                "this server now uploads the archive"
+            } else {
+                "another server now uploads the archive"
+            };
+            tracing::info!(event = "archive-uploader-changed", is_uploading, "{message}");
+        }
+    }
+
+    /// Starts to upload a base beside the segments, if the bucket needs one.
+    async fn start_base(&mut self, service: &Arc<SnapshotService>) -> Result<(), AppError> {
+        while let Some(sent) = self.sending_base.try_join_next() {
+            self.record_base(sent);
+        }
+        let is_free = self.sending_base.is_empty() && self.base_failure.is_none();
+        let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
+        if let Some(base) = self.missing(service, true).base.filter(|base| is_free && is_allowed(base)) {
+            self.publish_key_file().await?;
+            let (bucket, local) = (self.bucket.clone(), LocalArchive(service.archive.state.borrow().dir.clone()));
+            let service = service.clone();
+            self.sending_base.spawn(async move { bucket_upkeep::send_base(&service, &bucket, &local, &base).await });
+        }
+        Ok(())
+    }
+
+    /// Returns the time of the previous listing in Unix milliseconds.
+    fn listed_ms(&self) -> u64 {
+        let elapsed = self.listed.as_ref().map_or(self.outlined, |(_, at)| self.outlined.max(*at)).elapsed();
+        clock::unix_millis(clock::now() - elapsed)
+    }
+
+    pub(super) async fn refresh_bases(&mut self, service: &SnapshotService) -> Result<(), AppError> {
+        let mut bases = self.bucket.list_bases(self.known()).await?.index.bases;
+        let local = service.archive.state.borrow();
+        let own: HashSet<&str> = (self.index.timelines().into_iter().chain(local.index.timelines()))
+            .chain(local.position.as_ref().map(|position| &position.timeline))
+            .map(|timeline| timeline.cluster_id.as_str())
+            .collect();
+        bases.retain(|base| own.contains(base.timeline.cluster_id.as_str()));
+        self.index.bases = bases;
+        self.forget_unlisted_bases();
+        Ok(())
+    }
+
+    fn known(&self) -> KnownFiles {
+        KnownFiles { is_enforced: self.is_enforced, segments: self.index.segments.clone() }
+    }
+
+    /// Makes sure that the newest token opens everything in the bucket. Call it after choosing the files to upload, so
+    /// that it covers their keys.
+    async fn publish_key_file(&mut self) -> Result<(), AppError> {
+        let ids = Some(blocking(|| BackupKeys::load().token_keys().map(|key| key.id().clone()).collect()).await?);
+        if self.published_keys != ids {
+            key_files::required_before_backup(Box::pin(key_files::publish_in_bucket(&self.bucket.0.bucket)).await)?;
+            self.published_keys = ids;
+        }
+        Ok(())
+    }
+
+    /// Uploads `segments`, of which `concurrency` may be in flight at once.
+    async fn upload_segments(
+        &mut self,
+        service: &SnapshotService,
+        segments: Vec<StoredSegment>,
+        concurrency: usize,
+    ) -> Result<(), AppError> {
+        if !segments.is_empty() {
+            self.publish_key_file().await?;
+        }
+        let (bucket, place) = (self.bucket.clone(), self.place());
+        let uploads: Vec<_> = segments.into_iter().map(|segment| upload_segment(service, &bucket, segment)).collect();
+        let mut uploads = stream::iter(uploads).buffered(concurrency);
+        while let Some(stored) = uploads.try_next().await? {
+            stored.iter().for_each(|stored| service.bucket.note_upload(&place, &stored.name));
+            self.index.segments.extend(stored);
+        }
+        Ok(())
+    }
+
+    /// Waits until the upload of a base or a survey ends. It never returns if there is neither.
+    pub(super) async fn wait_for_work(&mut self, service: &SnapshotService) {
+        tokio::select! {
+            Some(sent) = self.sending_base.join_next() => self.record_base(sent),
+            Some(done) = self.surveying.join_next() => self.finish_survey(service, done),
+            else => std::future::pending().await,
+        }
+    }
+
+    fn record_base(&mut self, sent: Result<Result<BaseSnapshot, AppError>, JoinError>) {
+        match sent.unwrap_or_else(|_| Err(WorkerPanicked.into())) {
+            Ok(base) => {
+                self.index.bases.push(base);
+                self.learned = Instant::now();
+            }
+            Err(failure) => self.base_failure = Some(failure),
+        }
+    }
+
+    /// Starts to list the whole archive again, and to prune it if `prunes` is true.
+    fn start_survey(&mut self, service: &Arc<SnapshotService>, timeline: Timeline, prunes: bool) {
+        self.outlined = Instant::now();
+        self.before_survey = (self.index.segments.len(), self.index.bases.clone());
+        let retention_ms = service.settings.borrow().archive.retention_ms();
+        let retention_ms = (prunes && self.sending_base.is_empty()).then_some(retention_ms);
+        self.surveying.spawn(bucket_upkeep::survey(service.clone(), self.bucket.clone(), timeline, retention_ms));
+    }
+
+    fn finish_survey(&mut self, service: &SnapshotService, done: Result<Result<BucketSurvey, AppError>, JoinError>) {
+        let failure = match done.unwrap_or_else(|_| Err(WorkerPanicked.into())) {
+            Ok(BucketSurvey { mut index, is_enforced, prune_failure }) => {
+                // The survey may have missed what was uploaded while it ran.
+                let (segments, bases) = std::mem::take(&mut self.before_survey);
+                let is_outlined = |new: &StoredSegment| {
+                    index
+                        .segments_of(&new.name.timeline)
+                        .any(|one| one.name.contains(new.name.first) && one.name.contains(new.name.last))
+                };
+                let uploaded: Vec<_> =
+                    self.index.segments.drain(..).skip(segments).filter(|new| !is_outlined(new)).collect();
+                index.segments.extend(uploaded);
+                self.index.bases.retain(|base| !bases.contains(base) && !index.bases.contains(base));
+                index.bases.append(&mut self.index.bases);
+                (self.index, self.is_outlined, self.is_enforced, self.published_keys) =
+                    (index, true, is_enforced, None);
+                prune_failure
+            }
+            Err(failure) => Some(failure.to_report()),
+        };
+        let next =
+            |usual| Instant::now() + prune_interval(if failure.is_some() { PRUNE_RETRY_INTERVAL } else { usual });
+        (self.next_prune, self.next_outline) = (next(PRUNE_INTERVAL), next(OUTLINE_INTERVAL));
+        if let Some(report) = failure.clone().filter(|_| failure != service.archive.state.borrow().bucket.prune_failure)
+        {
+            log_failure!(warn, report, "cannot prune the archive in the bucket");
+        }
+        service.archive.note(|state| state.bucket.prune_failure = failure);
+    }
+}

@@ -1,0 +1,64 @@
+//! Collects the facts for `quorate_plan::at_risk`, which works out what would be lost if all servers died now.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Local};
+use quorate_base::error::in_one_line;
+use quorate_base::{clock, faults};
+use quorate_config::SnapshotConfig;
+use quorate_plan::at_risk::{BucketUploads, DataAtRisk, RiskFacts};
+use quorate_plan::check_row::max_snapshot_age;
+use tokio::time::Instant;
+
+use crate::cluster::view::ViewService;
+use crate::snapshots::bucket_watch::evidence::current_check;
+use crate::snapshots::service::SnapshotService;
+
+/// How long more may be at risk than the settings promise before that is a problem.
+const OVERDUE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The time that an upload and a change of the uploader may add to `etcd-archive-interval`.
+const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(60);
+
+/// Returns the age of the oldest write that the settings allow to be at risk, or `None` if they promise nothing.
+fn promised_seconds(config: &SnapshotConfig) -> Option<u64> {
+    if config.uploads_archive() {
+        return Some((config.archive.interval + MAX_UPLOAD_DELAY).as_secs());
+    }
+    config.schedule.as_ref()?.interval(&DateTime::<Local>::from(clock::now())).map(max_snapshot_age)
+}
+
+fn why_unchecked(service: &SnapshotService) -> String {
+    match &service.bucket.state.borrow().failure {
+        Some(failure) => format!("the bucket cannot be checked: {}", in_one_line(&failure.message_with_causes())),
+        None => "the bucket has not been checked yet".to_owned(),
+    }
+}
+
+/// Returns what would be lost if all servers died now, according to the cached results of the other services.
+#[must_use]
+pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
+    let config = service.settings.borrow().clone();
+    if !config.s3.is_on {
+        *service.bucket.exceeded_since.lock() = None;
+        return DataAtRisk::without_bucket();
+    }
+    let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
+    let (archive, polled) = (&service.archive, service.context.facts().ok().map(|facts| facts.revision));
+    let safe = check.as_ref().ok().and_then(|check| check.current_copy());
+    let risk = DataAtRisk::assess(&RiskFacts {
+        uploads: if config.uploads_archive() { BucketUploads::Changes } else { BucketUploads::Snapshots },
+        // The watch is ahead of the health check, unless recording is paused.
+        revision: polled.map(|polled| polled.max(archive.received_revision().unwrap_or(0))),
+        is_recording: archive.timeline().is_some(),
+        first_write_ms: safe.and_then(|safe| archive.first_write_after(&safe.point)),
+        users: archive.users(),
+        now_ms: clock::unix_millis(clock::now()),
+        check,
+    });
+    // A server that is not serving has a more important problem to report.
+    let is_exceeded = polled.is_some() && promised_seconds(&config).is_some_and(|seconds| risk.exceeds(seconds));
+    let mut since = service.bucket.exceeded_since.lock();
+    *since = is_exceeded.then(|| since.unwrap_or_else(Instant::now));
+    let limit = faults::tunable("QUORATE_TEST_AT_RISK_MS", OVERDUE_TIMEOUT);
+    DataAtRisk { is_overdue: since.is_some_and(|since| since.elapsed() >= limit), ..risk }
+}

@@ -1,0 +1,182 @@
+//! Checks what a new machine could restore from the bucket, and makes sure that there is something to restore.
+//!
+//! This task lists the bucket when no other server has done so recently. `evidence` chooses among the servers' results,
+//! `figure` compares that result with etcd, and `refill` takes a snapshot for a bucket that has none. A listing that
+//! fails is never taken for an empty bucket.
+
+pub(super) mod evidence;
+pub mod figure;
+mod refill;
+pub mod state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::backoff::Backoff;
+use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::job::blocking;
+use quorate_base::{faults, log_failure};
+use quorate_config::s3::{S3Config, S3Target};
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::at_risk::check::{BucketCheck, CheckerRank, next_check};
+use quorate_snapshot::archive::store::BucketArchive;
+use quorate_snapshot::store::s3::Bucket;
+use quorate_snapshot::store::s3::store::S3Store;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::evidence::{check_interval, current_check, served_timeline};
+use self::state::place_of;
+use crate::cluster::view::ViewService;
+use crate::snapshots::archive::open_catalog;
+use crate::snapshots::service::SnapshotService;
+use crate::snapshots::timelines::is_leader;
+
+/// The minimum time between two checks, however often they are requested.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Checks the bucket until the server stops. `decided` completes once this server's data is no longer a restore on
+/// trial.
+pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
+    decided.await;
+    sleep(faults::tunable("QUORATE_TEST_BUCKET_WATCH_DELAY_MS", Duration::ZERO)).await;
+    tokio::join!(Box::pin(keep_checking(&service, &view)), Box::pin(keep_filled(&service, &view)));
+}
+
+async fn keep_checking(service: &SnapshotService, view: &ViewService) {
+    let (mut settings, mut served, mut views) =
+        (service.settings.clone(), service.served.subscribe(), view.subscribe());
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL.min(check_interval()));
+    let (mut checker, mut is_requested, mut not_before) = (BucketChecker::default(), false, Instant::now());
+    loop {
+        let s3 = settings.borrow_and_update().s3.clone();
+        let timeline = served_timeline(service).filter(|_| s3.is_on);
+        if let Some(timeline) = timeline.as_ref().filter(|_| Instant::now() >= not_before)
+            && (std::mem::take(&mut is_requested) || is_due(service, view).await)
+        {
+            let pause = if Box::pin(checker.check(service, &s3, timeline)).await {
+                backoff.reset();
+                MIN_CHECK_INTERVAL
+            } else {
+                backoff.next_delay()
+            };
+            not_before = Instant::now() + pause;
+        }
+        let wait = if is_requested { Duration::ZERO } else { time_until_due(service, view) };
+        tokio::select! {
+            () = sleep_until(not_before.max(Instant::now() + wait)), if timeline.is_some() => {}
+            () = service.bucket.requested.notified() => {
+                (is_requested, not_before) = (true, not_before.min(Instant::now() + MIN_CHECK_INTERVAL));
+            }
+            Ok(()) = settings.changed() => (is_requested, not_before) = (true, Instant::now()),
+            Ok(()) = served.changed() => {}
+            Ok(()) = views.changed() => {}
+            () = service.context.wait_for_shutdown() => return std::future::pending().await,
+        }
+    }
+}
+
+fn time_until_due(service: &SnapshotService, view: &ViewService) -> Duration {
+    let best = current_check(service, view).map(|reported| reported.check);
+    // The uploader cannot extend another server's check.
+    let (rank, age) = if service.archive.is_uploading() {
+        (CheckerRank::Uploader, best.and(service.bucket.own_check()).map(|own| own.age()))
+    } else {
+        (if is_leader(service) { CheckerRank::Leader } else { CheckerRank::Other }, best.map(|best| best.age()))
+    };
+    next_check(age, rank, check_interval())
+}
+
+/// Checks whether it is this server's turn. It first asks whether another server has just checked the bucket.
+async fn is_due(service: &SnapshotService, view: &ViewService) -> bool {
+    let is_due = || time_until_due(service, view).is_zero();
+    if is_due() && !service.archive.is_uploading() && current_check(service, view).is_some() && view.latest().is_some()
+    {
+        view.fresh().await;
+    }
+    is_due()
+}
+
+async fn keep_filled(service: &Arc<SnapshotService>, view: &ViewService) {
+    let (mut missing, mut health) = (None, service.context.health.clone());
+    loop {
+        let checked = service.bucket.next_check();
+        let is_serving = health.borrow_and_update().facts().is_ok();
+        let again = match current_check(service, view).filter(|_| is_serving) {
+            Some(reported) => refill::refill(service, &reported.check, &mut missing).await,
+            None => None,
+        };
+        tokio::select! {
+            () = checked => {}
+            // This also notices a new leader, and the checks of the other servers.
+            Ok(()) = health.changed() => {}
+            () = sleep_until(again.unwrap_or_else(|| Instant::now() + check_interval() / 20)) => {}
+            () = service.context.wait_for_shutdown() => return,
+        }
+    }
+}
+
+/// Lists the bucket, and keeps its connection for the next listing.
+#[derive(Default)]
+struct BucketChecker {
+    bucket: Option<BucketArchive>,
+    logged: ReportDeduplicator,
+}
+
+impl BucketChecker {
+    /// Checks the bucket and publishes the result. Returns false if the check has failed.
+    async fn check(&mut self, service: &SnapshotService, s3: &S3Config, timeline: &Timeline) -> bool {
+        let began = Instant::now();
+        let listed = Box::pin(self.list(service, s3, timeline)).await;
+        let failure = listed.as_ref().err().map(AppError::to_report);
+        match &failure {
+            Some(report) if self.logged.is_new(report) => {
+                log_failure!(warn, report.clone(), "cannot check what the bucket can restore; retrying");
+            }
+            Some(_) => {}
+            None => self.logged.clear(),
+        }
+        // A new client evaluates the chain of credentials again.
+        self.bucket.take_if(|_| failure.is_some());
+        let is_success = failure.is_none();
+        service.bucket.state.send_modify(|state| {
+            let uploaded = state.uploaded_meanwhile.take().unwrap_or_default();
+            state.failure = failure;
+            state.check = listed.ok().map(|mut check| {
+                uploaded.iter().for_each(|segment| check.extend(segment));
+                (check, began)
+            });
+        });
+        is_success
+    }
+
+    async fn list(
+        &mut self,
+        service: &SnapshotService,
+        s3: &S3Config,
+        timeline: &Timeline,
+    ) -> Result<BucketCheck, AppError> {
+        // This reads the file with the S3 settings again, which can name another bucket.
+        let settings = s3.clone();
+        let target = blocking(move || settings.target()).await?;
+        let place = target.as_ref().ok().map(place_of);
+        service.bucket.state.send_if_modified(|state| {
+            state.check.take_if(|(check, _)| Some(&check.place) != place.as_ref());
+            (state.target, state.uploaded_meanwhile) = (place.map(|place| (s3.clone(), place)), Some(Vec::new()));
+            false
+        });
+        let target = target?;
+        let place = place_of(&target);
+        let catalog = open_catalog(service, self.connect(service, target).await?, timeline).await?;
+        Ok(catalog.bucket_check(place, timeline))
+    }
+
+    async fn connect(&mut self, service: &SnapshotService, target: S3Target) -> Result<&BucketArchive, AppError> {
+        let bucket = match self.bucket.take().filter(|known| *known.0.bucket.target() == target) {
+            Some(known) => known,
+            None => BucketArchive(S3Store::new(Bucket::connect(target, None).await?, &service.context.data)),
+        };
+        Ok(self.bucket.insert(bucket))
+    }
+}

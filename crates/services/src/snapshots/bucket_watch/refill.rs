@@ -1,0 +1,87 @@
+//! Takes and uploads a snapshot if the bucket has no copy of the current timeline, and the archive is not uploaded.
+//! Otherwise, the archive's uploader sends a base.
+//!
+//! These snapshots have their own name and retention, so they never displace a scheduled snapshot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::backoff::Backoff;
+use quorate_base::job::blocking;
+use quorate_base::log_failure;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::at_risk::check::BucketCheck;
+use quorate_plan::snapshot_name::NamePrefix;
+use tokio::time::Instant;
+
+use crate::snapshots::after_rotation::back_up;
+use crate::snapshots::bucket_watch::evidence::check_interval;
+use crate::snapshots::service::{INITIAL_UPLOAD_REASON, SnapshotService};
+use crate::snapshots::timelines::is_leader;
+
+/// How many check intervals the other servers leave the snapshot to the leader, because it may be large.
+const TAKEOVER_INTERVALS: u32 = 6;
+/// If snapshots do not make the bucket restorable, the time between them grows to this.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(12 * 3600);
+/// How often a snapshot that is due is attempted while another operation needs the database.
+const POSTPONED_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A folder that lacks a copy of a timeline.
+pub(super) struct MissingCopy {
+    place: String,
+    timeline: Timeline,
+    noticed: Instant,
+    next_attempt: Instant,
+    backoff: Backoff,
+}
+
+/// Takes the snapshot if it is due. `missing` is this function's memory. Returns when to call it again.
+pub(super) async fn refill(
+    service: &Arc<SnapshotService>,
+    check: &BucketCheck,
+    missing: &mut Option<MissingCopy>,
+) -> Option<Instant> {
+    let config = service.settings.borrow().clone();
+    if check.current_copy().is_some() || check.is_replaced || config.uploads_archive() || config.schedule.is_none() {
+        *missing = None;
+        return None;
+    }
+    let now = Instant::now();
+    missing.take_if(|known| (&known.place, &known.timeline) != (&check.place, &check.timeline));
+    let missing = missing.get_or_insert_with(|| MissingCopy {
+        place: check.place.clone(),
+        timeline: check.timeline.clone(),
+        noticed: now,
+        next_attempt: now,
+        backoff: Backoff::new(check_interval() / 2, MAX_RETRY_INTERVAL),
+    });
+    let takeover = missing.noticed + check_interval() * TAKEOVER_INTERVALS;
+    let due = if is_leader(service) { missing.next_attempt } else { missing.next_attempt.max(takeover) };
+    if now < due {
+        return Some(due);
+    }
+    if is_snapshot_on_its_way(service).await {
+        return Some(now + POSTPONED_INTERVAL);
+    }
+    match Box::pin(back_up(service, NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON)).await {
+        Ok(false) => return Some(now + POSTPONED_INTERVAL),
+        Ok(true) => {}
+        Err(failure) => {
+            log_failure!(warn, failure.to_report(), "cannot take a snapshot for the empty bucket; retrying")
+        }
+    }
+    missing.next_attempt = Instant::now() + missing.backoff.next_delay();
+    Some(missing.next_attempt)
+}
+
+/// Checks whether another task is about to upload a snapshot, or may be about to turn on the archive's uploads.
+async fn is_snapshot_on_its_way(service: &SnapshotService) -> bool {
+    let marker = service.context.data.snapshot_due();
+    let is_default_pending = match *service.context.uploads_by_default.borrow() {
+        None => true,
+        Some(is_on) => service.settings.borrow().with_cluster_default(is_on).uploads_archive(),
+    };
+    is_default_pending
+        || !service.uploads.active().is_empty()
+        || blocking(move || marker.exists()).await.unwrap_or(false)
+}

@@ -1,0 +1,66 @@
+//! Holds this server's last check of the bucket, and extends it with the segments that this server uploads.
+
+use parking_lot::Mutex;
+use quorate_base::error::ErrorReport;
+use quorate_config::s3::{S3Config, S3Target};
+use quorate_plan::archive::name::SegmentName;
+use quorate_plan::at_risk::check::BucketCheck;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+/// Returns a name for a bucket's folder that is the same on every server with the same settings.
+pub(crate) fn place_of(target: &S3Target) -> String {
+    format!("{target} at {}", target.host)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CheckState {
+    /// The settings of the last attempt, and the folder that they named.
+    pub target: Option<(S3Config, String)>,
+    /// The last check, and when it began. A failed attempt discards it.
+    pub check: Option<(BucketCheck, Instant)>,
+    pub failure: Option<ErrorReport>,
+    /// The segments that have been uploaded since the running check began, which its listing may have missed.
+    pub uploaded_meanwhile: Option<Vec<SegmentName>>,
+}
+
+/// What this server has seen in the bucket.
+#[derive(Debug, Default)]
+pub struct BucketWatch {
+    /// Notifies its receivers at the end of each check.
+    pub(super) state: watch::Sender<CheckState>,
+    pub(super) requested: Notify,
+    /// Since when more has been at risk than the settings promise.
+    pub(super) exceeded_since: Mutex<Option<Instant>>,
+}
+
+impl BucketWatch {
+    /// Asks for a check, because this server has changed the bucket in a way that only a listing can evaluate.
+    pub(crate) fn request_check(&self) {
+        self.requested.notify_one();
+    }
+
+    /// Records that a segment is now in the folder `place`.
+    pub(crate) fn note_upload(&self, place: &str, segment: &SegmentName) {
+        self.state.send_if_modified(|state| {
+            if state.target.as_ref().is_some_and(|(_, checked)| checked == place) {
+                state.check.iter_mut().for_each(|(check, _)| check.extend(segment));
+                state.uploaded_meanwhile.iter_mut().for_each(|all| all.push(segment.clone()));
+            }
+            false
+        });
+    }
+
+    /// Returns this server's own check, which it reports to the other servers.
+    #[must_use]
+    pub fn own_check(&self) -> Option<BucketCheck> {
+        let (check, began) = self.state.borrow().check.clone()?;
+        Some(BucketCheck { age_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX), ..check })
+    }
+
+    /// Returns a future that completes at the end of the next check, even if that is before the future is polled.
+    pub(crate) fn next_check(&self) -> impl Future<Output = ()> + use<> {
+        let mut state = self.state.subscribe();
+        async move { _ = state.changed().await }
+    }
+}
