@@ -209,7 +209,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         no_pre_restore_snapshot: args.no_pre_restore_snapshot,
         new_identity: args.new_identity,
         force: args.force,
-        is_newest: !args.force && config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
+        is_newest: config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

@@ -154,6 +154,11 @@ impl RecoveryOptions {
         }
     }
 
+    /// Checks whether the restore looks for running servers at the addresses in the backup.
+    pub(crate) const fn asks_backup_servers(&self) -> bool {
+        self.is_newest && !self.force
+    }
+
     /// Returns the command-line flags for the options that a suggested restore command must repeat. Each flag has a
     /// leading space.
     #[must_use]

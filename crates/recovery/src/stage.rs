@@ -109,7 +109,7 @@ impl RecoveryOperation<'_> {
         let spec = self.data_dir_spec(expected, bump)?;
         let mut lives = self.earlier_incarnations(before.as_ref(), opened.as_ref()).await?;
         let named = match &opened {
-            Some(snapshot) if self.options.is_newest => survivors::published_servers(snapshot).await?,
+            Some(snapshot) if self.options.asks_backup_servers() => survivors::published_servers(snapshot).await?,
             _ => Vec::new(),
         };
         let built = match opened {

@@ -127,7 +127,7 @@ impl RecoveryOperation<'_> {
         revision: i64,
         cas: &CaSelection,
     ) -> Result<Vec<String>, AppError> {
-        if !self.options.is_newest {
+        if !self.options.asks_backup_servers() {
             return Ok(Vec::new());
         }
         let servers = published_servers(snapshot).await?;

@@ -100,6 +100,8 @@ fn restore_if_new_needs_no_archive_but_waits_for_a_mistyped_bucket() {
     node.quorate(&["backup"]).succeeds();
     node.stop();
     delete_dir(&node.data_dir);
+    node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=@latest", "--force", "--dry-run"])
+        .succeeds();
 
     node.args.push("--etcd-s3-bucket=bakcups".into());
     node.start();

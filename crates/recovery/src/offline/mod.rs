@@ -221,7 +221,7 @@ async fn run_operation(
 /// the server is serving.
 fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<String> {
     let is_undo = matches!(options.action, RecoveryAction::Undo { .. });
-    let is_rollback = matches!(options.action, RecoveryAction::Restore { .. }) && !options.is_newest;
+    let is_rollback = matches!(options.action, RecoveryAction::Restore { .. }) && (options.force || !options.is_newest);
     let discards = !options.dry_run && (is_undo || is_rollback || options.leaves_stalled_restore);
     // After `--undo-reset`, the server may have to wait for the other servers.
     let ends_early = options.caller == RecoveryProcess::Command || (is_undo && !options.is_planned);

@@ -27,17 +27,22 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
     let request = AssessRequest {
         access: BackupAccess { is_bucket_only: config.snapshot.s3.is_asked, ..BackupAccess::default() },
         needs_backups: true,
-        needs_comparison: true,
+        needs_comparison: !options.force,
         is_quick: true,
     };
-    let found = assess(config, &request).await?;
+    let found = match assess(config, &request).await {
+        // `--force` must also work on a server that cannot be assessed.
+        Err(_) if options.force => return Ok(name.to_owned()),
+        found => found?,
+    };
     let Some(newest) = &found.newest else {
         // The search for the name explains in more detail why there is nothing.
         let failure = found.backups_failure.filter(|_| options.is_planned);
         return failure.map_or_else(|| Ok(name.to_owned()), |failure| Err(failure.into()));
     };
     let own = found.newer_own_data.iter().filter(|_| found.situation.activity != ServerActivity::Serving);
-    if let Some(obstacle) = own.chain(&found.backups_failure).chain(&found.shortfall).next() {
+    if let Some(obstacle) = own.chain(&found.backups_failure).chain(&found.shortfall).next().filter(|_| !options.force)
+    {
         let accept = config.invocation.restore_action(&["@latest", "--accept-loss"]);
         return Err(with_override(obstacle.clone(), newest, accept).into());
     }
