@@ -78,6 +78,8 @@ pub struct RecoveryOptions {
     /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
     /// in `excluded` has survived.
     pub is_newest: bool,
+    /// Refuse any backup if a server that it names has a quorum, and is not in `excluded`.
+    pub refuses_second_cluster: bool,
     pub excluded: Vec<String>,
     /// Roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
@@ -145,6 +147,7 @@ impl RecoveryOptions {
             keeps_identity: false,
             is_planned: request.is_planned,
             is_newest: request.is_newest,
+            refuses_second_cluster: request.refuses_second_cluster,
             excluded: request.excluded.clone(),
             leaves_stalled_restore: request.leaves_stalled_restore,
             replaces_unused: request.replaces_unused,
@@ -156,7 +159,7 @@ impl RecoveryOptions {
 
     /// Checks whether the restore looks for running servers at the addresses in the backup.
     pub(crate) const fn asks_backup_servers(&self) -> bool {
-        self.is_newest && !self.force
+        (self.is_newest || self.refuses_second_cluster) && !self.force
     }
 
     /// Returns the command-line flags for the options that a suggested restore command must repeat. Each flag has a

@@ -108,8 +108,12 @@ impl RecoveryOperation<'_> {
         let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;
         let spec = self.data_dir_spec(expected, bump)?;
         let mut lives = self.earlier_incarnations(before.as_ref(), opened.as_ref()).await?;
+        // A named backup may be from an unrelated cluster, whose servers would reject this server forever.
+        let is_related = self.options.is_newest || (identity.of_snapshot.is_some() && !self.options.new_identity);
         let named = match &opened {
-            Some(snapshot) if self.options.asks_backup_servers() => survivors::published_servers(snapshot).await?,
+            Some(snapshot) if is_related && self.options.asks_backup_servers() => {
+                survivors::published_servers(snapshot).await?
+            }
             _ => Vec::new(),
         };
         let built = match opened {

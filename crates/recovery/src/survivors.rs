@@ -1,5 +1,5 @@
-//! Looks for surviving servers before the newest backup is restored. `quorate_plan::restore::survivors` decides what
-//! their answers mean. It changes nothing.
+//! Looks for surviving servers before a backup is restored. `quorate_plan::restore::survivors` decides what their
+//! answers mean. It changes nothing.
 //!
 //! Both sides authenticate with the cluster's CAs, which a server without data takes from the backup. The token is
 //! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
@@ -33,10 +33,12 @@ diagnostic! { NewerCas {
     ),
 }}
 
-/// What is known about the backup that quorate has chosen.
+/// What is known about the data that the cluster is to continue with.
 #[derive(Clone, Copy, Debug)]
-pub struct NewestBackup<'a> {
+pub struct RestoredData<'a> {
     pub position: BackupPosition<'a>,
+    /// True if quorate has chosen the data. Otherwise, only a server with a quorum counts as a survivor.
+    pub is_newest: bool,
     /// The CAs that are sealed in the backup, if the token opens them.
     pub cas: Option<&'a CaBundle>,
     /// The control URLs that the cluster's servers had published at the time.
@@ -57,7 +59,7 @@ pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<Ser
 }
 
 /// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
-pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
+pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
     let data = &config.data();
     // Servers on a shared database follow whatever the database contains.
     if binary::datastore(config, data).is_shared() {
@@ -91,10 +93,16 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
         }
     }
     let is_silent = |url: &ServerUrl| !answers.iter().any(|(answered, _)| *answered == url.to_string());
-    if let Some(url) = rejected_by.filter(is_silent) {
-        return Err(NewerCas(url).into());
-    }
     let mut notes = Vec::new();
+    if let Some(url) = rejected_by.filter(is_silent) {
+        if backup.is_newest {
+            return Err(NewerCas(url).into());
+        }
+        notes.push(format!(
+            "{url} is running with newer CAs. If it has a quorum, this restore creates a second cluster"
+        ));
+        urls.retain(|other| *other != url);
+    }
     // The plan already lists the silent servers that the record names.
     let is_recorded =
         |url: &ServerUrl| record.other_control_urls().any(|known| known.parse().ok().as_ref() == Some(url));
@@ -113,6 +121,7 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
     }
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
+    answers.retain(|(_, answer)| backup.is_newest || answer.has_quorum);
     for node in survivors::check(backup.position, &answers, excluded)? {
         notes.push(format!("{node} is excluded although it is running, so any newer writes on it are not restored"));
     }
@@ -120,7 +129,7 @@ pub async fn check(config: &Config, backup: NewestBackup<'_>, excluded: &[String
 }
 
 impl RecoveryOperation<'_> {
-    /// Runs [`check`] for `snapshot`, which has this `revision`, unless the operator has named the snapshot.
+    /// Runs [`check`] for `snapshot`, which has this `revision`, if the options ask for that.
     pub(crate) async fn check_survivors(
         &self,
         snapshot: &SnapshotFile,
@@ -132,7 +141,8 @@ impl RecoveryOperation<'_> {
         }
         let servers = published_servers(snapshot).await?;
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
-        let backup = NewestBackup {
+        let backup = RestoredData {
+            is_newest: self.options.is_newest,
             position: BackupPosition { cluster_id, revision },
             cas: cas.of_snapshot.as_ref(),
             servers: &servers,

@@ -6,7 +6,7 @@ use quorate_config::{Config, RawOptions};
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_plan::restore::survivors::BackupPosition;
 use quorate_recovery::offline;
-use quorate_recovery::survivors::{self, NewestBackup};
+use quorate_recovery::survivors::{self, RestoredData};
 
 use super::args::RestoreArgs;
 use super::source::RequestedData;
@@ -72,7 +72,7 @@ impl RestoreContext<'_> {
         if method == RestoreMethod::Offline && self.wants_newest() && found.newer_own_data.is_none() {
             // A surviving server is a better way out than accepting a loss.
             let position = BackupPosition { cluster_id: None, revision: found.newest_revision };
-            let backup = NewestBackup { position, cas: None, servers: &[] };
+            let backup = RestoredData { position, is_newest: true, cas: None, servers: &[] };
             block_on(survivors::check(&self.config, backup, &self.args.exclude))??;
         }
         let Some(data) = data else { return Err(obstacle.clone().into()) };

@@ -70,8 +70,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     let chosen = method::choose(context.data.goal(), situation);
     // The backup can name servers that this server has no record of. A mistyped name is harmless then, because the real
     // server still blocks the restore.
-    let may_find_more =
-        context.wants_newest() && matches!(chosen, Ok(RestoreMethod::Offline) | Err(MethodRefusal::Fresher(_)));
+    let may_find_more = !args.copy && matches!(chosen, Ok(RestoreMethod::Offline) | Err(MethodRefusal::Fresher(_)));
     if let Some(unknown) = args.exclude.iter().find(|node| !may_find_more && !is_known(node)) {
         return Err(RestoreUsageError::UnknownNode(quorate_base::text::escape_control(unknown)).into());
     }

@@ -36,6 +36,7 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
         is_planned: true,
         is_newest: method == RestoreMethod::Offline && context.wants_newest(),
+        refuses_second_cluster: !args.copy,
         leaves_stalled_restore: context.found.situation.is_stalled,
         stages_backup: !args.dry_run,
         replaces_unused: context.replaces_unused(),

@@ -45,6 +45,10 @@ fn restored(node: &Node, args: &[&str], method: &str) -> Value {
     result
 }
 
+fn cluster_record(node: &Node) -> Value {
+    serde_json::from_slice(&std::fs::read(node.server_dir().join("cluster.json")).unwrap()).unwrap()
+}
+
 /// Returns the value of a key, or an empty string if it does not exist.
 fn value(node: &Node, key: &str) -> String {
     let found = eventually("a read", || node.access().ask(async |client| client.get(key, None).await.ok()));

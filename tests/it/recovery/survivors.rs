@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use super::{json, restore, restored, value};
+use super::{cluster_record, json, restore, restored, value};
 use crate::archive::{flush, put, wait_restorable};
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, TOKEN, delete_dir, eventually};
@@ -114,6 +114,12 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
     put(&cluster[1], "key", "without node1");
     assert_newest_is_refused(&cluster[0], &[], ErrorCode::ClusterHasQuorum, &["--exclude node2 --exclude node3"]);
     restore(&cluster[0], &["--yes", "--exclude=node2,node33"]).fails(ErrorCode::ClusterHasQuorum, &["--exclude node3"]);
+    for named in ["latest", "s3://backups/prod/on-demand"] {
+        restore(&cluster[0], &[named, "--yes"])
+            .fails(ErrorCode::ClusterHasQuorum, &["--exclude node2 --exclude node3"]);
+    }
+    restore(&cluster[0], &["latest", "--dry-run", "--exclude=node2,node3"]).succeeds();
+    cluster[0].run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=on-demand", "--dry-run"]).succeeds();
     assert!(!cluster[0].etcd_dir().exists());
     restore(&cluster[0], &["--dry-run", "--exclude=node2,node3"]).succeeds();
 
@@ -128,4 +134,9 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
     cluster[2].stop();
     let result = restored(&cluster[0], &[], "offline");
     assert!(result["notes"].to_string().contains(&cluster[1].control_url()), "{result:#}");
+
+    delete_dir(&cluster[0].data_dir);
+    restored(&cluster[0], &["latest"], "offline");
+    let record = cluster_record(&cluster[0]);
+    assert!(record["former_servers"].to_string().contains(&cluster[1].control_url()), "{record:#}");
 }

@@ -1,8 +1,8 @@
 //! Decides whether quorate may restore the newest backup while other servers of the cluster respond.
 //!
 //! A *survivor* is a server that has at least the data in the backup. It is the better source even at the same
-//! revision, because a restore drops leases and may lack changes to users. A backup that the operator has named is
-//! never checked here.
+//! revision, because a restore drops leases and may lack changes to users. For a backup that the operator has
+//! named, the caller only passes the servers that have a quorum.
 
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ServiceVerb, diagnostic};
 
