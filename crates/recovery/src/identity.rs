@@ -91,7 +91,7 @@ impl RecoveryOperation<'_> {
         };
         let mut sealed = SealedCas::Missing;
         let (mut opened, mut is_later) = (None, false);
-        if let Some(snapshot) = snapshot.filter(|_| !self.options.new_identity) {
+        if let Some(snapshot) = snapshot.filter(|_| !self.options.new_identity || self.options.asks_backup_servers()) {
             let own = self.seals(snapshot).await?;
             sealed = if own.is_empty() { sealed } else { SealedCas::Closed };
             // The snapshot's own CAs may have been revoked since, so the newest CAs in its history come first.
@@ -100,12 +100,15 @@ impl RecoveryOperation<'_> {
                 let Some(password) = given_password.clone().or_else(|| local_password.clone()) else { continue };
                 let (seal, tried) = (seal.clone(), password.clone());
                 match blocking(move || seal.open_with_former(&tried, &BackupKeys::load().former)).await? {
+                    // `--new-identity` is the way past unusable CAs.
+                    Ok(bundle) if self.options.new_identity && bundle.made(data, clock::now()).is_err() => {}
                     Ok(bundle) => {
                         sealed = SealedCas::Opened { made: clock::unix_seconds(bundle.made(data, clock::now())?) };
                         (opened, is_later) = (Some((bundle, password)), is_other);
                         break;
                     }
                     Err(PkiError::SealClosed | PkiError::SealUnreadable | PkiError::KdfParameters) => {}
+                    Err(_) if self.options.new_identity => {}
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -116,6 +119,10 @@ impl RecoveryOperation<'_> {
             (Some(_), _) => GivenToken::Other,
         };
         let of_snapshot = opened.as_ref().map(|(bundle, _)| bundle.clone());
+        if self.options.new_identity {
+            // The seal was only opened to ask the other servers.
+            (sealed, opened) = (SealedCas::Missing, None);
+        }
         let has_database_cas = matches!(self.database_cas, DatabaseCas::Opened { .. });
         let gives_way = opened.is_some() && !has_database_cas && self.is_new_to_backup(snapshot).await?;
         let local = if gives_way { LocalCas::Missing } else { local };

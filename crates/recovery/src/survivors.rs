@@ -5,6 +5,7 @@
 //! never used, so an address that now belongs to someone else learns nothing and cannot block the restore.
 
 use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
+use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::shell::quote;
 use quorate_config::Config;
@@ -13,7 +14,8 @@ use quorate_etcd::binary;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::keys::SERVER_KEY_PREFIX;
 use quorate_pki::CaBundle;
-use quorate_plan::rejoin::SurveyRequest;
+use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::restore::survivors::{self, BackupPosition};
 use quorate_snapshot::file::SnapshotFile;
 
@@ -58,6 +60,89 @@ pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<Ser
     Ok(published.map(|server| server.control_url).collect())
 }
 
+/// What the other servers have answered.
+#[derive(Default)]
+struct SurveyResult {
+    /// The control URL and the answer of each server that has responded.
+    answers: Vec<(String, SurveyAnswer)>,
+    /// A server that has rejected the CAs as outdated.
+    rejected_by: Option<ServerUrl>,
+    /// False if this server has no CAs that the backup's cluster could accept.
+    has_credentials: bool,
+}
+
+impl SurveyResult {
+    fn is_silent(&self, url: &ServerUrl) -> bool {
+        !self.answers.iter().any(|(answered, _)| *answered == url.to_string())
+    }
+}
+
+/// Asks the servers at `urls` with this server's CAs, and with the backup's CAs.
+async fn ask(
+    data: &DataDir,
+    record: &ClusterRecord,
+    backup: RestoredData<'_>,
+    urls: &[ServerUrl],
+) -> Result<SurveyResult, AppError> {
+    let mut result = SurveyResult::default();
+    if urls.is_empty() {
+        return Ok(result);
+    }
+    let cluster_id = backup.position.cluster_id.unwrap_or(&record.cluster_id);
+    let request =
+        SurveyRequest { member_id: record.member_id.clone(), cluster_id: cluster_id.to_owned(), with_last_entry: true };
+    // This server's CAs may be newer than the backup's CAs, be damaged, or belong to another cluster.
+    let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));
+    let own_tls = own_cas.and_then(|cas| ClientTls::temporary_launcher(&cas, data).ok());
+    let backup_tls = backup.cas.map(|cas| ClientTls::temporary_launcher(cas, data)).transpose()?;
+    let is_foreign = record.was_healthy()
+        && record.cluster_id != cluster_id
+        && !record.lives.iter().any(|life| life.cluster_id == cluster_id);
+    result.has_credentials = backup_tls.is_some() || (own_tls.is_some() && !is_foreign);
+    for tls in own_tls.into_iter().chain(backup_tls) {
+        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::default());
+        survey.query_with(&credentials, urls, &[], &request, |_| false).await;
+        if survey.is_incomplete {
+            survey.query_with(&credentials, urls, &[], &request, |_| false).await;
+        }
+        result.answers.extend(urls.iter().filter_map(|url| Some((url.to_string(), survey.answer_at(url)?.clone()))));
+        if let Some(RemoteError::CasReplaced { url }) = survey.newer_cas {
+            result.rejected_by = Some(url);
+        }
+    }
+    Ok(result)
+}
+
+/// Warns of the servers that may still be running, although the survey has not found them.
+fn second_cluster_note(
+    config: &Config,
+    record: &ClusterRecord,
+    urls: &[ServerUrl],
+    result: &SurveyResult,
+) -> Option<String> {
+    // The plan already lists the silent servers that the record names.
+    let is_recorded =
+        |url: &ServerUrl| record.other_control_urls().any(|known| known.parse().ok().as_ref() == Some(url));
+    let unknown: Vec<String> =
+        urls.iter().filter(|url| result.is_silent(url) && !is_recorded(url)).map(ToString::to_string).collect();
+    let finding = if let Some(url) = result.rejected_by.as_ref().filter(|url| result.is_silent(url)) {
+        format!("{url} is running with newer CAs than the backup. If it has a quorum")
+    } else if !unknown.is_empty() && !result.has_credentials {
+        format!(
+            "the servers at {} were not asked, because that needs the cluster's token. If a member is still running \
+             there",
+            unknown.join(", ")
+        )
+    } else if !unknown.is_empty() {
+        format!("no member of this cluster was found at {}. If a member is still running there", unknown.join(", "))
+    } else if urls.is_empty() && config.cluster_init && !record.was_healthy() {
+        "the backup names no other servers. If any have joined since and are still running".to_owned()
+    } else {
+        return None;
+    };
+    Some(format!("{finding}, this restore creates a second cluster"))
+}
+
 /// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
 pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
     let data = &config.data();
@@ -70,55 +155,12 @@ pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String
     urls.extend(backup.servers.iter().filter(|url| !config.is_own(url)).cloned());
     urls.sort();
     urls.dedup();
-    let request = SurveyRequest {
-        member_id: record.member_id.clone(),
-        cluster_id: backup.position.cluster_id.unwrap_or(&record.cluster_id).to_owned(),
-        with_last_entry: true,
-    };
-    // This server's CAs may be newer than the backup's CAs, or belong to another cluster.
-    let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));
-    let (mut answers, mut rejected_by) = (Vec::new(), None);
-    // Damaged or expired CAs on this server only matter if the backup has none either.
-    let own_tls = own_cas.filter(|_| !urls.is_empty()).map(|cas| ClientTls::temporary_launcher(&cas, data));
-    let own_tls = own_tls.filter(|tls| tls.is_ok() || backup.cas.is_none());
-    for tls in own_tls.into_iter().chain(backup.cas.map(|cas| ClientTls::temporary_launcher(cas, data))) {
-        let (credentials, mut survey) = (ControlCredentials::Launcher(tls?), ClusterSurvey::default());
-        survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
-        if survey.is_incomplete {
-            survey.query_with(&credentials, &urls, &[], &request, |_| false).await;
-        }
-        answers.extend(urls.iter().filter_map(|url| Some((url.to_string(), survey.answer_at(url)?.clone()))));
-        if let Some(RemoteError::CasReplaced { url }) = survey.newer_cas {
-            rejected_by = Some(url);
-        }
+    let result = ask(data, &record, backup, &urls).await?;
+    if let Some(url) = result.rejected_by.as_ref().filter(|url| backup.is_newest && result.is_silent(url)) {
+        return Err(NewerCas(url.clone()).into());
     }
-    let is_silent = |url: &ServerUrl| !answers.iter().any(|(answered, _)| *answered == url.to_string());
-    let mut notes = Vec::new();
-    if let Some(url) = rejected_by.filter(is_silent) {
-        if backup.is_newest {
-            return Err(NewerCas(url).into());
-        }
-        notes.push(format!(
-            "{url} is running with newer CAs. If it has a quorum, this restore creates a second cluster"
-        ));
-        urls.retain(|other| *other != url);
-    }
-    // The plan already lists the silent servers that the record names.
-    let is_recorded =
-        |url: &ServerUrl| record.other_control_urls().any(|known| known.parse().ok().as_ref() == Some(url));
-    let unknown: Vec<String> =
-        urls.iter().filter(|url| is_silent(url) && !is_recorded(url)).map(ToString::to_string).collect();
-    if !unknown.is_empty() {
-        notes.push(format!(
-            "no member of this cluster was found at {}. If a member is still running there, this restore creates a \
-             second cluster",
-            unknown.join(", ")
-        ));
-    } else if urls.is_empty() && config.cluster_init && !record.was_healthy() {
-        let note = "the backup names no other servers. If any have joined since and are still running, this restore \
-                    creates a second cluster";
-        notes.push(note.to_owned());
-    }
+    let mut notes = Vec::from_iter(second_cluster_note(config, &record, &urls, &result));
+    let mut answers = result.answers;
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
     answers.retain(|(_, answer)| backup.is_newest || answer.has_quorum);

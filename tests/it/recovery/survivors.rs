@@ -128,6 +128,10 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
     automatic.run_server().fails(ErrorCode::ClusterHasQuorum, &["`server`"]);
     let bare = bare_machine();
     restore_from(&store, &bare, TOKEN, &[]).fails(ErrorCode::ClusterHasQuorum, &["--copy"]);
+    restore_from(&store, &bare, TOKEN, &["--new-identity"]).fails(ErrorCode::ClusterHasQuorum, &["--exclude node2"]);
+    let tokenless = Node::new(&Etcd::usual()).config(&store.config());
+    let plan = json(&restore(&tokenless, &["s3://backups/prod/latest", "--new-identity", "--dry-run", "-ojson"]));
+    assert!(plan["notes"].to_string().contains("not asked"), "{plan:#}");
     restore_from(&store, &bare, TOKEN, &["--copy"]).succeeds();
 
     cluster[1].stop();
