@@ -154,7 +154,7 @@ impl RecoveryOperation<'_> {
         );
         journal.after.expects_others = expected.members.len() == 1 && report.members_before > 1;
         // These servers may only have been cut off, so the server has to look for a second cluster there.
-        let named = named.iter().filter(|url| !self.config.is_own(url));
+        let named = named.iter().map(|server| &server.control_url).filter(|url| !self.config.is_own(url));
         journal.after.former_servers.extend(named.map(ToString::to_string));
         journal.after.former_servers.sort();
         journal.after.former_servers.dedup();

@@ -8,6 +8,7 @@ use quorate_api::client::{ClientTls, ControlCredentials, RemoteError};
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::shell::quote;
+use quorate_base::text::escape_control;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
@@ -15,12 +16,16 @@ use quorate_etcd::cluster::record_file;
 use quorate_etcd::keys::SERVER_KEY_PREFIX;
 use quorate_pki::CaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::command::listed;
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
+use quorate_plan::reset_check;
 use quorate_plan::restore::survivors::{self, BackupPosition};
 use quorate_snapshot::file::SnapshotFile;
 
 use crate::identity::CaSelection;
 use crate::operation::RecoveryOperation;
+use crate::revision::database_revision;
+use crate::shared_database::DatabaseInspector;
 use crate::stored_values::quorate_values;
 use crate::survey::{self, ClusterSurvey};
 
@@ -43,21 +48,22 @@ pub struct RestoredData<'a> {
     pub is_newest: bool,
     /// The CAs that are sealed in the backup, if the token opens them.
     pub cas: Option<&'a CaBundle>,
-    /// The control URLs that the cluster's servers had published at the time.
-    pub servers: &'a [ServerUrl],
+    /// The cluster's servers at the time.
+    pub servers: &'a [PublishedServer],
 }
 
 /// The part of a server's entry in etcd that is needed here.
-#[derive(serde::Deserialize)]
-struct PublishedServer {
-    control_url: ServerUrl,
+#[derive(Debug, serde::Deserialize)]
+pub struct PublishedServer {
+    #[serde(default)]
+    node: String,
+    pub(crate) control_url: ServerUrl,
 }
 
-/// Returns the control URLs that the servers had published when `snapshot` was taken.
-pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<ServerUrl>, AppError> {
+/// Returns the entries that the servers had published when `snapshot` was taken.
+pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<PublishedServer>, AppError> {
     let entries = quorate_values(snapshot, SERVER_KEY_PREFIX).await?;
-    let published = entries.iter().filter_map(|entry| serde_json::from_slice::<PublishedServer>(entry).ok());
-    Ok(published.map(|server| server.control_url).collect())
+    Ok(entries.iter().filter_map(|entry| serde_json::from_slice(entry).ok()).collect())
 }
 
 /// What the other servers have answered.
@@ -143,31 +149,70 @@ fn second_cluster_note(
     Some(format!("{finding}, this restore creates a second cluster"))
 }
 
+/// Names the other servers on a shared database that have not reported how far their local copy reaches.
+fn unknown_copies_note(
+    config: &Config,
+    record: &ClusterRecord,
+    published: &[PublishedServer],
+    result: &SurveyResult,
+) -> Option<String> {
+    let has_reported =
+        |node: &String| result.answers.iter().any(|(_, answer)| answer.node == *node && answer.revision.is_some());
+    let mut nodes = reset_check::other_nodes(record);
+    nodes.extend(published.iter().map(|server| escape_control(&server.node)));
+    nodes.retain(|node| !node.is_empty() && *node != config.node_name && !has_reported(node));
+    nodes.sort();
+    nodes.dedup();
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "the local copy on {} may have newer writes, but could not be checked. If it still exists, compare the \
+             plan of `quorate restore` there first",
+            listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>())
+        )
+    })
+}
+
 /// Fails if a server that is not in `excluded` has survived. Returns notes for the plan.
 pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String]) -> Result<Vec<String>, AppError> {
     let data = &config.data();
-    // Servers on a shared database follow whatever the database contains.
-    if binary::datastore(config, data).is_shared() {
+    let is_shared = binary::datastore(config, data).is_shared();
+    // The servers that are serving from this database follow whatever it contains, so they form no second cluster.
+    let is_database_in_use = is_shared && DatabaseInspector::open_existing(config, data).await.is_some();
+    if is_database_in_use && !backup.is_newest {
         return Ok(Vec::new());
     }
     let record = record_file::load(data)?.unwrap_or_default();
     let mut urls = survey::other_servers(config, Some(&record));
-    urls.extend(backup.servers.iter().filter(|url| !config.is_own(url)).cloned());
+    urls.extend(backup.servers.iter().map(|server| &server.control_url).filter(|url| !config.is_own(url)).cloned());
     urls.sort();
     urls.dedup();
     let result = ask(data, &record, backup, &urls).await?;
     if let Some(url) = result.rejected_by.as_ref().filter(|url| backup.is_newest && result.is_silent(url)) {
         return Err(NewerCas(url.clone()).into());
     }
-    let mut notes = Vec::from_iter(second_cluster_note(config, &record, &urls, &result));
+    let mut notes = Vec::from_iter(if is_shared {
+        unknown_copies_note(config, &record, backup.servers, &result)
+    } else {
+        second_cluster_note(config, &record, &urls, &result)
+    });
     let mut answers = result.answers;
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
-    answers.retain(|(_, answer)| backup.is_newest || answer.has_quorum);
+    answers.retain(|(_, answer)| if answer.has_quorum { !is_database_in_use } else { backup.is_newest });
     for node in survivors::check(backup.position, &answers, excluded)? {
         notes.push(format!("{node} is excluded although it is running, so any newer writes on it are not restored"));
     }
     Ok(notes)
+}
+
+/// Runs [`check`] before this server's local copy refills a shared database.
+pub(crate) async fn check_other_copies(config: &Config, excluded: &[String]) -> Result<Vec<String>, AppError> {
+    let data = &config.data();
+    let cluster_id = record_file::load(data)?.unwrap_or_default().cluster_id;
+    // Unlike a backup, this copy is as good as another copy at the same revision.
+    let position =
+        BackupPosition { cluster_id: Some(&cluster_id), revision: database_revision(data).saturating_add(1) };
+    Box::pin(check(config, RestoredData { position, is_newest: true, cas: None, servers: &[] }, excluded)).await
 }
 
 impl RecoveryOperation<'_> {

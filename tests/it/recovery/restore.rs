@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
-use super::{json, restore, restored, three_servers, value};
+use super::{cluster_record, json, restore, restored, three_servers, value};
 use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
 use crate::datastore::shared::start_two;
 use crate::kit::database::{Database, Kind};
@@ -179,16 +179,23 @@ fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
     eventually("both servers in the member list", || (first.members()?.len() == 2).then_some(()));
     assert_eq!(restored(&first, &["--to", &good], "online")["servers"].as_array().unwrap().len(), 2);
     assert_eq!(value(&second, "key"), "good");
-    put(&first, "key", "newest");
-    second.stop();
+    eventually("n2's address", || cluster_record(&first).to_string().contains(&second.control_url()).then_some(()));
+    first.quorate(&["backup"]).succeeds();
     first.stop();
+    put(&second, "key", "newest");
     restore(&first, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["database"]);
 
     database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
-    restored(&first, &[], "reset");
-    first.start_ready();
+    restore(&first, &["--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    delete_dir(first.etcd_dir());
+    restore(&first, &["--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    second.stop();
+    let plan = json(&restore(&first, &["--dry-run", "-ojson"]));
+    assert!(plan["notes"].to_string().contains("copy on n2"), "{plan:#}");
+    restored(&second, &[], "reset");
     second.start_ready();
-    assert_eq!(value(&second, "key"), "newest");
+    first.start_ready();
+    assert_eq!(value(&first, "key"), "newest");
     second.stop();
     first.stop();
 }

@@ -44,8 +44,8 @@ diagnostic! { SurvivorRefusal {
     Self::HasData { node, all, .. } => NewerDataElsewhere({
         let there = AdvisedAction::quorate_on(node, ["restore"]);
         let text = format!(
-            "stop this server if its data is damaged, and run this on {node} instead: {there}. To restore the backup \
-             here and discard the surviving data, add {}",
+            "stop this server if its data is damaged, and run this on {node} instead: {there}. To continue here \
+             and discard the surviving data, add {}",
             exclude(all)
         );
         Advice::new(text, [there, exclude(all)])
@@ -77,7 +77,8 @@ pub fn is_survivor(backup: BackupPosition<'_>, answer: &SurveyAnswer) -> bool {
     if answer.has_quorum {
         return true;
     }
-    let has_data = answer.last_entry.is_some();
+    // The local copy of a shared database has no Raft log.
+    let has_data = answer.last_entry.is_some() || answer.revision.is_some();
     // After a reset or a restore, a lower revision can be the newer state.
     let is_later = answer.lives.iter().any(|earlier| Some(earlier.cluster_id.as_str()) == backup.cluster_id);
     if backup.cluster_id.is_some_and(|cluster_id| cluster_id != answer.cluster_id) {
@@ -136,6 +137,7 @@ mod tests {
             ("older", member(Some(49)), false),
             ("an earlier release", member(None), true),
             ("joining", SurveyAnswer { last_entry: None, ..member(None) }, false),
+            ("a shared database's copy", SurveyAnswer { last_entry: None, ..member(Some(51)) }, true),
             ("older, but serving", SurveyAnswer { has_quorum: true, ..member(Some(49)) }, true),
             ("reset since the backup", SurveyAnswer { lives, ..other.clone() }, true),
             ("replaced, but serving", SurveyAnswer { has_quorum: true, ..other.clone() }, true),

@@ -52,7 +52,9 @@ use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBac
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::vote::{OperationUndecided, VoteRecord};
-use crate::{ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, swap, vote};
+use crate::{
+    ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, survivors, swap, vote,
+};
 
 /// The warning for a restore or undo whose server is not serving yet, and has therefore written no timeline record.
 pub const UNRECORDED_WARNING: &str = "the bucket has no record of this operation until the server is serving. If all \
@@ -281,6 +283,9 @@ async fn preflight(operation: &mut RecoveryOperation<'_>, kind: OperationKind) -
     // it contains afterwards.
     if kind == OperationKind::Migration || !target_datastore_after(config, data, options)?.is_shared() {
         return PeerCheck::ask(config, data, kind, options).await;
+    }
+    if kind == OperationKind::Reset && options.is_planned {
+        operation.warnings.extend(survivors::check_other_copies(config, &options.excluded).await?);
     }
     // A dry run must not create the database.
     let inspector = if options.dry_run {
