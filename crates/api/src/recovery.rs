@@ -82,7 +82,7 @@ pub struct RecoveryAssessment {
     pub shortfall: Option<ErrorReport>,
     /// Set if the backups prove that there was a newer state than this server's intact data.
     pub own_shortfall: Option<ErrorReport>,
-    /// Set if this server's intact data is newer than `newest`.
+    /// Set if this server's intact data, or a local backup that the request has left out, is newer than `newest`.
     pub newer_own_data: Option<ErrorReport>,
     /// Why the newest state is unknown.
     pub backups_failure: Option<ErrorReport>,

@@ -3,7 +3,7 @@
 use quorate_base::error::{ErrorCode, ErrorReport};
 
 use super::{json, restore, restored, value};
-use crate::archive::{put, start_archiving};
+use crate::archive::{flush, put, start_archiving};
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Mount, Node, TOKEN, delete_dir, eventually, files_under};
 
@@ -74,6 +74,26 @@ fn discarded_data_only_returns_on_request() {
     node.type_hint(refused.err.lines().find(|line| line.contains("next:")).unwrap())[0].succeeds();
     node.start_ready();
     assert_eq!(value(&node, "key"), "bad");
+}
+
+#[test]
+fn bucket_alone_is_refused_if_the_local_archive_is_newer() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    put(&node, "key", "in the bucket");
+    node.quorate(&["backup"]).succeeds();
+    let newest = put(&node, "key", "in the local archive");
+    flush(&node);
+    node.stop();
+    delete_dir(node.etcd_dir());
+
+    let facts = [&format!("@{newest}:"), "quorate restore", "--accept-loss"];
+    restore(&node, &["s3://backups/prod/", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &facts);
+    node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=@latest", "--etcd-s3"])
+        .fails(ErrorCode::NewerDataElsewhere, &facts);
+    restore(&node, &["s3://backups/prod/", "--accept-loss", "--dry-run"]).succeeds();
+    assert_eq!(restored(&node, &[], "offline")["source"]["revision"], newest);
 }
 
 #[test]

@@ -32,7 +32,9 @@ use quorate_snapshot::verify::VerifyError;
 use crate::error::ResetError;
 use crate::journal::RecoveryJournal;
 use crate::offline::access::LentAccess;
-use crate::offline::comparison::{compare_with_backups, describe_newest, list_backups, newer_own_data};
+use crate::offline::comparison::{
+    compare_with_backups, describe_newest, list_backups, newer_local_backup, newer_own_data,
+};
 use crate::offline::peers::{ELECTION_TIMEOUT, PeerCheck};
 use crate::offline::stalled;
 use crate::vote::VoteRecord;
@@ -108,6 +110,9 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                     catalog.graph.timelines().any(|one| Some(&one.cluster_id) == restored.as_ref());
                 if request.needs_comparison && !is_external {
                     found.newer_own_data = newer_own_data(data, &found)?;
+                    if found.newer_own_data.is_none() && config.snapshot.s3.is_asked {
+                        found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &found)).await;
+                    }
                 }
             }
             Err(failure) => found.backups_failure = Some(failure.to_report()),

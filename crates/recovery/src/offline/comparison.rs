@@ -65,6 +65,17 @@ diagnostic!(DatabaseHasData => NewerDataElsewhere(
     advise("to keep it, start this server", AdvisedAction::service(ServiceVerb::Start))
 ));
 
+#[derive(Debug, thiserror::Error)]
+#[error("the backups on this server end with {newest}, which is newer than the state in the bucket")]
+struct LocalBackupIsNewer {
+    newest: String,
+    restore: AdvisedAction,
+}
+
+diagnostic! { LocalBackupIsNewer {
+    Self { restore, .. } => NewerDataElsewhere(advise("to use the backups in both places, run", restore.clone())),
+}}
+
 pub(super) async fn list_backups(
     config: &Config,
     data: &DataDir,
@@ -174,6 +185,29 @@ pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Resu
     let refusal = OwnDataIsNewer { revision: found.revision, is_serving: activity == ServerActivity::Serving };
     let is_refused = is_newer && found.newest.is_some() && data == LocalData::Intact && !has_newer_backup;
     Ok(is_refused.then(|| ErrorReport::of(&refusal)))
+}
+
+/// Returns the reason not to restore the newest state in `bucket`, a catalog without this server's own backups, if
+/// those backups continue the same history.
+pub(super) async fn newer_local_backup(
+    config: &Config,
+    bucket: &Catalog,
+    found: &RecoveryAssessment,
+) -> Option<ErrorReport> {
+    let chosen = bucket.newest(bucket.choice.chosen()?)?.point;
+    let (mut config, data) = (config.clone(), &config.data());
+    (config.snapshot.s3.is_asked, config.snapshot.s3.is_on) = (false, true);
+    // An unreadable snapshot directory must not block a restore from the bucket.
+    known_backups::locator(&config, data).local_catalog().await.ok()?.graph.timelines().next()?;
+    // Local segments may only be usable with a base in the bucket, so both stores are listed together.
+    let both = list_backups(&config, data, found).await.and_then(|both| both.require_all_stores().map(|()| both));
+    let both = match both {
+        Ok(both) => both,
+        Err(failure) => return Some(failure.to_report()),
+    };
+    let newest = both.newest(&both.history_with(&chosen.timeline)?).filter(|newest| newest.point != chosen)?;
+    let restore = config.invocation.restore_action(&[]);
+    Some(ErrorReport::of(&LocalBackupIsNewer { newest: exact_name(&newest), restore }))
 }
 
 /// Applies the WAL in a copy of the data, and returns the resulting revision.

@@ -43,7 +43,9 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
     let own = found.newer_own_data.iter().filter(|_| found.situation.activity != ServerActivity::Serving);
     if let Some(obstacle) = own.chain(&found.backups_failure).chain(&found.shortfall).next().filter(|_| !options.force)
     {
-        let accept = config.invocation.restore_action(&["@latest", "--accept-loss"]);
+        // For `quorate restore`, `@latest` would also include this server's own backups.
+        let source = if config.snapshot.s3.is_asked { newest.as_str() } else { "@latest" };
+        let accept = config.invocation.restore_action(&[source, "--accept-loss"]);
         return Err(with_override(obstacle.clone(), newest, accept).into());
     }
     Ok(if name == LATEST || found.is_archive_end { name } else { newest }.to_owned())
