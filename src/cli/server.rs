@@ -13,6 +13,7 @@ use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions};
 use quorate_etcd::rehearsal;
+use quorate_plan::snapshot_select::is_latest;
 use quorate_recovery::offline::is_newest_state;
 use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_server::launcher;
@@ -210,6 +211,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         new_identity: args.new_identity,
         force: args.force,
         is_newest: config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
+        is_latest_snapshot: config.cluster_reset_restore_path.as_deref().is_some_and(is_latest),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

@@ -137,6 +137,8 @@ pub struct RecoverRequest {
     /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
     /// in `excluded` has survived.
     pub is_newest: bool,
+    /// True if quorate has chosen the backup as `latest`, the newest snapshot, and not for a rehearsal.
+    pub is_latest_snapshot: bool,
     /// Whether to refuse any backup if a server that it names has a quorum, and is not in `excluded`.
     pub refuses_second_cluster: bool,
     pub excluded: Vec<String>,

@@ -16,6 +16,12 @@ use crate::history::graph::{History, TimelineGraph};
 /// The name that selects the newest good snapshot with any base name.
 pub const LATEST: &str = "latest";
 
+/// Checks whether `name` is [`LATEST`], alone or at the end of an S3 URL.
+#[must_use]
+pub fn is_latest(name: &str) -> bool {
+    name == LATEST || (name.starts_with("s3://") && name.rsplit('/').next() == Some(LATEST))
+}
+
 /// What is known about whether a snapshot can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CandidateHealth {

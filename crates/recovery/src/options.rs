@@ -78,6 +78,8 @@ pub struct RecoveryOptions {
     /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
     /// in `excluded` has survived.
     pub is_newest: bool,
+    /// True if quorate has chosen the backup as `latest`, the newest snapshot, and not for a rehearsal.
+    pub is_latest_snapshot: bool,
     /// Refuse any backup if a server that it names has a quorum, and is not in `excluded`.
     pub refuses_second_cluster: bool,
     pub excluded: Vec<String>,
@@ -147,6 +149,7 @@ impl RecoveryOptions {
             keeps_identity: false,
             is_planned: request.is_planned,
             is_newest: request.is_newest,
+            is_latest_snapshot: request.is_latest_snapshot,
             refuses_second_cluster: request.refuses_second_cluster,
             excluded: request.excluded.clone(),
             leaves_stalled_restore: request.leaves_stalled_restore,

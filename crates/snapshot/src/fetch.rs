@@ -17,7 +17,7 @@ use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
-use quorate_plan::snapshot_select::LATEST;
+use quorate_plan::snapshot_select::{self, LATEST};
 
 use crate::archive::error::ArchiveError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
@@ -223,8 +223,19 @@ impl Provenance {
     pub fn of_snapshot(catalog: &Catalog, manifest: Option<&Manifest>, named: &str) -> Self {
         let Some(manifest) = manifest else { return Self::default() };
         let Some(timeline) = catalog.timeline_of(&listed_from(manifest)) else { return Self::default() };
-        let is_latest = named.rsplit('/').next() == Some(LATEST);
-        Self::of_point(catalog, ArchivePoint { timeline, revision: manifest.revision }, is_latest)
+        let point = ArchivePoint { timeline, revision: manifest.revision };
+        Self::of_point(catalog, point, snapshot_select::is_latest(named))
+    }
+
+    /// Fails if `latest` has selected data that a restore has discarded. `name` is the full name of that snapshot.
+    pub fn refuse_discarded(&self, name: &str) -> Result<(), AppError> {
+        let Some(discarded) = self.discarded.clone() else { return Ok(()) };
+        let next = format!(
+            "to find the newest state, run: quorate backups. To restore the discarded data anyway, replace `{LATEST}` \
+             with the snapshot's full name: {}",
+            escape_control(name)
+        );
+        Err(discarded.with_next(next).into())
     }
 }
 

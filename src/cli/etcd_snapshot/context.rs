@@ -29,7 +29,7 @@ use quorate_services::snapshots::archive::moments::FLUSH_TIMEOUT;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::external::ONE_SHOT_NODE;
-use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, ScratchDir};
+use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::manage::stores::SnapshotStores;
 use quorate_snapshot::manifest::{METADATA_DIR, Manifest};
@@ -96,7 +96,10 @@ struct FetchRequest<'a> {
     /// A temporary file is created next to this path, or else in the system's temporary directory.
     near: Option<&'a Path>,
     history: ReplayHistory,
-    is_restore: bool,
+    /// Whether to print where the data comes from.
+    shows_origin: bool,
+    /// Whether to fail if `latest` selects data that a restore has discarded.
+    refuses_discarded: bool,
 }
 
 impl DownloadedSnapshot {
@@ -280,8 +283,15 @@ impl SnapshotContext {
     }
 
     /// Like `fetch`, but also prints where the data comes from, and any newer data that `latest` has passed over.
+    pub(in crate::cli) fn fetch_for_export(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
+        self.fetch_as(named, &FetchRequest { near: Some(near), shows_origin: true, ..FetchRequest::default() })
+    }
+
+    /// Like `fetch_for_export`, but fails if `latest` selects data that a restore has discarded.
     pub(in crate::cli) fn fetch_for_restore(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
-        self.fetch_as(named, &FetchRequest { near: Some(near), is_restore: true, ..FetchRequest::default() })
+        let request =
+            FetchRequest { near: Some(near), shows_origin: true, refuses_discarded: true, ..FetchRequest::default() };
+        self.fetch_as(named, &request)
     }
 
     /// Like `fetch`, but searches only the stores that `which` selects.
@@ -318,12 +328,15 @@ impl SnapshotContext {
         };
         let (fetched, origin) = block_on(async {
             let resolved = locator.resolve(named, flush).await?;
-            let origin = if request.is_restore { resolved.provenance(&locator).await.notes } else { Vec::new() };
+            let origin = if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
+            if request.refuses_discarded {
+                origin.refuse_discarded(&resolved.name())?;
+            }
             let mut bar: Option<ProgressDisplay> = None;
             let progress = &mut |step: FetchStep, done, all| {
                 bar.get_or_insert_with(|| ProgressDisplay::new(step.label())).set(done, all);
             };
-            Ok::<_, AppError>((resolved.fetch(&options, scratch, progress).await?, origin))
+            Ok::<_, AppError>((resolved.fetch(&options, scratch, progress).await?, origin.notes))
         })??;
         let FetchedBackup { path, manifest, shown, summary, notes, source, scratch } = fetched;
         if let Some(summary) = summary {

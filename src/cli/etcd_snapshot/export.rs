@@ -44,7 +44,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
     };
     let label = out.file_name().unwrap_or_default().to_string_lossy();
     let _ = durable::sweep_named(dir, &label);
-    let got = context.fetch_for_restore(&args.snapshot, &out)?;
+    let got = context.fetch_for_export(&args.snapshot, &out)?;
     let snapshot = got.open()?;
     if snapshot.trailer.is_none() {
         return got.record_if_corrupt(Err(VerifyError::NoHash(snapshot.path)));

@@ -7,6 +7,7 @@ use quorate_base::shell::quote_path;
 use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_plan::snapshot_select::is_latest;
 use quorate_recovery::offline::UNRECORDED_WARNING;
 use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
@@ -36,6 +37,7 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
         is_planned: true,
         is_newest: method == RestoreMethod::Offline && context.wants_newest(),
+        is_latest_snapshot: !args.copy && matches!(&context.data, RequestedData::Named(name) if is_latest(name)),
         refuses_second_cluster: !args.copy,
         leaves_stalled_restore: context.found.situation.is_stalled,
         stages_backup: !args.dry_run,

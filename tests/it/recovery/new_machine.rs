@@ -28,9 +28,13 @@ pub fn bare_machine() -> Node {
 }
 
 pub fn restore_from(store: &Store, node: &Node, token: &str, args: &[&str]) -> Ran {
+    restore_from_url(store, node, "s3://backups/prod", token, args)
+}
+
+pub fn restore_from_url(store: &Store, node: &Node, url: &str, token: &str, args: &[&str]) -> Ran {
     let file = node.dir.path().join("token");
     fs::write(&file, token).unwrap();
-    let mut command = node.with_server_flags(&["restore", "s3://backups/prod", "--yes", "-o", "json"]);
+    let mut command = node.with_server_flags(&["restore", url, "--yes", "-o", "json"]);
     command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
     command.env("AWS_ENDPOINT_URL", store.endpoint()).arg("--token-file").arg(file).args(args);
     Ran::of(&command.output().unwrap())

@@ -2,10 +2,11 @@
 
 use quorate_base::error::{ErrorCode, ErrorReport};
 
+use super::new_machine::{bare_machine, restore_from_url};
 use super::{json, restore, restored, value};
 use crate::archive::{flush, put, start_archiving};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Mount, Node, TOKEN, delete_dir, eventually, files_under};
+use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
 
 fn server(store: &Store) -> Node {
     Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()))
@@ -51,15 +52,28 @@ fn discarded_data_only_returns_on_request() {
     start_archiving(&mut node);
     let good = put(&node, "key", "good");
     put(&node, "key", "bad");
-    node.quorate(&["backup"]).succeeds();
+    let saved = json(&node.quorate(&["backup", "-ojson"]));
+    let name = saved["name"].as_str().unwrap();
     let to = format!("--to={good}");
     let older = json(&node.quorate(&["etcd", "snapshot-restore", &format!("--name=@{good}"), "--dry-run", "-ojson"]));
     assert_eq!(older["loss"]["revisions"], 1);
     assert_eq!(restored(&node, &[&to], "online")["loss"], older["loss"]);
     assert_eq!(claims(&store), 1);
     restore(&node, &["s3://backups/prod/", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--accept-loss"]);
+    let refuses_latest = |ran: Ran| ran.fails(ErrorCode::NewestStateMissing, &[name]);
+    refuses_latest(node.quorate(&["etcd", "snapshot-restore", "--name=latest", "--yes"]));
     node.stop();
     delete_dir(&node.data_dir);
+
+    let out = node.dir.path().join("out").display().to_string();
+    refuses_latest(node.quorate(&["etcd-snapshot", "restore", "latest", "--data-dir-out", &out]));
+    refuses_latest(restore(&node, &["s3://backups/prod/latest", "--yes"]));
+    let latest = ["--cluster-reset", "--cluster-reset-restore-path=latest", "--dry-run", "--force"];
+    refuses_latest(node.run_server_with(&latest[..2]));
+    node.run_server_with(&latest).succeeds();
+    restore(&node, &[name, "--dry-run"]).succeeds();
+    node.quorate(&["etcd-snapshot", "export", "latest", &format!("{out}.db")]).succeeds();
+    restore_from_url(&store, &bare_machine(), "s3://backups/prod/latest", TOKEN, &["--copy", "--dry-run"]).succeeds();
 
     assert_eq!(json(&node.quorate(&["backups", "-ojson"]))["histories"][0]["shortfall"]["kind"], "discarded");
     for flags in [

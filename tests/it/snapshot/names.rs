@@ -94,7 +94,7 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     node.etcdctl(&["put", "a", "1"]);
     let first = save(&node, &["--name=before-upgrade"]);
     node.etcdctl(&["put", "a", "2"]);
-    save(&node, &[]);
+    let second = name_of(&save(&node, &[]));
     node.stop();
     let restore = |word: &str, more: &[&str]| {
         let path = format!("--cluster-reset-restore-path={word}");
@@ -110,9 +110,11 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     node.start_ready();
     assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
-    // Of what the restore replaced a snapshot was taken: `latest` is not that, however often it is said.
-    for _ in 0..2 {
-        node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest"]).succeeds();
+    node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest"])
+        .fails(ErrorCode::NewestStateMissing, &[&second]);
+    // `latest` never selects the snapshot that a restore takes of the data that it replaces.
+    for name in [second.as_str(), "latest"] {
+        node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={name}")]).succeeds();
         node.start_ready();
         assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "2\n");
         node.stop();

@@ -6,7 +6,6 @@ use quorate_base::durable;
 use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
 use quorate_config::Config;
-use quorate_plan::command::advise;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::fetch::{
     BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
@@ -56,9 +55,8 @@ impl RestoredBackup {
             let named = &newest::choose(config, options, named).await?;
             let resolved = locator.resolve(named, async { ArchiveFreshness::Unknown }).await?;
             let provenance = resolved.provenance(&locator).await;
-            if let Some(discarded) = provenance.discarded.clone().filter(|_| options.is_newest) {
-                let newest = config.invocation.restore_action(&[]);
-                return Err(discarded.with_next(advise("restore the newest state instead", newest)).into());
+            if options.is_latest_snapshot && !options.force {
+                provenance.refuse_discarded(&resolved.name())?;
             }
             Ok(Self { resolved, provenance })
         };

@@ -14,6 +14,7 @@ use quorate_base::job::JobControl;
 use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::initial_backup::InitialBackup;
+use quorate_plan::snapshot_select::is_latest;
 use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
@@ -159,6 +160,7 @@ pub(super) async fn restore_new_cluster(
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
     let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
     let request = RecoverRequest {
+        is_latest_snapshot: is_latest(&backup),
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
         allow_empty: wants_newest,

@@ -186,7 +186,9 @@ pub(super) async fn find(
         if let Some(failure) = failures.into_iter().find(|_| is_missing) {
             return Err(failure.into());
         }
-        return Ok(SearchResult { found: here?, notes, relies_on_signature: false, provenance });
+        let found = here?;
+        provenance.refuse_discarded(&found.name)?;
+        return Ok(SearchResult { found, notes, relies_on_signature: false, provenance });
     }
     let mut all: Vec<SnapshotMatch> = here.into_iter().chain(offers.into_iter().map(SnapshotMatch::of_offer)).collect();
     let catalog = locator.local_catalog().await?;
@@ -207,6 +209,7 @@ pub(super) async fn find(
     } else {
         provenance
     };
+    provenance.refuse_discarded(&found.name)?;
     let relies_on_signature = choice.is_enforced && choice.ignored[chosen].is_none();
     Ok(SearchResult { found, notes, relies_on_signature, provenance })
 }
