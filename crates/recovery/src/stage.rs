@@ -11,7 +11,7 @@ use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults, host};
 use quorate_boltdb::membership::InitialMember;
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
-use quorate_etcd::data_state::{data_state, log_end};
+use quorate_etcd::data_state::{data_state, has_data, log_end};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
@@ -32,6 +32,7 @@ use crate::journal::{ExpectedData, OperationKind, RecoveryJournal, RecoveryPaths
 use crate::offline_snapshot::DataChange;
 use crate::operation::{PreparedData, RESERVED_FREE_BYTES, RecoveryOperation};
 use crate::report::RecoveryReport;
+use crate::revision::database_revision;
 use crate::stored_values::quorate_values;
 use crate::workspace::{RecoveryDirs, StageDir};
 use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, survivors};
@@ -190,7 +191,10 @@ impl RecoveryOperation<'_> {
         before: Option<&ClusterRecord>,
         built: &BuiltDataDir,
     ) {
-        let Some(point) = self.provenance.point.as_ref().filter(|_| self.options.is_newest) else { return };
+        // On a server that has its data, `latest` is a rollback that the operator has chosen.
+        let has_lost_data = || !has_data(self.data) || database_revision(self.data) == 0;
+        let is_recovery = self.options.is_newest || (self.options.is_latest_snapshot && has_lost_data());
+        let Some(point) = self.provenance.point.as_ref().filter(|_| is_recovery) else { return };
         let (auth_revision, keys) = (built.inspection.auth_revision, built.inspection.keys + built.dropped.keys);
         end_with_backup(
             lives,

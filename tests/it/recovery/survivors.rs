@@ -143,4 +143,6 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
     restored(&cluster[0], &["latest"], "offline");
     let record = cluster_record(&cluster[0]);
     assert!(record["former_servers"].to_string().contains(&cluster[1].control_url()), "{record:#}");
+    // The other servers compare their data with this state when they return.
+    assert!(record["lives"][0]["restored"]["revision"].is_i64(), "{record:#}");
 }
