@@ -66,7 +66,7 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
         Ok::<_, AppError>((origin, provenance.notes))
     })??;
     let snapshot = origin.name.clone();
-    let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(origin));
+    let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(origin), None);
     plan.add_notes(notes);
     (plan.servers, plan.writes) = (Vec::new(), vec![out.to_path_buf()]);
     "none yet; you put the new directories in place yourself".clone_into(&mut plan.effect);

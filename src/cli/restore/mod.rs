@@ -64,10 +64,11 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         let situation = &mut context.found.situation;
         (situation.data, situation.activity) = (LocalData::Missing, ServerActivity::Stopped);
     }
-    context.found.situation.fresher.take_if(|node| args.exclude.contains(node));
-    let situation = &context.found.situation;
+    // The plan still names an excluded server that has newer data.
+    let mut situation = context.found.situation.clone();
+    situation.fresher.take_if(|node| args.exclude.contains(node));
     let is_known = |node: &&String| context.found.other_nodes.contains(node) || context.found.responding.contains(node);
-    let chosen = method::choose(context.data.goal(), situation);
+    let chosen = method::choose(context.data.goal(), &situation);
     // The backup can name servers that this server has no record of. A mistyped name is harmless then, because the real
     // server still blocks the restore.
     let may_find_more = !args.copy && matches!(chosen, Ok(RestoreMethod::Offline) | Err(MethodRefusal::Fresher(_)));

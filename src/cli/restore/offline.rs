@@ -87,7 +87,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
 
 fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
     let (found, situation) = (&context.found, &context.found.situation);
-    let mut plan = RestoreSummary::new(context, method, planned.origin.clone());
+    let mut plan = RestoreSummary::new(context, method, planned.origin.clone(), planned.loss);
     plan.keys = planned.keys;
     let node = &found.node;
     plan.effect = if planned.datastore.is_shared() {

@@ -81,7 +81,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     if let Some((origin, file)) = source.as_mut().zip(file.as_ref()) {
         (origin.name, origin.location) = (file.shown.clone(), None);
     }
-    let mut plan = RestoreSummary::new(context, method, source);
+    let mut plan = RestoreSummary::new(context, method, source, planned.loss);
     let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);
     let sharing = planned.sharing.clone().unwrap_or_default();
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
@@ -113,7 +113,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
     let target = ControlTarget::Local(context.config.data());
     let outcome = get_json(&target, endpoints::RESTORE_OUTCOME, driver::REQUEST_TIMEOUT)?;
     let started = outcome.started.map(|time| format!(" from {}", output::timestamp(&time))).unwrap_or_default();
-    let mut plan = RestoreSummary::new(context, method, None);
+    let mut plan = RestoreSummary::new(context, method, None, None);
     (plan.restores, plan.loses) = if method == RestoreMethod::Resume {
         (format!("the data of the unfinished restore{started}"), "the writes after that backup".to_owned())
     } else {

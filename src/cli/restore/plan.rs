@@ -7,7 +7,7 @@ use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diag
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::loss::RestoreLoss;
-use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_plan::restore::method::{LocalData, RestoreMethod, ServerActivity};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::fetch::BackupOrigin;
 use serde::Serialize;
@@ -91,11 +91,20 @@ fn describe_backup(origin: &BackupOrigin) -> String {
 }
 
 impl RestoreSummary {
-    /// Describes the data and the loss. The caller adds the servers and the engine's notes.
-    pub(super) fn new(context: &RestoreContext<'_>, method: RestoreMethod, source: Option<BackupOrigin>) -> Self {
+    /// Describes the data and the loss. `loss` is the engine's result, if it has one. The caller adds the servers and
+    /// the engine's notes.
+    pub(super) fn new(
+        context: &RestoreContext<'_>,
+        method: RestoreMethod,
+        source: Option<BackupOrigin>,
+        loss: Option<RestoreLoss>,
+    ) -> Self {
         let (found, excluded) = (&context.found, context.excluded(method));
-        let current = if found.situation.data == LocalData::Intact { found.revision } else { 0 };
-        let loss = source.as_ref().map(|origin| origin.loss(&found.cluster_id, current, context.args.keep_leases));
+        // Only the assessment checks this server's data for damage, and applies its WAL.
+        let loss = source.as_ref().map(|_| {
+            let loss = loss.unwrap_or(RestoreLoss::new(None, 0, !context.args.keep_leases));
+            loss.uncounted_if(found.situation.data != LocalData::Intact).reaching(found.revision)
+        });
         let previous = found.previous.as_ref().filter(|_| context.data == RequestedData::Previous);
         let (restores, loses) = if let Some((origin, loss)) = source.as_ref().zip(loss) {
             let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
@@ -143,6 +152,11 @@ impl RestoreSummary {
             needs_start: false,
         };
         plan.add_notes(found.notes.iter().filter(|_| is_newest).cloned());
+        // While the cluster is serving, another member is only ever ahead for a moment.
+        let fresher = found.situation.fresher.as_ref().filter(|_| found.situation.activity != ServerActivity::Serving);
+        plan.add_notes(
+            fresher.filter(|_| loss.is_some()).map(|node| format!("{node} has newer data than this server")),
+        );
         plan
     }
 

@@ -80,13 +80,18 @@ fn the_plan_names_the_servers_whose_writes_may_be_lost() {
 #[test]
 fn a_server_without_quorum_restores_a_moment_and_never_discards_newer_data_by_default() {
     let mut cluster = three_servers();
+    let older = put(&cluster[2], "key", "older").to_string();
+    flush(&cluster[2]);
     cluster[2].stop();
     let good = put(&cluster[0], "key", "good").to_string();
     put(&cluster[0], "key", "bad");
     flush(&cluster[0]);
     cluster[1].stop();
     restore(&cluster[2], &["--yes", "--exclude=node2"]).fails(ErrorCode::NewerDataElsewhere, &["node1"]);
-    restored(&cluster[0], &["--to", &good, "--exclude=node2,node3"], "online");
+    let plan = json(&restore(&cluster[2], &["--to", &older, "--exclude=node1,node2", "--dry-run", "-ojson"]));
+    assert!(plan["lost_revisions"].is_null() && plan["notes"].to_string().contains("node1"), "{plan:#}");
+    let result = restored(&cluster[0], &["--to", &good, "--exclude=node2,node3"], "online");
+    assert!(result["lost_revisions"].is_null(), "{result:#}");
     assert_eq!(value(&cluster[0], "key"), "good");
     cluster[0].stop();
 }

@@ -31,6 +31,19 @@ impl RestoreLoss {
         let revisions = after_revision.and_then(|then| revisions_between(then, current));
         Self { after_revision, revisions, drops_leases }
     }
+
+    /// Drops the count if `is_partial` is true, because there may be more writes than the counted data has.
+    #[must_use]
+    pub fn uncounted_if(self, is_partial: bool) -> Self {
+        Self { revisions: self.revisions.filter(|_| !is_partial), ..self }
+    }
+
+    /// Drops the count if it ends before `revision`, which the cluster is known to have reached.
+    #[must_use]
+    pub fn reaching(self, revision: i64) -> Self {
+        let known = self.after_revision.and_then(|then| revisions_between(then, revision));
+        self.uncounted_if(known > self.revisions)
+    }
 }
 
 impl fmt::Display for RestoreLoss {
@@ -59,5 +72,11 @@ mod tests {
         ] {
             assert_eq!(RestoreLoss::new(backup, current, true).revisions, expected);
         }
+    }
+
+    #[test]
+    fn count_is_dropped_if_later_revisions_are_known() {
+        let loss = RestoreLoss::new(Some(5), 8, true);
+        assert_eq!([0, 8, 9].map(|known| loss.reaching(known).revisions), [Some(3), Some(3), None]);
     }
 }

@@ -102,7 +102,8 @@ impl RestoredBackup {
         };
         let FetchedBackup { path, manifest, shown, summary, notes, source, .. } = &fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
-        let loss = Some(revision::loss_by(data, &origin, operation.options.keep_leases));
+        let backed_up = self.provenance.history_end.as_ref().map_or(0, |end| end.revision);
+        let loss = Some(revision::loss_by(data, &origin, operation.options.keep_leases).reaching(backed_up));
         operation.provenance = self.provenance;
         if let Some(manifest) = manifest {
             operation.seal = BackupKeys::load().seal_of(manifest);

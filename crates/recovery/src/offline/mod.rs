@@ -197,6 +197,9 @@ async fn run_operation(
     let etcd_version = operation.program.version;
     let serving = report.returns_to.as_deref().map(|cluster| peers.nodes_with_quorum(cluster)).unwrap_or_default();
     let mut report = adjust_for_shared_database(report, source_datastore, target_datastore);
+    // A shared database may have writes that the local copy lacks.
+    let is_partial = !peers.silent.is_empty() || peers.fresher_node().is_some() || source_datastore.is_shared();
+    report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
     report.notes.splice(0..0, notes);
     if let Some((kept, _)) = report.revision.filter(|_| kind == OperationKind::Reset) {
         let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;

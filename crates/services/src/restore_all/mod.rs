@@ -199,8 +199,10 @@ async fn draft_plan(
         sharing.as_ref().map(|_| "the other servers will load the restored data from the shared database".to_owned());
     let for_watchers = (state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS_WARNING.to_owned());
     let (data, origin, keeps_leases) = (state.context.data.clone(), source.describe(), request.keep_leases);
+    let loss = blocking(move || origin.map(|origin| revision::loss_by(&data, &origin, keeps_leases))).await?;
     Ok(RestorePlan {
-        loss: blocking(move || origin.map(|origin| revision::loss_by(&data, &origin, keeps_leases))).await?,
+        // Without a quorum, another member may have writes that this member has never applied.
+        loss: loss.map(|loss| loss.uncounted_if(request.without_quorum)),
         operation: None,
         snapshot: if request.undo.is_some() { UNDO_SOURCE_LABEL.into() } else { source.location() },
         exact_name: source.exact_name.clone(),
