@@ -23,6 +23,7 @@ use quorate_base::error::{Advice, AdvisedAction, AppError, AppExitCode, ErrorRep
 use quorate_config::RawOptions;
 use quorate_plan::restore::method::{self, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use quorate_plan::restore_vote::VoteStalled;
+use quorate_recovery::offline::with_override;
 use source::{RequestedData, SourceReading};
 
 use crate::cli::interrupt;
@@ -78,7 +79,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     if args.copy {
         new_machine::check_rehearsal(&context)?;
     }
-    let method = chosen.map_err(|refusal| explain(&refusal, &context.found))?;
+    let method = chosen.map_err(|refusal| explain(&refusal, &context))?;
     // The servers that are missing from a vote may only be restarting, so not even a prompt leaves them behind.
     if situation.is_stalled && !args.dry_run && situation.silent.iter().any(|node| !args.exclude.contains(node)) {
         return Err(VoteStalled(situation.silent.clone()).into());
@@ -140,7 +141,13 @@ fn assess<'a>(
 }
 
 /// Adds the causes that the assessment has found to a refusal.
-fn explain(refusal: &MethodRefusal, found: &RecoveryAssessment) -> ErrorReport {
+fn explain(refusal: &MethodRefusal, context: &RestoreContext<'_>) -> ErrorReport {
+    let found = &context.found;
+    let shortfall = found.own_shortfall.as_ref().filter(|_| !context.args.accept_loss);
+    if let (MethodRefusal::Intact, Some(shortfall)) = (refusal, shortfall) {
+        // Intact data needs no restore, so starting the server is what accepts the loss.
+        return with_override(shortfall.clone(), "this server's data", AdvisedAction::service(ServiceVerb::Start));
+    }
     let causes = |failure: &ErrorReport| [vec![failure.message.clone()], failure.because.clone()].concat();
     let because = match (refusal, &found.fault, &found.backups_failure) {
         // The real error may be a wrong password or a missing database, and its advice is more specific.

@@ -75,12 +75,12 @@ pub fn json(node: &Node, args: &[&str]) -> Value {
     serde_json::from_str(node.quorate(&[&["etcd-snapshot"], args, &["-o", "json"]].concat()).succeeds()).unwrap()
 }
 
-fn archive_dir(node: &Node) -> PathBuf {
+pub fn archive_dir(node: &Node) -> PathBuf {
     node.server_dir().join("db/snapshots/.changes")
 }
 
 /// Returns the segments below `dir`, oldest first within each timeline.
-fn segments(dir: &Path) -> Vec<PathBuf> {
+pub fn segments(dir: &Path) -> Vec<PathBuf> {
     let is_segment = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with('0');
     let mut all: Vec<PathBuf> = if dir.exists() { files_under(dir) } else { Vec::new() };
     all.retain(is_segment);

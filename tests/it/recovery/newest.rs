@@ -1,10 +1,13 @@
 //! Every way to ask for the newest state makes the same choice, and refuses in the same cases.
 
+use std::fs;
+use std::process::Command;
+
 use quorate_base::error::{ErrorCode, ErrorReport};
 
 use super::new_machine::{bare_machine, restore_from_url};
 use super::{json, restore, restored, value};
-use crate::archive::{flush, put, start_archiving};
+use crate::archive::{archive_dir, flush, put, segments, start_archiving};
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
 
@@ -15,7 +18,7 @@ fn server(store: &Store) -> Node {
 /// Counts the records in the bucket that replace a timeline.
 fn claims(store: &Store) -> usize {
     let records = files_under(&store.path("prod/.timelines")).into_iter();
-    records.filter(|path| std::fs::read_to_string(path).is_ok_and(|text| text.contains("replaces"))).count()
+    records.filter(|path| fs::read_to_string(path).is_ok_and(|text| text.contains("replaces"))).count()
 }
 
 #[test]
@@ -108,6 +111,29 @@ fn bucket_alone_is_refused_if_the_local_archive_is_newer() {
         .fails(ErrorCode::NewerDataElsewhere, &facts);
     restore(&node, &["s3://backups/prod/", "--accept-loss", "--dry-run"]).succeeds();
     assert_eq!(restored(&node, &[], "offline")["source"]["revision"], newest);
+}
+
+#[test]
+fn old_copy_of_a_single_server_is_told_of_segments_behind_a_gap() {
+    let mut node = Node::new(&Etcd::usual());
+    start_archiving(&mut node);
+    node.stop();
+    let copy = node.dir.path().join("copy");
+    assert!(Command::new("cp").arg("-a").arg(node.etcd_dir()).arg(&copy).status().unwrap().success());
+    let before = segments(&archive_dir(&node));
+    node.start_ready();
+    put(&node, "key", "in the gap");
+    flush(&node);
+    let gap = segments(&archive_dir(&node)).into_iter().filter(|path| !before.contains(path));
+    let newest = put(&node, "key", "behind the gap");
+    flush(&node);
+    node.stop();
+    gap.for_each(|path| fs::remove_file(path).unwrap());
+    delete_dir(node.etcd_dir());
+    fs::rename(copy, node.etcd_dir()).unwrap();
+
+    restore(&node, &["--yes"])
+        .fails(ErrorCode::NewestStateMissing, &[&format!("revision {newest}"), "systemctl start"]);
 }
 
 #[test]
