@@ -111,6 +111,15 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
         }
         _ => None,
     };
+    let restored = planned.origin.as_ref().and_then(|origin| origin.revision);
+    let is_lost = situation.data != LocalData::Intact && !context.replaces_unused();
+    plan.add_notes(restored.filter(|revision| is_lost && *revision < found.revision).map(|revision| {
+        format!(
+            "this server had reached at least revision {}, but the backup ends at revision {revision}, so any writes \
+             in between are lost",
+            found.revision
+        )
+    }));
     let unused = "nothing has ever used this server's own cluster, so it is set aside";
     plan.add_notes(context.replaces_unused().then(|| unused.to_owned()));
     let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());

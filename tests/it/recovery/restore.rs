@@ -137,6 +137,9 @@ fn lost_data_is_replaced_by_the_newest_backup(mut node: Node, database: &str) {
     node.stop();
 
     fs::remove_dir_all(node.etcd_dir()).unwrap();
+    let plan = json(&restore(&node, &[saved["name"].as_str().unwrap(), "--dry-run", "-ojson"]));
+    let reached = format!("at least revision {}", cluster_record(&node)["revision"]);
+    assert!(plan["notes"].to_string().contains(&reached), "{plan:#}");
     restored(&node, &[], "offline");
     node.start_ready();
     assert_eq!(value(&node, "key"), "after the restore");
