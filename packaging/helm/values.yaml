@@ -36,6 +36,7 @@ s3:
   folder: ""
   # The default is Amazon S3.
   endpoint: ""
+  # On Amazon S3, set the bucket's region unless it is us-east-1 or the pods have it in AWS_REGION.
   region: ""
   # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For workload identity, set serviceAccountName
   # instead.

@@ -20,6 +20,7 @@ pub mod events;
 pub mod external;
 mod hint;
 mod hold;
+pub mod http_mock;
 pub mod kine;
 pub mod kubernetes;
 pub mod network;

@@ -1,51 +1,16 @@
 //! Where credentials come from when none are configured: as AWS' own tools look for them.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use quorate_base::error::ErrorCode;
 use serde_json::json;
 
+use crate::kit::http_mock::HttpMock;
 use crate::kit::s3::{ACCESS_KEY, Fault, SECRET_KEY, Store};
 use crate::kit::{Etcd, Node, Ran, eventually};
-
-/// A page that answers by method and path, over plain HTTP, and remembers what it was asked.
-struct Page {
-    url: String,
-    asked: Arc<Mutex<Vec<String>>>,
-}
-
-fn page(answer: impl Fn(&str) -> (u16, String) + Send + 'static) -> Page {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let seen = asked.clone();
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let mut stream = stream.unwrap();
-            stream.set_read_timeout(Some(std::time::Duration::from_secs(2))).unwrap();
-            let mut request = Vec::new();
-            let mut buffer = [0; 4096];
-            while !request.windows(4).any(|window| window == b"\r\n\r\n") {
-                match stream.read(&mut buffer) {
-                    Ok(count) if count > 0 => request.extend(&buffer[..count]),
-                    _ => break,
-                }
-            }
-            let text = String::from_utf8_lossy(&request).into_owned();
-            seen.lock().unwrap().push(text.clone());
-            let (status, body) = answer(&text);
-            let head =
-                format!("HTTP/1.1 {status} X\r\nx-aws-ec2-metadata-token-ttl-seconds: 21600\r\nconnection: close\r\n");
-            let _ = write!(stream, "{head}content-length: {}\r\n\r\n{body}", body.len());
-        }
-    });
-    Page { url, asked }
-}
 
 /// As instance and container roles get.
 fn role(expires_in: i64) -> String {
@@ -106,10 +71,10 @@ fn each_way_of_the_chain_is_found() {
     fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).unwrap();
     let process = file("process", &format!("[default]\ncredential_process = {script}\n"));
     works(&store, &[("AWS_CONFIG_FILE", &process)], "from a process");
-    let container = page(|_| (200, role(3600)));
+    let container = HttpMock::start(|_| (200, role(3600)));
     let url = format!("{}/creds", container.url);
     works(&store, &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", &url)], "from the container's role");
-    let instance = page(|request| {
+    let instance = HttpMock::start(|request| {
         if request.starts_with("PUT /latest/api/token") {
             return (200, "a token".into());
         }
@@ -126,8 +91,8 @@ fn each_way_of_the_chain_is_found() {
     });
     let env = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", instance.url.as_str())];
     works(&store, &env, "from the instance's role");
-    assert!(instance.asked.lock().unwrap().iter().any(|asked| asked.starts_with("PUT /latest/api/token")), "IMDSv2");
-    let sts = page(|_| {
+    assert!(instance.requests().iter().any(|asked| asked.starts_with("PUT /latest/api/token")), "IMDSv2");
+    let sts = HttpMock::start(|_| {
         let expires = (chrono::Utc::now() + chrono::Duration::hours(1)).format("%Y-%m-%dT%H:%M:%SZ");
         let text = format!(
             "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\
@@ -215,7 +180,7 @@ fn a_role_is_asked_again_before_its_credentials_expire() {
     let store = Store::start();
     let asked = Arc::new(AtomicUsize::new(0));
     let counted = asked.clone();
-    let container = page(move |_| {
+    let container = HttpMock::start(move |_| {
         counted.fetch_add(1, Ordering::Relaxed);
         (200, role(5))
     });

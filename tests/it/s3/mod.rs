@@ -9,5 +9,6 @@ mod faults;
 mod foreign;
 mod others;
 mod places;
+mod regions;
 mod restore;
 mod versioning;

@@ -692,7 +692,7 @@ pub const ETCD_S3_BUCKET_LOOKUP_TYPE: OptionSpec = s3(with_default_note(
 ));
 
 pub const ETCD_S3_REGION: OptionSpec = s3(with_default_note(
-    "taken from the endpoint's host name, or us-east-1",
+    "taken from the endpoint's host name, or else AWS_REGION or us-east-1",
     spec("etcd-s3-region", OptionKind::Text, "", "Region of the bucket."),
 ));
 

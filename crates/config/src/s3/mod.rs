@@ -16,6 +16,7 @@ use std::time::Duration;
 
 pub use endpoint::S3ConfigError;
 use endpoint::{S3Endpoint, config_error};
+use quorate_base::environment;
 use quorate_base::secret::Secret;
 use quorate_base::text::duration;
 pub use settings::S3Encryption;
@@ -32,6 +33,7 @@ pub const ENABLE_OPTION: &str = "etcd-s3";
 
 const ACCESS_KEY_OPTION: &str = "etcd-s3-access-key";
 const SESSION_TOKEN_OPTION: &str = "etcd-s3-session-token";
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// The S3 options that were set explicitly, not yet evaluated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -223,11 +225,13 @@ impl S3Config {
         };
         let seconds = one(options::ETCD_S3_TIMEOUT.name).and_then(duration::parse).unwrap_or(30);
         let ca = one(options::ETCD_S3_ENDPOINT_CA.name).map(load_certificates).transpose()?.unwrap_or_default();
+        let region = one(options::ETCD_S3_REGION.name).or(endpoint.region());
         Ok(S3Target {
             is_plain: endpoint.is_plain,
             cas: ca,
             skip_verify: is_on(options::ETCD_S3_SKIP_SSL_VERIFY.name),
-            region: one(options::ETCD_S3_REGION.name).or(endpoint.region()).unwrap_or("us-east-1").to_owned(),
+            region: region.unwrap_or(DEFAULT_REGION).to_owned(),
+            environment_region: environment_region().filter(|named| region.is_none() && named != DEFAULT_REGION),
             host: endpoint.host,
             endpoint: endpoint.url,
             bucket,
@@ -248,6 +252,13 @@ impl S3Config {
             storage_class: one(options::ETCD_S3_STORAGE_CLASS.name).map(str::to_owned),
         })
     }
+}
+
+/// Returns the region that the AWS tools would take from the environment.
+fn environment_region() -> Option<String> {
+    let is_name = |text: &&str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let values = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().filter_map(environment::var);
+    values.map(str::trim).find(is_name).map(str::to_owned)
 }
 
 /// The bucket addressing style (`etcd-s3-bucket-lookup-type`).
@@ -300,6 +311,9 @@ pub struct S3Target {
     pub skip_verify: bool,
     /// The region, such as `us-east-1`.
     pub region: String,
+    /// The region in `AWS_REGION`, if `region` is only the default and differs from it. The bucket may then be in
+    /// either region.
+    pub environment_region: Option<String>,
     pub bucket: String,
     /// The folder in the bucket, without leading or trailing slashes. It is empty for the root of the bucket.
     pub folder: String,

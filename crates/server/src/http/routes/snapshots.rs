@@ -35,6 +35,7 @@ use quorate_snapshot::protection::new_backup::ProtectionError;
 use quorate_snapshot::store::SnapshotStore as _;
 use quorate_snapshot::store::local::LocalStore;
 use quorate_snapshot::store::s3::credentials::SharedCredentials;
+use quorate_snapshot::store::s3::region::found_region;
 use quorate_snapshot::store::s3::{credentials, proxy};
 
 use crate::http::route::{JsonResponse, Reply, StreamResponse};
@@ -224,7 +225,7 @@ fn merged_s3_config(state: &ServerState, more: Option<S3Options>) -> Result<S3Co
 }
 
 /// `POST /v1/s3`: returns the merged S3 options by name. Unless a proxy is configured, the proxy from this server's
-/// environment is included.
+/// environment is included, and so is the region in `AWS_REGION` if the bucket has turned out to be there.
 pub async fn s3_options(
     State(state): State<Arc<ServerState>>,
     LenientBody(more): LenientBody<S3Options>,
@@ -233,6 +234,9 @@ pub async fn s3_options(
     let mut options = with_more.as_ref().map(S3Config::revealed).unwrap_or_default();
     if let Ok(target) = with_more.and_then(|s3| s3.target()) {
         options.insert("etcd-s3-proxy".into(), proxy::proxy_in_words(&target));
+        if let Some(region) = found_region(&target).filter(|region| *region != target.region) {
+            options.insert("etcd-s3-region".into(), region);
+        }
     }
     json_line_response(&options)
 }

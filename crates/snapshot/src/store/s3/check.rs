@@ -10,6 +10,7 @@ use quorate_config::s3::S3Encryption;
 use tokio::net::lookup_host;
 
 use crate::store::s3::error::{S3Error, S3ErrorKind};
+use crate::store::s3::region::found_region;
 use crate::store::s3::{Bucket, ListedObject, head, md5_base64, upload, with_customer_key, with_storage_class};
 
 /// The result of one step of the check.
@@ -243,7 +244,8 @@ impl BucketCheck<'_> {
         }
         match done {
             Ok(found) => {
-                let region = found.bucket_region().unwrap_or(&target.region).to_owned();
+                let signed_for = found_region(target).unwrap_or_else(|| target.region.clone());
+                let region = found.bucket_region().unwrap_or(&signed_for);
                 self.record_success("bucket", format!("{} exists, region {region}", target.bucket));
             }
             // Some stores and policies forbid this request, so leave the decision to the listing that follows.

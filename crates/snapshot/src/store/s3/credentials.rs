@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
+use aws_config::environment::EnvironmentVariableRegionProvider;
+use aws_config::imds::region::ImdsRegionProvider;
+use aws_config::meta::region::RegionProviderChain;
+use aws_config::profile::ProfileFileRegionProvider;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
@@ -76,8 +80,8 @@ impl CachedCredentials {
         } else {
             let around =
                 ProviderConfig::default().with_http_client(connector::client(target, RequestTarget::Credentials)?);
-            let around = around.with_region(Some(Region::new(target.region.clone())));
-            SharedCredentialsProvider::new(DefaultCredentialsChain::builder().configure(around).build().await)
+            let chain = DefaultCredentialsChain::builder().region(sts_region(&around, target));
+            SharedCredentialsProvider::new(chain.configure(around).build().await)
         };
         Ok(Self { from, found: Arc::default() })
     }
@@ -124,6 +128,15 @@ impl ProvideCredentials for CachedCredentials {
     {
         future::ProvideCredentials::new(self.take_cached_or_query())
     }
+}
+
+/// Returns the sources of the region in which to assume a role. The machine's region comes first, because the bucket's
+/// region may belong to another provider, or its STS endpoint may be unreachable from a private network.
+fn sts_region(around: &ProviderConfig, target: &S3Target) -> RegionProviderChain {
+    RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
+        .or_else(ProfileFileRegionProvider::builder().configure(around).build())
+        .or_else(ImdsRegionProvider::builder().configure(around).build())
+        .or_else(Region::new(target.region.clone()))
 }
 
 /// Looks up this process's credentials, so that they can be shared with a command for a limited time.

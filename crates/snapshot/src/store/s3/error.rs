@@ -315,6 +315,7 @@ fn classify_response(
     if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_refusal) {
         return (S3ErrorKind::Proxy, format!("the proxy {proxy} returned {status} for a request to {}", target.host));
     }
+    let is_other_region = |named: &String| *named != target.region && Some(named) != target.environment_region.as_ref();
     let kind = match (code, status) {
         ("NoSuchBucket", _) => S3ErrorKind::NoBucket,
         ("InvalidAccessKeyId" | "InvalidToken" | "NotSignedUp", _) => S3ErrorKind::UnknownKey,
@@ -344,9 +345,7 @@ fn classify_response(
         // A HEAD response has no body, so it has no error code. A bucket in another region still names that region in a
         // header.
         ("NoSuchKey" | "NoSuchVersion" | "" | "NotFound", 404) => S3ErrorKind::NoObject,
-        (_, 400 | 403) if region.as_deref().is_some_and(|region| region != target.region) => {
-            S3ErrorKind::OtherRegion(region.clone())
-        }
+        (_, 400 | 403) if region.as_ref().is_some_and(is_other_region) => S3ErrorKind::OtherRegion(region.clone()),
         (_, 401 | 403) => S3ErrorKind::Denied,
         (_, 429 | 500..) => S3ErrorKind::Throttled,
         _ => S3ErrorKind::Other,

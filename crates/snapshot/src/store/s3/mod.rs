@@ -8,7 +8,7 @@
 //!
 //! - `upload`, `download` and `verify` transfer and check snapshots.
 //! - `listing` lists snapshots and manages holds, and `index` records verification results.
-//! - `connector`, `proxy` and `credentials` set up the connection, and `error` classifies its failures.
+//! - `connector`, `proxy`, `region` and `credentials` set up the connection, and `error` classifies its failures.
 //! - `check` tests a bucket for `s3-check`.
 
 mod cache;
@@ -24,6 +24,7 @@ pub mod index;
 pub mod listing;
 pub(crate) mod pagination;
 pub mod proxy;
+pub mod region;
 pub mod send;
 mod small_object;
 pub mod store;
@@ -189,6 +190,9 @@ impl Bucket {
             .timeout_config(timeouts);
         if let Some(url) = &target.endpoint {
             config = config.endpoint_url(url);
+        }
+        if let Some(search) = region::RegionSearch::new(&target) {
+            config = config.interceptor(search.clone()).retry_classifier(search);
         }
         Ok(Self { client: Client::from_conf(config.build()), target, credentials })
     }
