@@ -506,3 +506,27 @@ fn a_directory_that_is_away_for_a_while_costs_no_upload() {
     eventually("the upload to succeed", || (store.objects("prod").len() == 1).then_some(()));
     node.stop();
 }
+
+/// Regression test: Ceph rejects a quoted ETag in `If-Match`, so the index could be written only once.
+#[test]
+fn index_is_updated_on_stores_that_reject_true_conditions() {
+    let store = Store::start();
+    let mut node = started(&store, "");
+    let names = [(); 3].map(|()| name_of(&save(&node, &[])));
+    let rejection = Fault::Answer(412, "PreconditionFailed", "At least one precondition did not hold.", vec![]);
+    let verify = |name: &str| {
+        store.seen();
+        node.quorate(&["etcd-snapshot", "verify", "--s3", name]).succeeds();
+        let index = fs::read_to_string(store.path("prod/.metadata/.index.json")).unwrap();
+        assert!(index.contains(name), "{name}: {index}");
+        store.seen().into_iter().rfind(|seen| seen.is("PUT", ".index.json")).unwrap()
+    };
+    store.inject(rejection.clone(), 0, usize::MAX, |seen| {
+        seen.headers.get("if-match").is_some_and(|etag| etag.contains('"'))
+    });
+    verify(&names[0]);
+    assert!(verify(&names[1]).headers.contains_key("if-match"), "the write stays conditional");
+    store.inject(rejection, 0, usize::MAX, |seen| seen.method == "PUT" && seen.headers.contains_key("if-match"));
+    verify(&names[2]);
+    node.stop();
+}

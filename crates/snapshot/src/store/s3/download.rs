@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, Context};
+use aws_sdk_s3::error::SdkError;
 use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_types::base64;
 use crc_fast::{CrcAlgorithm, Digest as Crc};
@@ -418,8 +419,14 @@ async fn request_range(
     let request = bucket.client.get_object().bucket(&bucket.target.bucket).key(&remote.key);
     let request =
         if length < remote.size { request.range(format!("bytes={start}-{}", start + length - 1)) } else { request };
-    let request = if remote.etag.is_empty() { request } else { request.if_match(format!("\"{}\"", remote.etag)) };
-    let found = with_customer_key!(request, &bucket.target).send().await;
+    let request = with_customer_key!(request, &bucket.target);
+    let quoted = (!remote.etag.is_empty()).then(|| format!("\"{}\"", remote.etag));
+    let mut found = request.clone().set_if_match(quoted).send().await;
+    let response = found.as_ref().err().and_then(SdkError::raw_response);
+    if response.is_some_and(|response| response.status().as_u16() == 412) {
+        // Some stores compare the header with the ETag without its quotes. A replaced object matches neither form.
+        found = request.if_match(&remote.etag).send().await;
+    }
     let found = found.map_err(|error| {
         let error = bucket.request_error("download", &remote.key, &error);
         if error.kind == S3ErrorKind::Replaced {

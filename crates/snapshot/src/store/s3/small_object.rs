@@ -19,6 +19,12 @@ pub enum WriteCondition {
     Missing,
 }
 
+/// One way to express a [`WriteCondition`] in a request.
+enum ConditionHeader {
+    IfMatch(String),
+    IfNoneMatch,
+}
+
 impl Bucket {
     /// Reads a small object. Returns `None` if it does not exist.
     ///
@@ -78,7 +84,7 @@ impl Bucket {
     }
 
     /// Writes a small object if `condition` holds, and returns its ETag. If the store does not support conditional
-    /// writes, it writes unconditionally.
+    /// writes, or keeps rejecting a condition that holds, it writes unconditionally.
     ///
     /// # Errors
     /// If the store rejects the request. The kind is [`S3ErrorKind::Replaced`] if the condition does not hold.
@@ -89,12 +95,37 @@ impl Bucket {
         content_type: &str,
         condition: &WriteCondition,
     ) -> Result<String, S3Error> {
-        match self.put(key, &bytes, content_type, condition).await {
-            Err(error) if error.kind == S3ErrorKind::Unsupported && *condition != WriteCondition::None => {
-                self.put(key, &bytes, content_type, &WriteCondition::None).await
+        let headers = match condition {
+            WriteCondition::None => Vec::new(),
+            // Ceph and DigitalOcean Spaces compare the header with the ETag without its quotes.
+            WriteCondition::Still(etag) => {
+                vec![ConditionHeader::IfMatch(format!("\"{etag}\"")), ConditionHeader::IfMatch(etag.clone())]
             }
-            done => done,
+            WriteCondition::Missing => vec![ConditionHeader::IfNoneMatch],
+        };
+        for header in headers {
+            match self.put(key, &bytes, content_type, Some(header)).await {
+                Err(error) if error.kind == S3ErrorKind::Unsupported => break,
+                Err(error) if error.kind == S3ErrorKind::Replaced => {
+                    // This code reports a competing write that may not be visible yet.
+                    if error.has_store_code("ConditionalRequestConflict") || !self.holds(key, condition).await? {
+                        return Err(error);
+                    }
+                }
+                done => return done,
+            }
         }
+        self.put(key, &bytes, content_type, None).await
+    }
+
+    /// Reads the object to check `condition`, without relying on the store's support for conditions.
+    async fn holds(&self, key: &str, condition: &WriteCondition) -> Result<bool, S3Error> {
+        let current = self.read_version(key).await?.map(|(_, etag)| etag);
+        Ok(match condition {
+            WriteCondition::None => true,
+            WriteCondition::Still(etag) => current.as_ref() == Some(etag),
+            WriteCondition::Missing => current.is_none(),
+        })
     }
 
     async fn put(
@@ -102,12 +133,12 @@ impl Bucket {
         key: &str,
         bytes: &[u8],
         content_type: &str,
-        condition: &WriteCondition,
+        header: Option<ConditionHeader>,
     ) -> Result<String, S3Error> {
-        let (matches, none) = match condition {
-            WriteCondition::None => (None, None),
-            WriteCondition::Still(etag) => (Some(format!("\"{etag}\"")), None),
-            WriteCondition::Missing => (None, Some("*".to_owned())),
+        let (matches, none) = match header {
+            None => (None, None),
+            Some(ConditionHeader::IfMatch(value)) => (Some(value), None),
+            Some(ConditionHeader::IfNoneMatch) => (None, Some("*".to_owned())),
         };
         let request = self.client.put_object().bucket(&self.target.bucket).key(key).content_type(content_type);
         let request = request.set_if_match(matches).set_if_none_match(none).content_md5(md5_base64(bytes));
