@@ -131,7 +131,14 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
     },
     HelpTopic {
         heading: "Monitoring",
-        flags: &["metrics-port", "metrics-bind-address", "etcd-metrics-port", "etcd-expose-metrics", "on-event"],
+        flags: &[
+            "metrics-port",
+            "metrics-bind-address",
+            "etcd-metrics-port",
+            "etcd-expose-metrics",
+            "on-event",
+            "heartbeat-url",
+        ],
     },
     HelpTopic {
         heading: "Recovery",

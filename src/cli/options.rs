@@ -242,7 +242,7 @@ fn value_name(kind: OptionKind) -> &'static str {
         OptionKind::Switch => "BOOL",
         OptionKind::Endpoint => "HOST-OR-URL",
         OptionKind::Datastore => "ENDPOINT",
-        OptionKind::ServerUrl | OptionKind::ClientUrl(_) => "URL",
+        OptionKind::ServerUrl | OptionKind::HeartbeatUrl | OptionKind::ClientUrl(_) => "URL",
         OptionKind::Snapshot => "NAME-OR-PATH",
         OptionKind::Text => "TEXT",
         OptionKind::Path => "PATH",

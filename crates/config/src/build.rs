@@ -93,6 +93,7 @@ pub(super) fn build(
         advertise_host: builder.parse_single(&options::ADVERTISE_HOST, |text| Some(text.to_ascii_lowercase())),
         node_external_ips: builder.list(&options::NODE_EXTERNAL_IP, |text| text.parse().ok()),
         on_event: builder.parse_single(&options::ON_EVENT, |text| Some(text.to_owned())),
+        heartbeat_url: builder.parse_single(&options::HEARTBEAT_URL, |text| text.parse().ok()),
         bind_address,
         supervisor_port: builder.port(&options::SUPERVISOR_PORT),
         metrics_port: builder.port(&options::METRICS_PORT),

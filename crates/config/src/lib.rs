@@ -46,6 +46,7 @@ pub mod external;
 mod external_options;
 pub mod files;
 mod foreign_variables;
+mod heartbeat_url;
 pub mod kubernetes;
 pub mod layers;
 mod load;
@@ -71,6 +72,7 @@ pub mod yaml;
 
 pub use client_certificates::ClientCertificate;
 pub use client_url::ClientUrl;
+pub use heartbeat_url::HeartbeatUrl;
 pub use layers::ResolvedOptions;
 pub use load::{ConfigErrors, LoadedConfig, load, load_for_command, load_with};
 pub use model::{

@@ -23,6 +23,7 @@ use crate::client_certificates::ClientCertificate;
 use crate::client_url::ClientUrl;
 use crate::encryption::EncryptionConfig;
 use crate::external::ExternalEtcdConfig;
+use crate::heartbeat_url::HeartbeatUrl;
 use crate::s3::S3Config;
 use crate::server_url::ServerUrl;
 use crate::value_types::EtcdArg;
@@ -246,6 +247,8 @@ pub struct Config {
     pub metrics_bind_address: Option<IpAddr>,
     /// The shell command to run when a problem starts or ends.
     pub on_event: Option<String>,
+    /// The URL to request while the server is serving and its backups are current.
+    pub heartbeat_url: Option<HeartbeatUrl>,
     /// The dashboard's options, or `None` if it is disabled.
     pub dashboard: Option<DashboardConfig>,
     /// Additional DNS names and IP addresses for the certificates.

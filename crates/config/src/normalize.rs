@@ -68,7 +68,8 @@ pub(super) fn find_mistake(spec: &OptionSpec, text: &str) -> Option<(ProblemKind
     let inner = |open, close| Some(text.split_once(open)?.1.split_once(close)?.0);
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let is_template = inner("{{", "}}").is_some() || inner("${", "}").is_some_and(is_name);
-    if may_have_quotes(spec) && !is_command(spec) && (is_template || (spec.secret && MISSING.contains(&text))) {
+    let is_free_text = may_have_quotes(spec) || spec.kind == OptionKind::HeartbeatUrl;
+    if is_free_text && !is_command(spec) && (is_template || (spec.secret && MISSING.contains(&text))) {
         return Some((ProblemKind::SuspiciousValue, TEMPLATE_MESSAGE));
     }
     if *spec == options::TOKEN && text.starts_with('/') && Path::new(text).is_file() {

@@ -113,7 +113,11 @@ pub(super) fn check_value(spec: &OptionSpec, text: &str, origin: &OptionOrigin, 
             // Do not repeat the value. The message already names the invalid part, and another part may be a password.
             _ if matches!(
                 spec.kind,
-                OptionKind::Endpoint | OptionKind::Datastore | OptionKind::ClientCertificate | OptionKind::ClientUrl(_)
+                OptionKind::Endpoint
+                    | OptionKind::HeartbeatUrl
+                    | OptionKind::Datastore
+                    | OptionKind::ClientCertificate
+                    | OptionKind::ClientUrl(_)
             ) =>
             {
                 format!("`{}` {requirement}", spec.name)

@@ -118,6 +118,7 @@ mod tests {
         assert!(IRRELEVANT.iter().all(|name| options::find(name).is_some()));
         for (name, value, expected) in [
             ("on-event", "reboot", false),
+            ("heartbeat-url", "https://hc-ping.com/secret", false),
             ("etcd-binary", "/tmp/etcd", false),
             ("datastore-endpoint", "sqlite://", true),
             ("datastore-endpoint", "postgres://user:secret@db/etcd", false),

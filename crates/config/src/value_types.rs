@@ -15,6 +15,7 @@ use quorate_plan::snapshot_name::NamePrefix;
 use crate::client_certificates;
 use crate::client_url::ClientUrl;
 use crate::encryption::EncryptionMode;
+use crate::heartbeat_url::HeartbeatUrl;
 use crate::options::OptionKind;
 use crate::server_url::{ServerUrl, is_host_name, is_label};
 
@@ -33,6 +34,7 @@ impl OptionKind {
             Self::Text | Self::Path => (!text.trim().is_empty(), "must have a value"),
             Self::ServerUrl => return text.parse::<ServerUrl>().map(drop).map_err(|error| error.to_string()),
             Self::ClientUrl(access) => return ClientUrl::parse(text, access).map(drop).map_err(str::to_owned),
+            Self::HeartbeatUrl => return text.parse::<HeartbeatUrl>().map(drop).map_err(str::to_owned),
             Self::Datastore => return datastore_endpoint::check(text),
             Self::Endpoint => return crate::s3::endpoint::check_endpoint(text),
             Self::Snapshot => {

@@ -251,7 +251,8 @@ fn find_missing_quotes(text: &str, line: usize) -> Option<SyntaxError> {
         let quoted = quorate_base::text::escape_control(&value.replace('\'', "''"));
         // Keep secrets out of the message, because it is logged.
         let key = content.split(':').next().unwrap_or_default().to_lowercase();
-        let is_secret = ["token", "secret", "key", "password", "proxy"].iter().any(|word| key.contains(word));
+        let is_secret =
+            ["token", "secret", "key", "password", "proxy", "heartbeat-url"].iter().any(|word| key.contains(word));
         let quoted = if is_secret { "…".to_owned() } else { quoted };
         let begin = value.chars().next()?;
         let message = format!("a value that begins with `{begin}` must be in quotes: '{quoted}'");

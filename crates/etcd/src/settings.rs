@@ -438,6 +438,7 @@ mod tests {
             supervisor_port: 9345,
             metrics_port: 9346,
             on_event: None,
+            heartbeat_url: None,
             dashboard: None,
             client_certificates: Vec::new(),
             client_urls: Vec::new(),

@@ -7,7 +7,7 @@
 //! | Area | Modules |
 //! |---|---|
 //! | Health | `etcd_health` polls etcd, `storage` watches its files, and `disk_sample` reads facts from the disk |
-//! | Problems | `condition` turns those observations into problems, and `on_event` runs the operator's hook |
+//! | Problems | `condition` turns those observations into problems. `on_event` runs the operator's hook, and `heartbeat` requests a monitor's URL |
 //! | Snapshots | `snapshots` saves, uploads, prunes and drills. `rescue` saves data whose files were deleted |
 //! | Database | `maintenance` compacts and defragments, `space` measures, `database_lock` serializes operations |
 //! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members |
@@ -35,6 +35,7 @@ pub mod etcd_health;
 pub mod etcd_metrics;
 pub mod exit_notes;
 pub mod external;
+pub mod heartbeat;
 pub mod history;
 pub mod keys;
 pub mod maintenance;

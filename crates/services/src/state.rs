@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_config::HeartbeatUrl;
 use quorate_pki::CertificateExpiry;
 use quorate_plan::health::{RescueSnapshot, StorageFacts};
 use tokio::sync::watch;
@@ -65,6 +66,8 @@ pub struct ServerState {
     pub settings: Arc<SettingsService>,
     /// The samples for the dashboard's charts.
     pub history: Arc<HistoryService>,
+    /// The value of `heartbeat-url`, which a reload can change.
+    pub heartbeat_url: watch::Sender<Option<HeartbeatUrl>>,
     /// Tracks the streamed responses that are in progress. Each of them holds a receiver of this channel.
     pub answers: watch::Sender<()>,
 }

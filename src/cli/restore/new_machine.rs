@@ -171,6 +171,8 @@ pub(super) fn check_rehearsal(context: &RestoreContext<'_>) -> Result<(), AppErr
         (config.shared.is_some() || config.external.is_some(), options::DATASTORE_ENDPOINT.name),
         (!config.servers.is_empty(), options::SERVER.name),
         (config.snapshot.dir.is_some(), options::ETCD_SNAPSHOT_DIR.name),
+        // The copy's heartbeats would hide an outage of the real cluster.
+        (config.heartbeat_url.is_some(), options::HEARTBEAT_URL.name),
     ];
     let connection = connections.into_iter().find(|(is_set, _)| *is_set);
     connection.map_or(Ok(()), |(_, name)| Err(NewMachineError::CopyIsConnected(name).into()))

@@ -14,6 +14,7 @@ mod faults;
 mod frozen_disk;
 mod guidance;
 mod health;
+mod heartbeat;
 mod hints;
 mod mistakes;
 mod monitoring;

@@ -6,6 +6,7 @@
 
 use super::endpoint::DatabaseKind;
 use super::parameters::{ConnectionParameter, ConnectionParameters, EndpointError, SECRET_PARAMETERS};
+use crate::text::percent_decode;
 
 /// The default MySQL socket, which is the same as in kine.
 const MYSQL_SOCKET: &str = "/var/run/mysqld/mysqld.sock";
@@ -264,23 +265,6 @@ pub(super) fn masked(kind: DatabaseKind, text: &str) -> Option<String> {
 
 fn form_decode(text: &str) -> String {
     percent_decode(&text.replace('+', " "))
-}
-
-/// Removes percent-encoding. A `%` that is not followed by two hexadecimal digits is kept.
-fn percent_decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let (mut all, mut at) = (Vec::with_capacity(bytes.len()), 0);
-    while let Some(byte) = bytes.get(at) {
-        let code = (*byte == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
-        if let Some(code) = code.and_then(|code| hex::decode(code).ok()) {
-            all.extend(code);
-            at += 3;
-        } else {
-            all.push(*byte);
-            at += 1;
-        }
-    }
-    String::from_utf8(all).unwrap_or_else(|_| text.to_owned())
 }
 
 #[cfg(test)]

@@ -1085,6 +1085,10 @@ codes! {
         "`root-password-file` is set, but the server cannot read the file or enable authentication. Until it can, \
         password URLs refuse all clients, and open URLs give full access.",
         "Fix the cause that the message reports. The server retries every few seconds.";
+    HeartbeatFailed "heartbeat-failed" Failed
+        "A request to `heartbeat-url` failed, or its response did not have a 2xx status. The server's health is not \
+        affected, but the monitor will report silence.",
+        "Check `heartbeat-url`, the network and the monitor's certificate. The server retries every 15 seconds.";
     ClientUrlsNotServed "client-urls-not-served" Failed
         "The URLs in `client-urls-password` or `client-urls-open` are not being served, because that would be unsafe. \
         A password URL requires authentication to be enabled, and a recent patch release of etcd. An open URL \

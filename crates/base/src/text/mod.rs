@@ -16,6 +16,24 @@ pub fn json_line<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Stri
     escape_json(&format!("{{{}}}\n", fields.collect::<Vec<_>>().join(",")))
 }
 
+/// Removes percent-encoding. A `%` that is not followed by two hexadecimal digits is kept.
+#[must_use]
+pub fn percent_decode(text: &str) -> String {
+    let bytes = text.as_bytes();
+    let (mut all, mut at) = (Vec::with_capacity(bytes.len()), 0);
+    while let Some(byte) = bytes.get(at) {
+        let code = (*byte == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
+        if let Some(code) = code.and_then(|code| hex::decode(code).ok()) {
+            all.extend(code);
+            at += 3;
+        } else {
+            all.push(*byte);
+            at += 1;
+        }
+    }
+    String::from_utf8(all).unwrap_or_else(|_| text.to_owned())
+}
+
 /// Serializes a value as the content of a JSON file, with indentation and a trailing newline.
 #[must_use]
 pub fn json_file(value: &impl Serialize) -> Vec<u8> {

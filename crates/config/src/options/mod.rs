@@ -197,6 +197,14 @@ pub const ON_EVENT: OptionSpec = spec(
      JSON on standard input.",
 );
 
+pub const HEARTBEAT_URL: OptionSpec = live(secret(spec(
+    "heartbeat-url",
+    OptionKind::HeartbeatUrl,
+    "",
+    "URL to request once a minute while the server is serving and its backups are current, so that a monitor such as \
+     Healthchecks or Uptime Kuma can alert on silence.",
+)));
+
 pub const METRICS_PORT: OptionSpec = spec(
     "metrics-port",
     OptionKind::Port,
@@ -764,6 +772,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     METRICS_PORT,
     METRICS_BIND_ADDRESS,
     ON_EVENT,
+    HEARTBEAT_URL,
     DASHBOARD,
     DASHBOARD_PASSWORD_FILE,
     DASHBOARD_CERT_FILE,

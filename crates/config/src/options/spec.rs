@@ -13,6 +13,8 @@ pub enum OptionKind {
     Endpoint,
     /// The URL of a server's control API.
     ServerUrl,
+    /// The http or https URL of a monitor.
+    HeartbeatUrl,
     /// A URL on which to listen for clients without a certificate.
     ClientUrl(ClientAccess),
     /// A snapshot to restore. An empty value is an error, because treating it as "not set" would turn a restore into a

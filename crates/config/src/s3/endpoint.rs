@@ -84,7 +84,7 @@ impl S3Endpoint {
 }
 
 /// Checks whether the host and the optional port are well-formed.
-pub(super) fn is_valid_authority(authority: &Authority) -> bool {
+pub(crate) fn is_valid_authority(authority: &Authority) -> bool {
     let host = authority.host();
     let has_port = authority.as_str().rsplit('@').next().is_some_and(|rest| rest.len() > host.len());
     let is_port_good = if has_port { authority.port_u16().is_some_and(|port| port > 0) } else { true };

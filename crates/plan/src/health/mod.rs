@@ -36,6 +36,7 @@ mod at_risk;
 mod backup_keys;
 mod external;
 mod facts;
+mod heartbeat;
 mod storage;
 
 use std::time::Duration;
@@ -47,6 +48,7 @@ pub use self::facts::{
     ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailingClientCert, FilePresence, QUOTA_WARNING_PERCENT,
     RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk,
 };
+pub use self::heartbeat::heartbeat_blocker;
 pub use self::storage::{is_of_open_files, stops_etcd};
 use crate::check_row::{EXPIRY_WARNING_DAYS, max_snapshot_age};
 use crate::client_access::refusal_problem;

@@ -56,7 +56,7 @@ use quorate_services::storage::StorageMonitor;
 use quorate_services::token::TokenService;
 use quorate_services::token_copy::CopiedTokens;
 use quorate_services::{
-    client_certs, history, maintenance as service_maintenance, on_event, rescue, rolling, root_user,
+    client_certs, heartbeat, history, maintenance as service_maintenance, on_event, rescue, rolling, root_user,
     token as service_token,
 };
 use quorate_snapshot::catalog::served;
@@ -367,6 +367,7 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
+    tasks.spawn("heartbeat", heartbeat::run(state.clone()));
 }
 
 /// The channels and startup results that are needed to create the services.
@@ -435,6 +436,7 @@ impl ServiceInputs<'_> {
             client_urls: Arc::new(ClientUrlService::new(context.clone(), restore.clone())),
             restore,
             rolling: Arc::new(rolling),
+            heartbeat_url: watch::Sender::new(context.config.heartbeat_url.clone()),
             context,
             snapshots,
             maintenance,

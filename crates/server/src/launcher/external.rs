@@ -32,7 +32,7 @@ use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, upload
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token_copy::CopiedTokens;
-use quorate_services::{condition, history, on_event};
+use quorate_services::{condition, heartbeat, history, on_event};
 use tokio::sync::{mpsc, watch};
 
 use crate::http;
@@ -190,6 +190,7 @@ fn start_tasks(
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
     tasks.spawn("history", history::run(state.history.clone()));
+    tasks.spawn("heartbeat", heartbeat::run(state.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
     if remote.is_some() {
         tasks.spawn("remote", remote_listener::run(remote, state.clone()));
@@ -239,6 +240,7 @@ impl Watcher {
         };
         self.state.context.pending_restart.lock().clone_from(&self.reloader.pending_restart);
         self.snapshot_settings.send_replace(self.config.snapshot.clone());
+        heartbeat::configure(&self.state, self.config.heartbeat_url.as_ref());
         self.renew_certificates().await;
         tracing::info!(event = "reload-ended", "{outcome}");
         systemd::ready(&format!("{}; {outcome}", self.status_line));

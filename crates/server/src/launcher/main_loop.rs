@@ -381,6 +381,7 @@ impl Launcher {
         });
         let _ = self.maintenance_settings.send(self.config.maintenance.clone());
         self.state.client_certs.configure(self.config.client_certificates.clone());
+        quorate_services::heartbeat::configure(&self.state, self.config.heartbeat_url.as_ref());
         self.reloaded = Some(outcome);
     }
 

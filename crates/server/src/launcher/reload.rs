@@ -132,6 +132,7 @@ impl ConfigReloader {
         config.debug = wanted.debug;
         config.log_format = wanted.log_format;
         config.tls_sans = wanted.tls_sans;
+        config.heartbeat_url = wanted.heartbeat_url;
         config.node_external_ips = wanted.node_external_ips;
         config.client_certificates = wanted.client_certificates;
         let has_new_keys = config.snapshot.encryption != wanted.snapshot.encryption;

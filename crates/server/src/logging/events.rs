@@ -158,6 +158,14 @@ pub const EVENTS: &[(&str, &str)] = &[
         "client-certificate-renewed",
         "The certificate for `program`, an entry in `client-certificates`, was created or renewed in `dir`. `why` is the reason.",
     ),
+    (
+        "heartbeat-sent",
+        "A request to `heartbeat-url` has succeeded. Further successes are logged only after an interruption.",
+    ),
+    (
+        "heartbeat-withheld",
+        "The server is not requesting `heartbeat-url`, because it has the problem whose code is in `problem`.",
+    ),
     ("client-urls-served", "The URLs in `option` are now being served to clients without a certificate."),
     ("client-url-exposed", "Other machines can reach `url`, which is open or unencrypted. This is logged at startup."),
     (

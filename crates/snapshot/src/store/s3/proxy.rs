@@ -43,12 +43,16 @@ pub(super) fn proxy(target: &S3Target) -> Option<Intercept> {
     };
     match &target.proxy {
         ProxyMode::None => None,
-        ProxyMode::Environment => {
-            let no_proxy = ["NO_PROXY", "no_proxy"].into_iter().find_map(environment::var).unwrap_or_default();
-            Matcher::from_env().intercept(&endpoint).filter(|_| !is_exempt(&endpoint, no_proxy))
-        }
+        ProxyMode::Environment => environment_proxy(&endpoint),
         ProxyMode::Url(url) => Matcher::builder().all(url.reveal().to_owned()).build().intercept(&endpoint),
     }
+}
+
+/// Returns the proxy that `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` select for `endpoint`.
+#[must_use]
+pub fn environment_proxy(endpoint: &Uri) -> Option<Intercept> {
+    let no_proxy = ["NO_PROXY", "no_proxy"].into_iter().find_map(environment::var).unwrap_or_default();
+    Matcher::from_env().intercept(endpoint).filter(|_| !is_exempt(endpoint, no_proxy))
 }
 
 /// Returns true if `no_proxy` exempts the endpoint. It adds the forms that Go programs such as k3s accept and
