@@ -62,7 +62,7 @@ fn the_bucket_and_the_token_restore_every_write_after_a_total_loss() {
 #[test]
 fn uploads_continue_after_an_outage_and_old_changes_are_pruned() {
     let store = Store::start();
-    let node = uploading(Node::new(&Etcd::usual()), &store).with_clock(-9 * 86_400).arg("--etcd-disable-snapshots");
+    let node = uploading(Node::new(&Etcd::usual()), &store).with_clock(-18 * 86_400).arg("--etcd-disable-snapshots");
     let mut node = node.env("QUORATE_TEST_ARCHIVE_DELAY_MS", "0").env("QUORATE_TEST_ARCHIVE_PRUNE_MS", "0");
     start_archiving(&mut node);
     let old = format!("@{}", put(&node, "key", "old"));
@@ -82,8 +82,12 @@ fn uploads_continue_after_an_outage_and_old_changes_are_pruned() {
     assert_eq!([from_bucket(&old).succeeds(), from_bucket("@latest").succeeds()], ["old\n", "during the outage\n"]);
     assert_eq!(store.objects("prod"), [""; 0], "the archive adds nothing to the listing of the folder");
 
-    // Nine days later, a new base replaces the old base, and the changes before it are deleted in both stores.
+    // Nine days later, a write causes a new base. The old base stays, because the write could not be undone without it.
     let before = segments(&store.path("prod/.changes"));
+    age_by_one_base(&node, &store, -9 * 86_400);
+    assert_eq!([from_bucket(&old).succeeds(), get(&node, &old, "key").succeeds()], ["old\n", "old\n"]);
+
+    // Once the new base has passed the cutoff, the changes before it are deleted in both stores.
     node.set_clock(0);
     eventually("the old changes to be pruned", || {
         put(&node, "key", "new");
@@ -94,6 +98,18 @@ fn uploads_continue_after_an_outage_and_old_changes_are_pruned() {
     assert_eq!(value_at(&node, "@latest", "key"), "new");
     assert_eq!(json(&node, &["verify", "--changes", "--s3"])["gaps"], 0);
     node.stop();
+}
+
+/// Sets the clock, and writes until the bucket has another base.
+pub(super) fn age_by_one_base(node: &Node, store: &Store, clock: i64) {
+    let count = || fs::read_dir(store.path("prod/.changes/bases/.metadata")).map_or(0, Iterator::count);
+    let before = count();
+    node.set_clock(clock);
+    eventually("another base in the bucket", || {
+        put(node, "key", "later");
+        flush(node);
+        (count() > before).then_some(())
+    });
 }
 
 pub(super) fn copy_dir(from: &std::path::Path, to: &std::path::Path) {

@@ -41,7 +41,7 @@ fn a_year_of_segments_needs_no_more_requests_than_a_week() {
 #[test]
 fn pruning_survives_rotating_credentials_and_reports_a_failure() {
     let store = Store::start();
-    let node = archiving(Node::new(&Etcd::usual())).with_clock(-9 * 86_400).arg("--etcd-disable-snapshots");
+    let node = archiving(Node::new(&Etcd::usual())).with_clock(-18 * 86_400).arg("--etcd-disable-snapshots");
     let (path, draft) = (node.dir.path().join("s3.yaml"), node.dir.path().join("s3.new"));
     let mut session = 0;
     let mut rotate = || {
@@ -60,6 +60,7 @@ fn pruning_survives_rotating_credentials_and_reports_a_failure() {
     put(&node, "key", "old");
     wait_uploaded(&node);
     let old = segments(&store.path("prod/.changes"));
+    super::bucket::age_by_one_base(&node, &store, -9 * 86_400);
     store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |seen| {
         seen.is("POST", "delete") || seen.method == "DELETE"
     });

@@ -81,6 +81,8 @@ fn a_failure_to_prune_is_a_problem_until_pruning_succeeds() {
     flush(&node);
     put(&node, "key", "not quite as old");
     flush(&node);
+    // The changes expire once a later base has passed the cutoff.
+    node.quorate(&["etcd-snapshot", "save"]).succeeds();
     // Not even root can unlink a directory.
     let oldest = segments(&archive_dir(&node)).remove(0);
     fs::remove_file(&oldest).unwrap();
