@@ -126,7 +126,7 @@ impl RegionSearch {
                 || WRONG_REGION_CODES.iter().any(|code| body.contains(code))
         };
         match response.status().as_u16() {
-            200..300 => AttemptOutcome::Accepted,
+            200..=299 => AttemptOutcome::Accepted,
             301 | 307 | 308 => AttemptOutcome::WrongRegion,
             400 | 401 | 403 if is_wrong_region() => AttemptOutcome::WrongRegion,
             400 | 401 | 403 => AttemptOutcome::Rejected,
