@@ -176,6 +176,11 @@ fn import_is_not_repeated_once_the_cluster_has_backups() {
 
     lose_disk(&mut node);
     node.args.retain(|arg| arg != "--wait-on-refusal");
+    node.args.push("--etcd-s3-bucket=mistyped".into());
+    node.start();
+    node.wait_event("bucket-waiting", &["s3-bucket-not-found"]);
+    node.stop();
+    node.args.pop();
     node.run_server().fails(ErrorCode::SnapshotsExist, &["from elsewhere"]);
     set(&mut node, "restore-if-new", "true");
     node.run_server_with(&["--cluster-init"]).fails(ErrorCode::SnapshotsExist, &["does not apply with cluster-init"]);

@@ -11,7 +11,6 @@ use quorate_base::error::{ActionCondition, Advice, AppError, ErrorCode, ErrorRep
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{log_failure, systemd};
 use quorate_config::Config;
-use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::start::{self, StartDecision, StartFacts};
 use quorate_recovery::known_backups;
 use quorate_recovery::known_backups::KnownSnapshots;
@@ -37,10 +36,9 @@ pub(in crate::launcher) enum NewClusterSource {
 /// Checks whether the decision has to wait for the bucket, because it may have the only backups or the newest backup. A
 /// bucket that does not exist has none, but its name may be mistyped, so `restore-if-new` never relies on that.
 pub(super) fn is_undecided(config: &Config, known: &KnownSnapshots) -> bool {
-    let needs_bucket = known.newest.is_none() || config.restore_if_new.is_some();
-    let wants_newest =
-        matches!(config.restore_if_new, Some(InitialBackup::NewestState | InitialBackup::NewestSnapshot));
-    let may_hide_backups = |failure: &AppError| wants_newest || failure.code() != ErrorCode::S3BucketNotFound;
+    let restores = config.restore_if_new.is_some();
+    let needs_bucket = known.newest.is_none() || restores;
+    let may_hide_backups = |failure: &AppError| restores || failure.code() != ErrorCode::S3BucketNotFound;
     needs_bucket && known.unseen.as_ref().is_some_and(may_hide_backups)
 }
 
