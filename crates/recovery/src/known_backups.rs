@@ -129,14 +129,31 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     KnownSnapshots { newest, unseen, candidates, source }
 }
 
-/// Returns the IDs of the clusters other than `own` whose backups have keys, and are opened by the token.
-pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Result<Vec<String>, AppError> {
+/// The backups with keys that would keep a new machine with this configuration from creating a cluster.
+#[derive(Debug)]
+pub enum OtherBackups {
+    None,
+    /// The token opens the backups of the clusters with these IDs.
+    Opened(Vec<String>),
+    /// There are backups with this server's node name, but the token opens none of them.
+    Locked,
+}
+
+/// Searches for backups that this server may own, apart from the backups of its cluster `own`.
+pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Result<OtherBackups, AppError> {
     let listed = tokio::time::timeout(S3_TIMEOUT, locator(config, data).catalog()).await;
     let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
     catalog.require_all_stores()?;
     let (graph, mut all) = (&catalog.graph, catalog.graph.histories());
-    all.retain(|one| one.head.cluster_id != own && graph.holds_keys(one) && graph.opens(one));
-    Ok(all.into_iter().flat_map(|history| history.past).map(|timeline| timeline.cluster_id).collect())
+    let left = served::load(data).left;
+    all.retain(|one| one.head.cluster_id != own && Some(&one.head.cluster_id) != left.as_ref());
+    all.retain(|one| graph.holds_keys(one) && graph.may_own(&catalog.viewer, one));
+    if all.is_empty() {
+        return Ok(OtherBackups::None);
+    }
+    let opened = all.into_iter().filter(|one| graph.opens(one)).flat_map(|history| history.past);
+    let ids: Vec<String> = opened.map(|timeline| timeline.cluster_id).collect();
+    Ok(if ids.is_empty() { OtherBackups::Locked } else { OtherBackups::Opened(ids) })
 }
 
 /// Returns the timeline and revision of `database`, which has the data from before the restore of all servers

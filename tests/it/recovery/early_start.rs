@@ -103,12 +103,25 @@ fn restore_takes_the_cas_and_settings_unless_a_certificate_was_exported() {
 
     let mut automatic = Node::new(&Etcd::usual());
     start_once(&mut automatic);
-    let mut automatic =
-        automatic.config(&format!("{}restore-if-new: true\ntoken: {TOKEN}\n", uploading_config(&store)));
+    let mut automatic = automatic.config(&format!("{}restore-if-new: true\n", uploading_config(&store)));
+    let mistyped = format!("--token={TOKEN}0");
+    for args in [&[][..], &[&mistyped], &[&mistyped, "--cluster-init"], &[&mistyped, "--restore-if-new=/import/a.db"]] {
+        automatic.run_server_with(args).fails(ErrorCode::WrongToken, &["restore-if-new", "--new-cluster"]);
+    }
+    assert!(automatic.retire().is_empty());
+    let file = automatic.dir.path().join("token");
+    automatic.args.push(format!("--token-file={}", file.display()));
     store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |_| true);
     automatic.start();
+    automatic.wait_event("token-file-awaited", &[]);
+    fs::write(&file, TOKEN).unwrap();
     automatic.wait_event("bucket-waiting", &[]);
     store.heal();
     automatic.wait_ready();
     assert_eq!((value(&automatic, "key"), ca(&automatic)), ("newest".to_owned(), ca(&unused)));
+
+    let mut first = Node::new(&Etcd::usual());
+    start_once(&mut first);
+    let first = first.config(&format!("{}restore-if-new: true\ntoken: {TOKEN}\n", uploading_config(&store)));
+    first.run_server_with(&["--cluster-init"]).fails(ErrorCode::SnapshotsExist, &["cluster-init"]);
 }

@@ -19,7 +19,9 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
 use quorate_pki::token;
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::command::CliInvocation;
 use quorate_plan::initial_backup::InitialBackup;
+use quorate_recovery::known_backups::OtherBackups;
 use quorate_recovery::listed_servers::ListedServers;
 use quorate_recovery::{first_start, known_backups};
 use quorate_services::cluster::reset_watch::IncarnationState;
@@ -62,6 +64,27 @@ diagnostic! { SeparateCluster {
     ),
 }}
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "restore-if-new is set and there are backups with this server's node name, but {why}; starting would serve the \
+     empty cluster from an earlier start"
+)]
+struct BackupsLocked {
+    why: &'static str,
+    invocation: CliInvocation,
+}
+
+diagnostic! { BackupsLocked {
+    Self { invocation, .. } => WrongToken({
+        let keep = invocation.server_action(&["--new-cluster"]).when(ActionCondition::LossAccepted);
+        let text = format!(
+            "set token or token-file to the cluster's newest token, and restart this server. To keep the empty \
+             cluster instead: {keep}"
+        );
+        Advice::new(text, [keep])
+    }),
+}}
+
 async fn is_unused(data: &DataDir, is_stopped: bool) -> bool {
     let data = data.clone();
     blocking(move || first_start::is_unused(&data, is_stopped)).await.unwrap_or(false)
@@ -73,7 +96,7 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
         durable::remove_file(&data.first_start())?;
     }
     let joins = config.servers.iter().any(|url| !config.is_own(url)) && data.datastore() == Some(Datastore::Etcd);
-    let restores = config.restore_if_new.as_ref().filter(|_| !config.cluster_init);
+    let restores = config.restore_if_new.as_ref();
     if !(joins || restores.is_some()) || !is_unused(data, true).await {
         return Ok(StartStep::Ready(()));
     }
@@ -83,8 +106,13 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
             wait_until_accepted(config, data).await?;
             true
         }
-        Some(_) if has_backups_to_restore(config, data, &own).await => true,
+        Some(_) if has_backups_to_restore(config, data, &own).await? => true,
         Some(InitialBackup::Named(name)) if !joins => return Ok(StartStep::RestoreFirst(name.clone())),
+        // Only founders without data can agree on the server that restores the snapshot.
+        Some(InitialBackup::Named(_)) if config.is_founder() && config.token.is_some() => {
+            wait_until_accepted(config, data).await?;
+            true
+        }
         // With its own token, this may be the first server, which the other servers are about to join.
         _ => joins && ListedServers::ask(config, "").await.in_other_cluster(&own).next().is_some(),
     };
@@ -95,8 +123,8 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
 }
 
 /// Checks whether the configured token opens another cluster's backups. It waits while that is unknown, and while this
-/// server would join a cluster that does not continue those backups.
-async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> bool {
+/// server would join a cluster that does not continue those backups. It fails if the backups need a different token.
+async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> Result<bool, AppError> {
     let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
     loop {
         keyring::configure(config);
@@ -104,11 +132,16 @@ async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> b
         keyring::configure_server(config);
         let (why, remedy) = match found {
             Err(failure) => (failure.to_report().message_with_causes(), "fix the access to the backups"),
-            Ok(clusters) if clusters.is_empty() => return false,
-            Ok(clusters) => {
+            Ok(OtherBackups::None) => return Ok(false),
+            Ok(OtherBackups::Locked) => {
+                let why =
+                    if config.token.is_some() { "the token does not open them" } else { "no token is configured" };
+                return Err(BackupsLocked { why, invocation: config.invocation.clone() }.into());
+            }
+            Ok(OtherBackups::Opened(clusters)) => {
                 let listed = ListedServers::ask(config, "").await;
                 let stranger = listed.in_other_cluster(own).find(|server| !clusters.contains(&server.cluster_id));
-                let Some(server) = stranger else { return true };
+                let Some(server) = stranger else { return Ok(true) };
                 (format!("{} has a cluster that is not in the backups", server.url), "restart that server too")
             }
         };

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_base::datadir::DataDir;
+use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{diagnostic, verbatim};
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_base::secret::Secret;
@@ -16,6 +16,7 @@ use quorate_base::{clock, faults, shell, systemd};
 use quorate_config::{Config, TokenFileError};
 use quorate_etcd::data_state::has_data;
 use quorate_pki::{PkiError, token};
+use quorate_recovery::first_start;
 
 /// How long to wait for the token file. This matches RKE2. The server then exits with a code that makes systemd restart
 /// it.
@@ -52,6 +53,13 @@ async fn has_existing_data(config: &Config) -> Result<bool, WorkerPanicked> {
     blocking(move || has_data(&data)).await
 }
 
+/// Checks whether the server can start without its token file. An unused server cannot if `restore-if-new` is set,
+/// because only the token shows which backups are its own. This blocks.
+fn can_start_without_token(config: &Config, data: &DataDir) -> bool {
+    let restores = config.restore_if_new.is_some() && !config.new_cluster;
+    has_data(data) && !(restores && first_start::is_unused(data, !lock::is_taken(data)))
+}
+
 /// Returns the configured token for a server that creates a cluster or resumes from its data. If the server has data, a
 /// token file that does not match the data is ignored with a warning.
 ///
@@ -86,7 +94,7 @@ fn is_told_to_join(config: &Config, data: &DataDir) -> bool {
 /// # Errors
 /// Fails if a start would wait for the file or reject it.
 pub(crate) fn check(config: &Config, data: &DataDir) -> Result<(), AwaitTokenError> {
-    let needed = config.token_file.clone().filter(|_| config.token.is_none() && !has_data(data));
+    let needed = config.token_file.clone().filter(|_| config.token.is_none() && !can_start_without_token(config, data));
     let Some((path, why)) = needed.and_then(|path| quorate_config::read_token_file(&path).err().map(|why| (path, why)))
     else {
         return Ok(());
@@ -132,7 +140,8 @@ pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenE
     let begun = clock::monotonic();
     let mut logged = None;
     loop {
-        let there = path.clone();
+        let (there, given) = (path.clone(), config.clone());
+        let can_start = move || can_start_without_token(&given, &given.data());
         let why = match blocking(move || quorate_config::read_token_file(&there)).await? {
             Ok(token) => {
                 if let Some(warning) = quorate_config::token_file_warning(&path) {
@@ -140,7 +149,7 @@ pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenE
                 }
                 return Ok(Config { token: Some(token), ..config });
             }
-            Err(source) if has_existing_data(&config).await? => {
+            Err(source) if blocking(can_start.clone()).await? => {
                 warn_about_unusable_file(&path, &source);
                 return Ok(config);
             }
