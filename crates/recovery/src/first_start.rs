@@ -78,7 +78,8 @@ pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError
     if let Some(record) = record_file::load(data)? {
         let was_unused = data.first_start().exists();
         old = retire(data, &record, was_unused, now)?;
-        let left = Some(record.cluster_id);
+        let mut left = served::load(data).left;
+        left.insert(record.cluster_id);
         served::update(data, |served| *served = ServedTimelines { left, ..ServedTimelines::default() })?;
     }
     let records =

@@ -119,7 +119,7 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     let Some(catalog) = catalog else { return KnownSnapshots { unseen, ..KnownSnapshots::default() } };
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
     let left = served::load(data).left;
-    histories.retain(|history| catalog.newest(history).is_some() && Some(&history.head.cluster_id) != left.as_ref());
+    histories.retain(|history| catalog.newest(history).is_some() && !left.contains(&history.head.cluster_id));
     let newest =
         histories.first().and_then(|history| catalog.advice(history)).or_else(|| newest_unplaced(&catalog, &locator));
     let several = histories.iter().filter(|_| histories.len() > 1);
@@ -146,7 +146,7 @@ pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Resul
     catalog.require_all_stores()?;
     let (graph, mut all) = (&catalog.graph, catalog.graph.histories());
     let left = served::load(data).left;
-    all.retain(|one| one.head.cluster_id != own && Some(&one.head.cluster_id) != left.as_ref());
+    all.retain(|one| one.head.cluster_id != own && !left.contains(&one.head.cluster_id));
     all.retain(|one| graph.holds_keys(one) && graph.may_own(&catalog.viewer, one));
     if all.is_empty() {
         return Ok(OtherBackups::None);
@@ -179,7 +179,7 @@ pub fn total_loss_hint(config: &Config) -> String {
 fn newest_unplaced(catalog: &Catalog, locator: &SnapshotLocator) -> Option<KnownSnapshot> {
     let mut all: Vec<_> = catalog.ordinary_snapshots().map(|(listed, is_here)| (listed.clone(), is_here)).collect();
     let left = served::load(&locator.data).left;
-    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| Some(&found.cluster_id) != left.as_ref()));
+    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| !left.contains(&found.cluster_id)));
     let now = clock::unix_seconds(clock::now());
     let (listed, is_here) = all.swap_remove(select::expected(&all, &locator.owner, now)?);
     Some(KnownSnapshot {

@@ -66,7 +66,7 @@ pub struct ServerContext {
     /// The problem to report if another server is running with a copy of this server's data, and there are no other
     /// members to determine which server is the original.
     pub copied: Mutex<Option<ErrorReport>>,
-    /// The problem to report if a URL in `server` leads to an unrelated cluster.
+    /// The problem to report if a URL in `server` leads to an unrelated cluster, or if the token prevents joins.
     pub separate_cluster: Mutex<Option<ErrorReport>>,
     /// The problem to report if a change of `advertise-host` was not applied. `config` then has the previous host.
     pub host_not_switched: Option<ErrorReport>,

@@ -6,7 +6,7 @@ use quorate_base::error::ErrorCode;
 
 use super::new_machine::{bare_machine, lost_cluster, restore_from};
 use super::{json, value};
-use crate::archive::bucket::uploading_config;
+use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving};
 use crate::cluster::join::wait_for_voters;
 use crate::kit::s3::{Fault, Store};
@@ -42,7 +42,7 @@ fn founders_that_are_restarted_one_at_a_time_form_one_cluster() {
     }
     cluster[2].stop();
     cluster[2].start();
-    cluster[2].hint(ErrorCode::ClusterConflict, "--rejoin");
+    assert!(!cluster[2].hint(ErrorCode::ClusterConflict, "token show").contains("--rejoin"));
     cluster[2].stop();
     cluster[2].run_server_with(&["--rejoin"]).succeeds();
     cluster[2].start();
@@ -52,6 +52,37 @@ fn founders_that_are_restarted_one_at_a_time_form_one_cluster() {
     cluster[1].start();
     cluster.all(|node| wait_for_voters(node, 3));
     assert_eq!(cluster.all(|node| node.retire().len()), [1; 3]);
+}
+
+#[test]
+fn first_server_takes_its_configured_token_unless_its_own_token_was_shown() {
+    let store = Store::start();
+    let mut cluster = Cluster::independent(&Etcd::usual(), 2).with(|node| uploading(node, &store));
+    cluster.all_mut(start_once);
+    point_at(&cluster[1], &cluster[0].control_url(), TOKEN);
+    cluster[1].start();
+
+    let first = &mut cluster.nodes_mut()[0];
+    let file = first.dir.path().join("token");
+    first.args.extend(["--cluster-init".to_owned(), format!("--token-file={}", file.display())]);
+    // The backups of all earlier clusters are empty, and must not block the next cluster.
+    for password in ["a-first-long-and-random-password", "a-second-long-and-random-password"] {
+        fs::write(&file, password).unwrap();
+        start_archiving(first);
+        wait_uploaded(first);
+        assert!(fs::read_to_string(first.server_dir().join("token")).unwrap().contains(password));
+        first.stop();
+    }
+    first.start_ready();
+    first.quorate(&["token", "show"]).succeeds();
+    first.stop();
+    fs::write(&file, TOKEN).unwrap();
+    first.start_ready();
+    assert_eq!(first.retire().len(), 2);
+    first.hint(ErrorCode::WrongToken, "token rotate");
+    first.quorate(&["token", "rotate", "--token-file", file.to_str().unwrap()]).succeeds();
+    first.wait_resolved(ErrorCode::WrongToken);
+    wait_for_voters(first, 2);
 }
 
 #[test]

@@ -52,9 +52,9 @@ pub struct ServedTimelines {
     pub unserved: Vec<DataOrigin>,
     /// The changes of timeline that the records may not describe fully yet, oldest first.
     pub pending: Vec<TimelineChange>,
-    /// The ID of a separate cluster that the server has set aside. Its backups do not prevent a new cluster.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub left: Option<String>,
+    /// The IDs of the separate clusters that the server has set aside. Their backups do not prevent a new cluster.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub left: BTreeSet<String>,
     /// The ID of the cluster that uploads its archive by default. It is empty while that cluster is being created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uploading_cluster: Option<String>,

@@ -13,9 +13,10 @@ use quorate_etcd::binary;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::data_state;
 use quorate_etcd::external::ExternalEtcd;
+use quorate_recovery::first_start;
 use quorate_snapshot::data_checks;
 
-use crate::launcher::start::{clone_detection, ports, token_file};
+use crate::launcher::start::{clone_detection, ports, separate_cluster, token_file};
 
 /// The database is larger than the quota, so etcd would start but reject the first write.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +52,9 @@ pub async fn check(config: &Config, data: &DataDir, running: Option<&ServerStatu
         return Ok(ExternalEtcd::new(external.clone()).check_files().map(drop)?);
     }
     token_file::check(config, data)?;
-    token_file::configured_token(config, data)?;
+    if !(separate_cluster::takes_configured_token(config, data) && first_start::is_unused(data, running.is_none())) {
+        token_file::configured_token(config, data)?;
+    }
     // This also checks who owns the files, which matters if `etcd-user` has changed.
     data_state(data)?;
     let etcd = binary::find_installed(config, data).await?;

@@ -1,7 +1,8 @@
 //! Handles a server that has created its own cluster, and has since been told to join or restore another cluster.
 //!
 //! If nothing has ever used its cluster, the server sets it aside, but only once another server or a backup has
-//! accepted the configured token. Otherwise, the server keeps serving, and its status names the separate clusters.
+//! accepted the configured token. Otherwise, the server keeps serving, and its status names the separate clusters. An
+//! unused first server also starts over if it has been given a different token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
+use quorate_base::secret::Secret;
 use quorate_base::{durable, random, systemd};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
@@ -26,6 +28,7 @@ use quorate_recovery::listed_servers::ListedServers;
 use quorate_recovery::{first_start, known_backups};
 use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::context::ServerContext;
+use quorate_services::token_copy::CopiedTokens;
 use quorate_snapshot::protection::keyring;
 use tokio::sync::watch;
 
@@ -64,6 +67,38 @@ diagnostic! { SeparateCluster {
     ),
 }}
 
+/// The only member of a cluster has kept its token, although a different token is configured.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the configured token is not the token of this server's cluster, so {} cannot join with it",
+    if waiting.is_empty() { "other servers" } else { waiting.as_str() }
+)]
+struct TokenNotInUse {
+    /// The URLs in `server` that are waiting for a cluster.
+    waiting: String,
+    token_file: Option<String>,
+}
+
+impl TokenNotInUse {
+    fn advice(&self) -> Advice {
+        let show = AdvisedAction::quorate(["token", "show"]);
+        let mut steps =
+            vec![format!("configure this server's token on every server, and restart them. To print it: {show}")];
+        let mut actions = vec![show];
+        if let Some(file) = &self.token_file {
+            let rotate = AdvisedAction::quorate(["token", "rotate", "--token-file", file.as_str()]);
+            steps.push(format!("To switch this cluster to the configured token instead: {rotate}"));
+            actions.push(rotate.when(ActionCondition::KeepThisSide));
+        }
+        Advice::new(steps.join(". "), actions)
+    }
+}
+
+diagnostic! { TokenNotInUse {
+    problem if problem.waiting.is_empty() => WrongToken(problem.advice()),
+    problem => ClusterConflict(problem.advice()),
+}}
+
 #[derive(Debug, thiserror::Error)]
 #[error(
     "restore-if-new is set and there are backups with this server's node name, but {why}; starting would serve the \
@@ -90,6 +125,23 @@ async fn is_unused(data: &DataDir, is_stopped: bool) -> bool {
     blocking(move || first_start::is_unused(&data, is_stopped)).await.unwrap_or(false)
 }
 
+fn has_other_token(config: &Config, data: &DataDir) -> bool {
+    config.token.as_ref().is_some_and(|given| token::check(data, given).is_err())
+}
+
+/// Checks whether this server, if it is unused, creates its cluster again with the configured token. It does not if its
+/// present token has been shown, because other servers may be about to join with that token.
+pub(super) fn takes_configured_token(config: &Config, data: &DataDir) -> bool {
+    let is_first = config.servers.is_empty() && (config.cluster_init || config.restore_if_new.is_some());
+    // A token with the hash of a CA cannot create a cluster.
+    let is_password = |given: &Secret| token::parse(given.reveal()).is_ok_and(|parts| parts.hash.is_none());
+    is_first
+        && config.shared.is_none()
+        && config.token.as_ref().is_some_and(is_password)
+        && has_other_token(config, data)
+        && token::load(data).is_ok_and(|own| !CopiedTokens::load(config, data).contains(&own))
+}
+
 /// Sets an unused cluster aside if the configuration asks for another cluster. The data directory must be locked.
 pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<StartStep<()>, AppError> {
     if config.new_cluster && data.first_start().exists() {
@@ -97,12 +149,12 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
     }
     let joins = config.servers.iter().any(|url| !config.is_own(url)) && data.datastore() == Some(Datastore::Etcd);
     let restores = config.restore_if_new.as_ref();
-    if !(joins || restores.is_some()) || !is_unused(data, true).await {
+    if !(joins || restores.is_some() || config.cluster_init) || !is_unused(data, true).await {
         return Ok(StartStep::Ready(()));
     }
     let own = record_file::load(data)?.unwrap_or_default().cluster_id;
     let leaves = match restores {
-        _ if joins && config.token.as_ref().is_some_and(|given| token::check(data, given).is_err()) => {
+        _ if joins && has_other_token(config, data) => {
             wait_until_accepted(config, data).await?;
             true
         }
@@ -113,6 +165,7 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
             wait_until_accepted(config, data).await?;
             true
         }
+        _ if takes_configured_token(config, data) => true,
         // With its own token, this may be the first server, which the other servers are about to join.
         _ => joins && ListedServers::ask(config, "").await.in_other_cluster(&own).next().is_some(),
     };
@@ -175,8 +228,9 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
         let cause = listed.failures.first().map(|error| ErrorReport::of(error).message).unwrap_or_default();
         let why = format!("waiting to join until the servers in `server` accept the configured token: {cause}");
         if waiting.should_log(&why) {
-            let next = "restart the other servers with the same token, and check their status. To keep this \
-                        server's own empty cluster instead, remove `server` and the token from its configuration";
+            let next = "restart the other servers with the same token. A server that has data keeps its own token, so \
+                        configure that token here, or follow the advice in that server's status. To keep this server's \
+                        own empty cluster instead, remove `server` and the token from its configuration";
             tracing::warn!(event = "join-waiting", next, "{why}");
             systemd::waiting_for(&why, Some(next));
         }
@@ -188,39 +242,62 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
     Ok(())
 }
 
-/// Returns the URLs in `server` that are not members, and that lead to a cluster with other CAs or to its founders.
-async fn separate_urls(context: &ServerContext, record: &ClusterRecord) -> Vec<String> {
-    let (data, given) = (context.data.clone(), context.config.token.clone().filter(|_| record.member_count() <= 1));
-    let checked = blocking(move || given.is_some_and(|given| token::check(&data, &given).is_err())).await;
-    let has_other_token = checked.unwrap_or(false);
-    let is_stranger = |url: &&ServerUrl| {
-        !context.config.is_own(url) && !record.other_control_urls().any(|member| member == url.to_string())
+/// What a server in `server` that is not a member is doing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StrangerState {
+    /// It has no cluster yet.
+    Waiting,
+    /// It serves a cluster with other CAs.
+    Separate,
+}
+
+async fn stranger_state(context: &ServerContext, record: &ClusterRecord, url: &ServerUrl) -> Option<StrangerState> {
+    if context.config.is_own(url) || record.other_control_urls().any(|member| member == url.to_string()) {
+        return None;
+    }
+    let said = RemoteConnection::identify(url).await.ok()?.cluster_id;
+    if said.is_empty() || said == record.cluster_id {
+        return said.is_empty().then_some(StrangerState::Waiting);
+    }
+    // The survey reports other incarnations of this cluster, which have the same CAs.
+    let opened = RemoteConnection::open(url, &ControlCredentials::of_launcher(&context.data).await.ok()?).await;
+    matches!(opened, Err(RemoteError::NotTrusted { .. })).then_some(StrangerState::Separate)
+}
+
+/// Returns the problem that keeps this server and the servers that it is configured with from forming one cluster.
+async fn find_problem(context: &Arc<ServerContext>, record: &ClusterRecord) -> Option<ErrorReport> {
+    let (config, is_alone) = (&context.config, record.member_count() <= 1);
+    let states = join_all(config.servers.iter().map(|url| stranger_state(context, record, url))).await;
+    let urls_in = |wanted: StrangerState| {
+        let found = config.servers.iter().zip(&states).filter(|(_, state)| **state == Some(wanted));
+        found.map(|(url, _)| url.to_string()).collect::<Vec<_>>().join(" and ")
     };
-    let asked = context.config.servers.iter().filter(is_stranger).map(|url| async move {
-        let said = RemoteConnection::identify(url).await.ok()?.cluster_id;
-        if said.is_empty() || said == record.cluster_id {
-            // A waiting server cannot join this cluster with the token that is configured here.
-            return (said.is_empty() && has_other_token).then(|| url.to_string());
-        }
-        // The survey reports other incarnations of this cluster, which have the same CAs.
-        let opened = RemoteConnection::open(url, &ControlCredentials::of_launcher(&context.data).await.ok()?).await;
-        matches!(opened, Err(RemoteError::NotTrusted { .. })).then(|| url.to_string())
-    });
-    join_all(asked).await.into_iter().flatten().collect()
+    let (urls, waiting) = (urls_in(StrangerState::Separate), urls_in(StrangerState::Waiting));
+    if !urls.is_empty() {
+        return Some(ErrorReport::of(&SeparateCluster { urls, is_alone }));
+    }
+    if !is_alone || (waiting.is_empty() && !config.cluster_init) {
+        return None;
+    }
+    let shared = context.clone();
+    if !blocking(move || has_other_token(&shared.config, &shared.data)).await.ok()? {
+        return None;
+    }
+    let token_file = config.token_file.as_ref().map(|path| path.display().to_string());
+    Some(ErrorReport::of(&TokenNotInUse { waiting, token_file }))
 }
 
 /// Reports separate clusters until the server stops. If this server's cluster is unused, it repeats the startup, which
 /// then joins the other cluster.
 pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, again: watch::Sender<IncarnationState>) {
     let config = &context.config;
-    while !config.servers.is_empty() && context.binary.datastore.is_etcd() {
+    while (config.cluster_init || !config.servers.is_empty()) && context.binary.datastore.is_etcd() {
         let data = context.data.clone();
         let record = blocking(move || record_file::load(&data)).await.ok().and_then(|loaded| loaded.ok()?);
         let mut pause = CHECK_INTERVAL;
         if let Some(record) = record.filter(ClusterRecord::was_healthy) {
-            let (urls, is_alone) = (separate_urls(&context, &record).await, record.member_count() <= 1);
-            let found = (!urls.is_empty()).then(|| SeparateCluster { urls: urls.join(" and "), is_alone });
-            *context.separate_cluster.lock() = found.as_ref().map(|found| ErrorReport::of(found));
+            let (found, is_alone) = (find_problem(&context, &record).await, record.member_count() <= 1);
+            context.separate_cluster.lock().clone_from(&found);
             if found.is_some() && !config.new_cluster && is_unused(&context.data, false).await {
                 // Of several unused founders, the first stays as it is.
                 let goes_first = |url: &ServerUrl| !config.is_founder() || *url < config.control_url();
