@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::DirError;
-use quorate_base::error::{AppError, diagnostic, system_error};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
@@ -21,6 +21,7 @@ use quorate_plan::restore::{RetiredReason, lacking};
 
 use crate::first_start;
 use crate::listed_servers::{AcceptingServer, ListedServers};
+use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
 use crate::retired::{MissingWrites, RetiredNote};
 use crate::survey::ClusterSurvey;
@@ -100,7 +101,7 @@ pub async fn record_or_wal_identity(
 pub(crate) async fn retire_for_others(
     config: &Config,
     data: &DataDir,
-    is_dry_run: bool,
+    options: &RecoveryOptions,
 ) -> Result<RecoveryReport, AppError> {
     let nothing = || NothingToJoin(config.invocation.clone());
     let record = record_file::load(data)?;
@@ -112,7 +113,7 @@ pub(crate) async fn retire_for_others(
     survey.query(data, &servers, &[], &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let mut answers = survey.answers();
     answers.retain(|answer| answer.has_quorum && answer.cluster_id != own.cluster_id);
-    let Some(there) = answers.first() else { return leave_separate_cluster(config, data, &record, is_dry_run).await };
+    let Some(there) = answers.first() else { return leave_separate_cluster(config, data, &record, options).await };
     let other = DivergedCluster::of(&own, &answers);
     if answers.iter().any(|answer| answer.cluster_id != there.cluster_id) {
         let (own, invocation) = (own.cluster_id, config.invocation.clone());
@@ -126,7 +127,7 @@ pub(crate) async fn retire_for_others(
     if let Some(writes) = missing {
         report.notes.push(format!("this server's data has {} that the cluster does not have", lacking(writes)));
     }
-    if !is_dry_run {
+    if !options.dry_run {
         let control_urls: Vec<String> =
             survey.urls_in_cluster(&there.cluster_id).iter().map(ToString::to_string).collect();
         let joining = JoinTarget { cluster_id: &there.cluster_id, control_urls: &control_urls };
@@ -141,7 +142,7 @@ async fn leave_separate_cluster(
     config: &Config,
     data: &DataDir,
     record: &ClusterRecord,
-    is_dry_run: bool,
+    options: &RecoveryOptions,
 ) -> Result<RecoveryReport, AppError> {
     let nothing = || NothingToJoin(config.invocation.clone()).into();
     if record.member_count() > 1 || !data.cluster().exists() {
@@ -162,10 +163,34 @@ async fn leave_separate_cluster(
     if others.iter().any(|server| server.cluster_id != first.cluster_id) {
         return Err(SeveralClusters(serving).into());
     }
-    let note = "this server takes that cluster's CAs, so its clients need new certificates".to_owned();
-    let old = if is_dry_run { None } else { first_start::leave_cluster(data)? };
-    Ok(RecoveryReport { is_rejoin: true, serving, old, notes: vec![note], ..RecoveryReport::default() })
+    let mut notes = vec!["this server takes that cluster's CAs, so its clients need new certificates".to_owned()];
+    if first.cluster_id.is_empty() {
+        if !options.force && !first_start::is_unused(data, !options.dry_run) {
+            return Err(NoClusterYet(serving).into());
+        }
+        notes.push("those servers have no cluster yet, so the new cluster has none of this server's data".to_owned());
+    }
+    let old = if options.dry_run { None } else { first_start::leave_cluster(data)? };
+    Ok(RecoveryReport { is_rejoin: true, serving, old, notes, ..RecoveryReport::default() })
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "there is no cluster on {} yet, so --rejoin would replace this server's data with a new, empty cluster; nothing was \
+     changed",
+    .0.join(" and ")
+)]
+struct NoClusterYet(Vec<String>);
+
+diagnostic!(NoClusterYet => ClusterConflict({
+    let show = AdvisedAction::quorate(["token", "show"]).when(ActionCondition::KeepThisSide);
+    let force = AdvisedAction::repeat_with(["--force"]).when(ActionCondition::LossAccepted);
+    let text = format!(
+        "to keep the data, configure this server's token on every server, and start them. To print it: {show}. To \
+         continue with an empty cluster, add {force}"
+    );
+    Advice::new(text, [show, force])
+}));
 
 #[derive(Debug, thiserror::Error)]
 #[error("{} accept the token, but have different clusters; nothing was changed", .0.join(" and "))]

@@ -44,7 +44,8 @@ fn founders_that_are_restarted_one_at_a_time_form_one_cluster() {
     cluster[2].start();
     assert!(!cluster[2].hint(ErrorCode::ClusterConflict, "token show").contains("--rejoin"));
     cluster[2].stop();
-    cluster[2].run_server_with(&["--rejoin"]).succeeds();
+    cluster[2].run_server_with(&["--rejoin"]).fails(ErrorCode::ClusterConflict, &["token show", "--force"]);
+    cluster[2].run_server_with(&["--rejoin", "--force"]).succeeds();
     cluster[2].start();
 
     assert_eq!(cluster[1].wait_end().code(), None);

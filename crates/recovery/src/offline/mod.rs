@@ -249,7 +249,7 @@ async fn run_rejoin(config: &Config, data: &DataDir, options: &RecoveryOptions) 
         shared_database::check_ownership(&mut DatabaseInspector::open(config, data).await?, options).await?;
         shared_database::accept_database(config, data, options.dry_run).await?
     } else {
-        let mut report = rejoin::retire_for_others(config, data, options.dry_run).await?;
+        let mut report = rejoin::retire_for_others(config, data, options).await?;
         report.notes.push(RESTART_WATCHERS_WARNING.into());
         report
     };
