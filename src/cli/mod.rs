@@ -47,6 +47,7 @@ mod restore;
 mod rolling;
 mod server;
 mod server_table;
+mod silence;
 mod space;
 mod status;
 mod timeline_record;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::rolling::{RollingAction, RollingRequest, RollingStatus, RollingStep};
-use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, Diagnostic as _, ErrorCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
+use quorate_plan::command::listed;
 use quorate_plan::rolling::StepState;
 use quorate_plan::timeout;
 
@@ -18,13 +18,12 @@ use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::options::ClientOptions;
 use crate::cli::output::{OutputFormat, TableColumn, plural, table};
 use crate::cli::request::{block_on, call_server, target};
+use crate::cli::silence::SilenceTimer;
 use crate::cli::{interrupt, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a status request. The server responds once all other servers have responded or timed out.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a server may be unresponsive before the command prints a note.
-const UNRESPONSIVE_NOTE_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// Some servers did not complete the operation.
 #[derive(Debug, thiserror::Error)]
@@ -89,32 +88,27 @@ pub(super) fn run_without_report(target: &ControlTarget, act: RollingAction) -> 
 /// Fails if the operation is rejected or replaced by another operation, or if a server stops responding.
 fn start_and_wait(target: &ControlTarget, act: RollingAction) -> Result<RollingStatus, AppError> {
     let own = block_on(target.get(endpoints::OWN_STATUS, REQUEST_TIMEOUT))?.ok().and_then(|status| status.member);
-    let silence = timeout::for_silent_server(own.map_or(0, |member| member.db_size.unsigned_abs()));
+    let limit = timeout::for_silent_server(own.map_or(0, |member| member.db_size.unsigned_abs()));
     let mut status = send_request(target, &RollingRequest { act, is_dry_run: false })?;
     interrupt::listen();
     interrupt::set_message("the servers continue the operation, one at a time; to check its progress: quorate status");
     let mut shown = BTreeMap::new();
-    let (mut heard, mut is_silent) = (clock::monotonic(), false);
+    let mut silence = SilenceTimer::start(limit);
     while !all_steps_ended(&status) {
-        if heard.elapsed() >= silence {
-            return Err(outcome_unknown_error(&status));
-        }
-        if heard.elapsed() >= UNRESPONSIVE_NOTE_THRESHOLD && !std::mem::replace(&mut is_silent, true) {
-            output::print_note(
-                "some servers are not responding; the operation continues on the other servers even if \
-                 this command exits\n",
-            );
-        }
         std::thread::sleep(POLL_INTERVAL);
-        // Ignore errors, because the server that is polled may be restarting.
+        // An error is not final, because the server that is polled may be restarting.
         if let Ok(now) = block_on(target.get(endpoints::ROLLING_STATUS, REQUEST_TIMEOUT))? {
             if now.operation != status.operation {
-                return Err(outcome_unknown_error(&status));
-            }
-            if now.steps.iter().all(|step| step.state.is_some()) {
-                heard = clock::monotonic();
+                return Err(outcome_unknown_error(&status, "some servers"));
             }
             status = now;
+            let silent = status.steps.iter().filter(|step| step.state.is_none());
+            match silent.map(|step| step.node.as_str()).collect::<Vec<_>>().as_slice() {
+                [] => silence.reset(),
+                nodes => silence.check(outcome_unknown_error(&status, &listed(nodes)))?,
+            }
+        } else {
+            silence.check(outcome_unknown_error(&status, "this server"))?;
         }
         print_state_changes(&status, &mut shown);
     }
@@ -139,14 +133,19 @@ fn count_done(status: &RollingStatus) -> usize {
     status.steps.iter().filter(|step| step.state == Some(StepState::Done)).count()
 }
 
-fn outcome_unknown_error(status: &RollingStatus) -> AppError {
-    let first = "some servers are not responding, but the operation continues on the other servers".to_owned();
+fn outcome_unknown_error(status: &RollingStatus, silent: &str) -> AppError {
+    let first = format!(
+        "there is no response from {}, but the operation continues on the other servers",
+        escape_control(silent)
+    );
+    let next = "start any server that is stopped, and check the cluster: quorate status. It is then safe to run the \
+                command again";
     RollingIncomplete {
         done: count_done(status),
         all: status.steps.len(),
         first,
         code: ErrorCode::OutcomeUnknown,
-        next: None,
+        next: Some(next.to_owned()),
     }
     .into()
 }

@@ -25,6 +25,7 @@ use quorate_plan::timeout;
 use crate::cli::etcd::progress::RestoreProgressDisplay;
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::{call_server, runtime};
+use crate::cli::silence::SilenceTimer;
 use crate::cli::{interrupt, output, server_table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -194,18 +195,16 @@ fn wait_for_decision(
     silence: Duration,
 ) -> Result<(RestoreDecision, Option<ErrorReport>), AppError> {
     let (runtime, begun) = (runtime()?, clock::monotonic());
-    let mut heard = begun;
+    let mut silence = SilenceTimer::start(silence);
     while begun.elapsed() < timeout {
         match runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT)) {
             Ok(outcome) if outcome.operation.as_deref() != operation => {
                 return Err(RestoreNotCompleted::Discarded.into());
             }
             Ok(RestoreOutcome { decision: Some(decision), failure, .. }) => return Ok((decision, failure)),
-            Ok(outcome) if outcome.unreachable.is_empty() => heard = clock::monotonic(),
-            // A server does not respond while it restarts.
-            _ if heard.elapsed() < silence => {}
-            Ok(outcome) => return Err(VoteStalled(outcome.unreachable).into()),
-            Err(_) => return Err(RestoreNotCompleted::ServerSilent.into()),
+            Ok(outcome) if outcome.unreachable.is_empty() => silence.reset(),
+            Ok(outcome) => silence.check(VoteStalled(outcome.unreachable))?,
+            Err(_) => silence.check(RestoreNotCompleted::ServerSilent)?,
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -219,16 +218,13 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
     let runtime = runtime()?;
     let mut seen = Vec::new();
     let (mut changed, mut has_explained) = (clock::monotonic(), false);
-    let mut heard = changed;
+    let mut silence = SilenceTimer::start(awaited.silence);
     while changed.elapsed() < timeout {
         std::thread::sleep(POLL_INTERVAL);
         let status = runtime.block_on(target.get(endpoints::STATUS, REQUEST_TIMEOUT)).ok();
         match silent_voters(status.as_ref(), expected) {
-            Some(nodes) if heard.elapsed() >= awaited.silence => {
-                return Err(RestoreNotCompleted::ServersLost(nodes).into());
-            }
-            Some(_) => {}
-            None => heard = clock::monotonic(),
+            Some(nodes) => silence.check(RestoreNotCompleted::ServersLost(nodes))?,
+            None => silence.reset(),
         }
         let Some(status) = status else { continue };
         let now: Vec<(String, MemberRole, bool)> =
