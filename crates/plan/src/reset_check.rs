@@ -185,7 +185,8 @@ pub fn silent(record: &ClusterRecord, has_answered: impl Fn(&str) -> bool) -> Ve
 #[must_use]
 pub fn may_get_quorum(own: &LocalMemberState, answers: &[SurveyAnswer], members: usize) -> bool {
     let of_ours = || answers.iter().filter(|answer| answer.cluster_id == own.cluster_id);
-    of_ours().count() >= quorum(members) && !of_ours().any(|answer| answer.has_quorum)
+    of_ours().filter(|answer| !answer.is_crashing).count() >= quorum(members)
+        && !of_ours().any(|answer| answer.has_quorum)
 }
 
 /// Returns the announcement that a server should store after it receives `request`. `before` is the announcement that
@@ -245,6 +246,7 @@ mod tests {
             lives: Vec::new(),
             has_quorum,
             is_member: has_quorum,
+            is_crashing: false,
             removal: None,
             applied: None,
             committed: None,
@@ -311,6 +313,8 @@ mod tests {
         let (silent, serving) = (answer("b", "c1", false, 1), answer("c", "c1", true, 1));
         assert!(may_get_quorum(&own(1), &[silent.clone(), silent.clone()], 3));
         assert!(!may_get_quorum(&own(1), &[silent.clone(), serving], 3), "they have one");
+        let crashing = SurveyAnswer { is_crashing: true, ..silent.clone() };
+        assert!(!may_get_quorum(&own(1), &[silent.clone(), crashing], 3), "only one can vote");
         assert!(!may_get_quorum(&own(1), &[silent], 3), "one of three");
         assert!(!may_get_quorum(&own(1), &[], 1));
     }

@@ -58,6 +58,9 @@ pub struct SurveyAnswer {
     pub has_quorum: bool,
     /// True if the requesting server is in that member list.
     pub is_member: bool,
+    /// True if the responder's etcd keeps exiting, so that it cannot help to elect a leader.
+    #[serde(default)]
+    pub is_crashing: bool,
     /// How the requesting server was removed from the cluster, if that was recorded.
     #[serde(default)]
     pub removal: Option<MemberRemoval>,

@@ -37,6 +37,7 @@ fn answer(node: &str, epoch: u64, cluster_id: &str, has_quorum: bool) -> SurveyA
         lives: Vec::new(),
         has_quorum,
         is_member: false,
+        is_crashing: false,
         removal: None,
         applied: None,
         committed: None,

@@ -10,6 +10,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults, host};
+use quorate_etcd::child::handle::{ChildState, ChildStatus};
 use quorate_etcd::cluster::{record_file, removal};
 use quorate_plan::cluster_record::{ClusterRecord, MemberRemoval};
 use quorate_plan::incarnation::{AnnouncedReset, Incarnation};
@@ -25,6 +26,8 @@ use crate::maintenance_mode::MaintenanceModeService;
 
 /// How long to wait for a linearizable read before answering that there is no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long an exit of etcd counts towards a crash loop.
+const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(30);
 
 /// Answers surveys from the data directory while this server's etcd has not been started.
 #[derive(Debug)]
@@ -49,6 +52,7 @@ impl StartingServer {
             lives: earlier_incarnations(&self.record),
             has_quorum: false,
             is_member: false,
+            is_crashing: false,
             removal: None,
             applied: known.and_then(|server| server.applied).map(|applied| applied.index),
             committed: None,
@@ -115,6 +119,13 @@ struct ConfirmedMembership {
     committed: u64,
 }
 
+/// Checks whether etcd has exited repeatedly and has not become healthy since. A single exit does not count, because
+/// the restarted etcd usually votes within seconds.
+fn keeps_exiting(child: &ChildStatus) -> bool {
+    let recent = child.exits.iter().filter(|at| at.elapsed() < CRASH_LOOP_WINDOW).count();
+    child.state == ChildState::Failed || (recent > 1 && !matches!(child.state, ChildState::Running(_)))
+}
+
 /// Answers another server's survey while this server is running.
 pub async fn answer(
     view: &ViewService,
@@ -125,6 +136,7 @@ pub async fn answer(
     let (data, member) = (service.context.data.clone(), member_number(&request.member_id));
     let record = blocking(move || record_file::load(&data)).await??.unwrap_or_default();
     let facts = service.facts().ok();
+    let is_crashing = keeps_exiting(&service.context.child.borrow());
     let listed = async {
         let mut etcd = service.etcd().await?;
         let members = etcd.linearizable_member_list().await?;
@@ -148,6 +160,7 @@ pub async fn answer(
         lives: earlier_incarnations(&record),
         has_quorum: listed.is_some(),
         is_member: listed.as_ref().is_some_and(|listed| listed.is_member),
+        is_crashing,
         committed: listed.as_ref().map(|listed| listed.committed),
         removal: listed.and_then(|listed| listed.removal),
         applied: view.applied().get(&request.member_id).map(|applied| applied.index),
