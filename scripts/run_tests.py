@@ -209,8 +209,14 @@ class BackgroundCommand:
         with contextlib.suppress(subprocess.TimeoutExpired):
             if self.process.wait(BACKGROUND_TIMEOUT) == 0:
                 return None
+        return self.read_output()
+
+    def read_output(self) -> str:
         self.output.seek(0)
         return self.output.read().decode(errors="replace")
+
+    def skipped_lines(self) -> list[str]:
+        return [line for line in self.read_output().splitlines() if "SKIPPED" in line]
 
     def close(self) -> None:
         if self.is_running():
@@ -364,6 +370,8 @@ def main() -> int:
         if background and (output := background.wait()) is not None:
             print(f"{output}\nFAILED: {background.command}")
             return 1
+        for line in background.skipped_lines() if background else []:
+            print(line)
     return int(any(result.outcome is Outcome.FAILED for result in results))
 
 

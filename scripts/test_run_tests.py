@@ -55,6 +55,11 @@ class RunnerTest(unittest.TestCase):
             with contextlib.closing(BackgroundCommand(command)) as background:
                 self.assertEqual(background.wait(), expected)
 
+    def test_successful_background_command_reports_what_it_skipped(self) -> None:
+        with contextlib.closing(BackgroundCommand("echo fine; echo 'lint: SKIPPED advisories' >&2")) as background:
+            self.assertIsNone(background.wait())
+            self.assertEqual(background.skipped_lines(), ["lint: SKIPPED advisories"])
+
     def test_filters_select_tests_and_must_match(self) -> None:
         tests = [
             Test("it", "save::v3_4", "", self.directory, is_ignored=True),
