@@ -206,18 +206,26 @@ pub fn restore_or_create(introduction: &str, newest: &KnownSnapshot, invocation:
     Advice::new(format!("{introduction}: {restore}; or create an empty cluster: {create}"), [restore, create])
 }
 
+/// Returns `alternatives`, followed by the action that creates an empty cluster.
+fn or_create(alternatives: &str, invocation: &CliInvocation) -> Advice {
+    let create = invocation.server_action(&["--new-cluster"]).when(ActionCondition::LossAccepted);
+    advise(&format!("{alternatives}; or create an empty cluster"), create)
+}
+
 diagnostic! { StartRefusal {
     Self::DataLost { invocation, newest: Some(newest), .. } => DataLost(restore_or_create(
         &format!("check that the data disk is mounted. If the data is lost, the newest backup is {newest}. Restore it"),
         newest,
         invocation
     )),
-    Self::DataLost { invocation, newest: None, .. } => DataLost(
-        "check that the data disk is mounted. No backup of this cluster was found; restore a snapshot from \
-         elsewhere: {}; or create an empty cluster: {}",
-        invocation.restore("PATH"),
-        invocation.server("--new-cluster")
-    ),
+    Self::DataLost { invocation, newest: None, .. } => DataLost(or_create(
+        &format!(
+            "check that the data disk is mounted. No backup of this cluster was found; restore a snapshot from \
+             elsewhere: {}",
+            invocation.restore("PATH")
+        ),
+        invocation
+    )),
     Self::SnapshotsExist { invocation, newest, .. } => SnapshotsExist(restore_or_create(
         &format!(
             "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and \
@@ -227,17 +235,16 @@ diagnostic! { StartRefusal {
         newest,
         invocation
     )),
-    Self::HasServed { invocation, .. } => DataLost(
-        "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and start \
-         this server again. Otherwise, check that the data disk is mounted. Restore a snapshot from elsewhere: {}; \
-         or create an empty cluster: {}",
-        invocation.restore("PATH"),
-        invocation.server("--new-cluster")
-    ),
-    Self::JoinUnfinished { invocation, .. } => JoinUnfinished(
-        "set `server` again, or create an empty cluster: {}",
-        invocation.server("--new-cluster")
-    ),
+    Self::HasServed { invocation, .. } => DataLost(or_create(
+        &format!(
+            "if other servers in the cluster are running, set `server` to one of them, remove `cluster-init`, and \
+             start this server again. Otherwise, check that the data disk is mounted. Restore a snapshot from \
+             elsewhere: {}",
+            invocation.restore("PATH")
+        ),
+        invocation
+    )),
+    Self::JoinUnfinished { invocation, .. } => JoinUnfinished(or_create("set `server` again", invocation)),
     Self::ServerEmpty => InvalidConfiguration(
         "set it to the URL of a server in the cluster, or omit it to create a new cluster"
     ),
@@ -251,9 +258,7 @@ diagnostic! { StartRefusal {
         advise(&format!("restore the newest backup, {newest}"), newest.restore_action(invocation))
     ),
     Self::DataIncomplete { invocation, .. } => DataIncomplete(
-        "restore a snapshot: {}; or create an empty cluster: {}",
-        invocation.restore("PATH"),
-        invocation.server("--new-cluster")
+        or_create(&format!("restore a snapshot: {}", invocation.restore("PATH")), invocation)
     ),
     Self::MemberMismatch { data_dir, .. } => MemberMismatch(
         "if only the name file was changed, remove it: rm {}. Otherwise, put back this server's own db/etcd, because \

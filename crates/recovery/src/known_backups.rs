@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, ErrorReport, diagnostic};
+use quorate_base::error::{ActionCondition, Advice, AppError, ErrorReport, diagnostic};
 use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
@@ -79,13 +79,14 @@ impl KnownSnapshots {
         }
         if !self.candidates.is_empty() {
             report.because.extend(self.candidates.iter().cloned());
-            let (restore, create) = (config.invocation.restore("NAME"), config.invocation.server("--new-cluster"));
-            report = report.with_next(format!(
-                "check that the data disk is mounted. There are backups of several timelines, so list them: {}. \
+            let (list, restore) = (config.invocation.action(&["backups"]), config.invocation.restore("NAME"));
+            let create = config.invocation.server_action(&["--new-cluster"]).when(ActionCondition::LossAccepted);
+            let text = format!(
+                "check that the data disk is mounted. There are backups of several timelines, so list them: {list}. \
                  Restore the newest state of the right timeline by its name: {restore}; or create an empty cluster: \
-                 {create}",
-                config.invocation.command("backups")
-            ));
+                 {create}"
+            );
+            report = report.with_next(Advice::new(text, [list, create]));
         }
         report
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::DirError;
-use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic, system_error};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ServiceVerb, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
@@ -65,11 +65,15 @@ diagnostic! { ClusterConflict {
 struct NothingToJoin(CliInvocation);
 
 diagnostic! { NothingToJoin {
-    Self(invocation) => ServerUnreachable(
-        "if `quorate status` no longer reports a conflict, start this server if it is stopped: \
-         systemctl start quorate-server. \
-         Otherwise start the server whose data you want to keep, check that it is reachable, and retry: {}", invocation.server("--rejoin")
-    ),
+    Self(invocation) => ServerUnreachable({
+        let start = AdvisedAction::service(ServiceVerb::Start);
+        let retry = invocation.server_action(&["--rejoin"]).when(ActionCondition::KeepOtherSide);
+        let text = format!(
+            "if `quorate status` no longer reports a conflict, start this server if it is stopped: {start}. Otherwise \
+             start the server whose data you want to keep, check that it is reachable, and retry: {retry}"
+        );
+        Advice::new(text, [start, retry])
+    }),
 }}
 
 /// Returns the cluster record or, if it was lost, a minimal record built from the IDs in the WAL. Returns `None` if
