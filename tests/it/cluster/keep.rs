@@ -23,6 +23,8 @@ fn removed_servers_stay_out_until_they_are_named_again() {
     let writer = Writer::start(vec![cluster[1].access()], 1);
 
     cluster[0].quorate(&["member", "keep", "other", "--yes"]).fails(ErrorCode::MemberNotFound, &["node2"]);
+    let mistyped = cluster[0].quorate(&["member", "keep", "node1", "node2", "ndoe3", "--yes"]);
+    mistyped.fails(ErrorCode::MemberNotFound, &["ndoe3", "node3"]);
     cluster[0].quorate(&["member", "keep", "node1.example.com", "node2", "--yes"]).exits(2, &["domain"]);
     cluster[0].quorate(&["member", "keep", "node2"]).fails(ErrorCode::Usage, &["--yes"]);
     assert_eq!(removed(&keep(&cluster[0], &["node2", "--dry-run"])), ["node3", "node1"]);

@@ -241,7 +241,17 @@ fn online_restore_without_a_server_names_the_offline_restore() {
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
     node.quorate(&["etcd-snapshot", "save", "--name", "saved"]).succeeds();
+
+    // The running server has not loaded these S3 settings.
+    let (store, config) = (Store::start(), fs::read_to_string(node.config_path()).unwrap());
+    fs::write(node.config_path(), format!("{config}{}", store.config())).unwrap();
+    let saved = node.quorate(&["etcd", "snapshot-save", "--name", "local"]);
+    assert!(saved.code == Some(0) && saved.err.contains("S3 settings"), "{saved:#?}");
+    fs::write(node.config_path(), config).unwrap();
+
     node.stop();
     let ran = node.quorate(&["etcd", "snapshot-restore", "--yes", "--name", "saved"]);
     ran.fails(ErrorCode::NotRunning, &["quorate restore", " saved", "my data"]);
+    let before = ran.err.split_once("next:").unwrap().1.split_once("quorate restore").unwrap().0;
+    assert!(!before.contains("systemctl") && !before.contains("quorate server"), "{}", ran.err);
 }
