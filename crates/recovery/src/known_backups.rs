@@ -3,6 +3,7 @@
 //! This only lists backups, and never verifies or downloads them. If S3 fails or times out, the failure is reported and
 //! is never mistaken for an empty bucket.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::start::restore_or_create;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -121,8 +123,10 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
     let left = served::load(data).left;
     histories.retain(|history| catalog.newest(history).is_some() && !left.contains(&history.head.cluster_id));
-    let newest =
-        histories.first().and_then(|history| catalog.advice(history)).or_else(|| newest_unplaced(&catalog, &locator));
+    let newest = histories
+        .first()
+        .and_then(|history| catalog.advice(history))
+        .or_else(|| newest_unplaced(&catalog, &locator.owner, &left));
     let several = histories.iter().filter(|_| histories.len() > 1);
     let candidates = several.map(|history| catalog.describe_history(history)).collect();
     let only = histories.first().filter(|_| histories.len() == 1).and_then(|history| catalog.newest(history));
@@ -146,15 +150,20 @@ pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Resul
     let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
     catalog.require_all_stores()?;
     let (graph, mut all) = (&catalog.graph, catalog.graph.histories());
-    let left = served::load(data).left;
-    all.retain(|one| one.head.cluster_id != own && !left.contains(&one.head.cluster_id));
-    all.retain(|one| graph.holds_keys(one) && graph.may_own(&catalog.viewer, one));
-    if all.is_empty() {
-        return Ok(OtherBackups::None);
+    let mut passed = served::load(data).left;
+    passed.insert(own.to_owned());
+    all.retain(|one| {
+        !passed.contains(&one.head.cluster_id) && graph.holds_keys(one) && graph.may_own(&catalog.viewer, one)
+    });
+    let opened = all.iter().filter(|one| graph.opens(one)).flat_map(|history| &history.past);
+    let ids: Vec<String> = opened.map(|timeline| timeline.cluster_id.clone()).collect();
+    if !ids.is_empty() {
+        return Ok(OtherBackups::Opened(ids));
     }
-    let opened = all.into_iter().filter(|one| graph.opens(one)).flat_map(|history| history.past);
-    let ids: Vec<String> = opened.map(|timeline| timeline.cluster_id).collect();
-    Ok(if ids.is_empty() { OtherBackups::Locked } else { OtherBackups::Opened(ids) })
+    // If signatures are required, the backups of another token are in no history.
+    passed.extend(graph.timelines().map(|timeline| timeline.cluster_id.clone()));
+    let unplaced = newest_unplaced(&catalog, &SnapshotOwner::named(&config.node_name), &passed);
+    Ok(if all.is_empty() && unplaced.is_none() { OtherBackups::None } else { OtherBackups::Locked })
 }
 
 /// Returns the timeline and revision of `database`, which has the data from before the restore of all servers
@@ -176,13 +185,12 @@ pub fn total_loss_hint(config: &Config) -> String {
 }
 
 /// Returns this server's newest snapshot among those that are in no history, because they lack a manifest or a required
-/// signature. They still show that a cluster existed.
-fn newest_unplaced(catalog: &Catalog, locator: &SnapshotLocator) -> Option<KnownSnapshot> {
+/// signature. They still show that a cluster existed. The snapshots of the clusters in `passed` do not count.
+fn newest_unplaced(catalog: &Catalog, owner: &SnapshotOwner, passed: &BTreeSet<String>) -> Option<KnownSnapshot> {
     let mut all: Vec<_> = catalog.ordinary_snapshots().map(|(listed, is_here)| (listed.clone(), is_here)).collect();
-    let left = served::load(&locator.data).left;
-    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| !left.contains(&found.cluster_id)));
+    all.retain(|(listed, _)| listed.manifest.as_ref().is_none_or(|found| !passed.contains(&found.cluster_id)));
     let now = clock::unix_seconds(clock::now());
-    let (listed, is_here) = all.swap_remove(select::expected(&all, &locator.owner, now)?);
+    let (listed, is_here) = all.swap_remove(select::expected(&all, owner, now)?);
     Some(KnownSnapshot {
         is_newest_state: false,
         taken: format_ago(listed.created, now),

@@ -137,8 +137,11 @@ fn restore_takes_the_cas_and_settings_unless_a_certificate_was_exported() {
     start_once(&mut automatic);
     let mut automatic = automatic.config(&format!("{}restore-if-new: true\n", uploading_config(&store)));
     let mistyped = format!("--token={TOKEN}0");
-    for args in [&[][..], &[&mistyped], &[&mistyped, "--cluster-init"], &[&mistyped, "--restore-if-new=/import/a.db"]] {
-        automatic.run_server_with(args).fails(ErrorCode::WrongToken, &["restore-if-new", "--new-cluster"]);
+    automatic.run_server().fails(ErrorCode::WrongToken, &["restore-if-new", "--new-cluster"]);
+    for flag in ["--cluster-init", "--restore-if-new=/import/a.db", "--etcd-snapshot-encryption=token"] {
+        automatic
+            .run_server_with(&[&mistyped, flag])
+            .fails(ErrorCode::WrongToken, &["restore-if-new", "--new-cluster"]);
     }
     assert!(automatic.retire().is_empty());
     let file = automatic.dir.path().join("token");

@@ -15,6 +15,7 @@ pub fn lost_cluster(store: &Store) {
     let config = format!("{}etcd-snapshot-encryption: token\netcd-snapshot-retention: 17\n", uploading_config(store));
     let mut node = uploading(Node::new(&Etcd::usual()), store).config(&config).arg(&format!("--token={TOKEN}"));
     start_archiving(&mut node);
+    node.quorate(&["backup"]).succeeds();
     put(&node, "key", "newest");
     wait_uploaded(&node);
     node.kill_launcher();
