@@ -272,6 +272,20 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="QuorateArchiveGap", alertstate="firing", severity="warning", cluster="prod", instance="node1"}', value: 1}
 
+  - name: the bucket is not up to date
+    interval: 1m
+    input_series:
+      # In the cluster test, only one server cannot check the bucket.
+      - {series: 'quorate_at_risk_overdue{cluster="prod", instance="node1"}', values: '0x9 1x30'}
+      - {series: 'quorate_at_risk_overdue{cluster="test", instance="node1"}', values: '1x40'}
+      - {series: 'quorate_at_risk_overdue{cluster="test", instance="node2"}', values: '0x40'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateBackupsAtRisk", alertstate="firing", severity="warning", cluster="prod"}', value: 1}
+
   - name: the disk fills up
     interval: 1m
     input_series:

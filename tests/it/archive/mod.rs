@@ -1,5 +1,6 @@
 //! The archive of changes, and point-in-time recovery from it.
 
+pub mod at_risk;
 pub mod bucket;
 mod damage;
 mod encryption;

@@ -1,11 +1,13 @@
 //! Disasters on three servers with a bucket, while a client keeps writing and an operator follows quorate's advice.
 //!
 //! A scenario is one line, `SETTINGS | STEP, STEP, …`. Each `recover` step must end with one healthy cluster that has
-//! every write which an intact disk or the bucket held, and none that a restore has discarded.
+//! every write which an intact disk or the bucket held, and none that a restore has discarded. Before it
+//! heals anything, it restores a copy of the bucket, which must have what the status had promised.
 
 mod ledger;
 mod operator;
 mod oracle;
+mod promise;
 mod steps;
 mod world;
 
@@ -42,15 +44,19 @@ macro_rules! scenarios {
 
 scenarios! {
     restore_on_the_wrong_server_leads_to_the_survivor:
-        "init | backup, wipe 1, recover 1, refused cluster-has-quorum, damage 13, recover 1, refused newer-data-elsewhere";
+        "init snapshots | backup, wipe 1, recover 1, refused cluster-has-quorum, damage 13, recover 1, refused newer-data-elsewhere";
     missing_segment_is_named:
-        "stream | backup, drop-segment, wipe 123, recover 1 s3://backups/prod/, refused newest-state-missing";
+        "backup, drop-segment, wipe 123, recover 1 s3://backups/prod/, refused newest-state-missing";
     total_loss_does_not_silently_revert_a_rollback:
-        "backup, rollback, wipe 123, recover, refused newest-state-missing";
+        "snapshots | backup, rollback, wipe 123, recover";
     majority_dies_during_a_restore:
         "rollback@vote::promise, wipe 1, away 2, recover, refused operation-undecided, back 2, recover";
     returning_server_reports_the_writes_that_the_backup_lacked:
-        "backup, away 2, wipe 13, recover, back 2, recover, reported 2";
+        "snapshots | backup, away 2, wipe 13, recover, back 2, recover, reported 2";
+    new_cluster_keeps_its_bucket_up_to_date:
+        "frequent-checks | protected, empty-bucket, kill-uploader, protected, wipe 123, recover";
+    clean_stop_after_an_outage_loses_nothing:
+        "s3-down, restart, s3-up, stop-all, wipe 123, recover";
     passing_faults_lose_nothing:
         "network | crash-etcd 1, recover, freeze 2, cut 3, clone 1, crash-launcher 2, recover";
 
@@ -83,7 +89,7 @@ fn interrupted(operation: usize, loss: usize, count: usize) -> String {
     let pick = |what: &str, limit| draw((what, operation, loss, count), limit);
     let phase = phases[(operation + loss + count + draw("phase", 3)) % 3];
     let servers = &"12312"[pick("servers", 3)..][..count];
-    let settings = ["", "stream", "init", "stream encrypt"][pick("settings", 4)];
+    let settings = ["snapshots", "", "init snapshots", "encrypt"][pick("settings", 4)];
     let is_wrong_server = LOSSES[loss] != "kill" && count == 2 && pick("mistake", 2) == 0;
     let first = if is_wrong_server { &servers[..1] } else { "" };
     format!("{settings} | backup, {steps}@{phase}, {} {servers}, recover {first}", LOSSES[loss])
@@ -103,7 +109,8 @@ fn random(number: usize) -> String {
         "reset",
         "wipe AB",
     ];
-    const WITH_BUCKET: [&str; 6] = [
+    const WITH_BUCKET: [&str; 7] = [
+        "s3-down, freeze A, s3-up, kill 123",
         "wipe 123",
         "damage 123",
         "damage AB, start A, recover B",
@@ -112,7 +119,7 @@ fn random(number: usize) -> String {
         "s3-down, wipe A, recover, s3-up",
     ];
     const IN_NETWORK: [&str; 3] = ["cut A", "split A", "clone A"];
-    let settings = ["", "stream", "stream encrypt", "network"][number % 4];
+    let settings = ["snapshots", "", "encrypt", "network"][number % 4];
     let all = [&ANYWHERE[..], if settings == "network" { &IN_NETWORK } else { &WITH_BUCKET }].concat();
     let step = |index: usize| {
         let pair = &"1231"[draw(("servers", number, index), 3)..];
@@ -158,11 +165,13 @@ mod soak {
         random_with_partitions: &super::random(3);
         both_sides_report_a_split: "network | split 1, recover";
         crashing_servers_lead_to_the_survivor: "damage 13, start 13, recover 3";
-        total_loss_after_an_undo: "stream | backup, rollback, undo, wipe 123, recover";
-        postgres_is_newer_than_the_bucket: "postgres | backup, wipe 1, recover 1 @latest, refused newer-data-elsewhere";
-        sqlite_is_lost: "sqlite stream | backup, wipe 1, recover, backup, damage 1, recover";
-        sqlite_during_a_restore: "sqlite | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
-        postgres_servers_are_lost: "postgres | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";
-        postgres_during_a_restore: "postgres stream | rollback, undo, recover, rollback@vote::before_commit, kill 123, recover";
+        total_loss_after_an_undo: "backup, rollback, undo, wipe 123, recover";
+        postgres_is_newer_than_the_bucket: "postgres snapshots | backup, wipe 1, recover 1 @latest, refused newer-data-elsewhere";
+        emptied_bucket_is_refilled: "encrypt frequent-checks | protected, empty-bucket, protected, wipe 123, recover";
+        uploader_dies_before_a_clean_stop: "protected, kill-uploader, recover, stop-all, wipe 123, recover";
+        sqlite_is_lost: "sqlite | backup, wipe 1, recover, backup, damage 1, recover";
+        sqlite_during_a_restore: "sqlite snapshots | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
+        postgres_servers_are_lost: "postgres snapshots | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";
+        postgres_during_a_restore: "postgres | rollback, undo, recover, rollback@vote::before_commit, kill 123, recover";
     }
 }

@@ -151,6 +151,7 @@ impl World {
     /// Brings the cluster back to health, and checks its data. With `first`, the operator begins with a restore on that
     /// server, even if that is the wrong server or no restore is needed.
     pub fn recover(&mut self, first: Option<usize>, source: Option<&str>) {
+        self.check_promise();
         if let Some(point) = self.engaged.take() {
             self.holds[&point].release();
         }

@@ -1,7 +1,7 @@
 //! The steps of a scenario. `tests/README.md` lists them.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -66,6 +66,24 @@ impl World {
             "restart" => self.operate(&["rolling-restart"], point, None),
             "defrag" => self.operate(&["defrag"], point, None),
             "drop-segment" => self.drop_segment(),
+            "protected" => self.wait_until_protected(),
+            "empty-bucket" => {
+                // Uploads may be adding files meanwhile.
+                fs::rename(self.store.path("prod"), self.store.path(&format!("deleted-{}", self.ledger.next_write())))
+                    .unwrap();
+                (self.promised, self.backed_up, self.emptied) = (None, 0, Some(Instant::now()));
+            }
+            "kill-uploader" => {
+                let is_uploading = |node: &Node| node.status_json()["archive"]["is_uploading"] == true;
+                let uploader = eventually("an uploader", || self.cluster.nodes().iter().position(is_uploading));
+                self.lose(&[uploader], Disk::Intact);
+            }
+            "stop-all" => {
+                self.cluster.stop();
+                // Every write that a client has seen acknowledged must now be in the bucket.
+                self.backed_up = self.ledger.acknowledged().into_keys().max().unwrap();
+                self.promised = Some(self.backed_up);
+            }
             "s3-down" => self.store.inject(Fault::Answer(403, "AccessDenied", "no", vec![]), 0, usize::MAX, |_| true),
             "s3-up" => self.store.heal(),
             _ => self.disturb(verb, *nodes.first().unwrap_or_else(|| panic!("unknown step: {step}"))),
@@ -73,6 +91,7 @@ impl World {
     }
 
     fn lose(&mut self, nodes: &[usize], disk: Disk) {
+        self.take_promise();
         self.read_disks();
         self.power_off(nodes);
         for node in nodes {
@@ -87,6 +106,7 @@ impl World {
 
     fn change_timeline(&mut self, verb: &str, point: Option<&str>) {
         wait_restorable(&self.cluster[0]);
+        self.take_promise();
         let now = self.ledger.next_write();
         self.may_have_gap = true;
         let returns = match verb {
@@ -112,6 +132,7 @@ impl World {
             }
         };
         if point.is_none() {
+            (self.promised, self.promise) = (None, None);
             self.check();
             assert!(!self.oracle.lost.contains(&returns), "the {verb} has missed its target");
         }
@@ -131,6 +152,7 @@ impl World {
         // A running server could upload the segment again.
         self.power_off(&self.with_disk(&[Disk::Intact]));
         copies.for_each(|(_, path)| fs::remove_file(path).unwrap());
+        self.promised = None;
         self.may_have_gap = true;
     }
 

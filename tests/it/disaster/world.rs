@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
+use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -25,6 +26,12 @@ pub enum Disk {
     Damaged,
 }
 
+/// A copy of the bucket, and the newest write that a server had reported to be in it.
+pub struct BucketPromise {
+    pub write: WriteId,
+    pub bucket: Store,
+}
+
 /// A command that is running on the first server.
 pub struct RunningCommand {
     pub child: Child,
@@ -41,8 +48,13 @@ pub struct World {
     pub disks: Vec<Disk>,
     /// A write that each disk is known to have.
     pub on_disk: Vec<WriteId>,
-    /// A write that a snapshot in the bucket has.
+    /// A write that the bucket is known to be able to restore.
     pub backed_up: WriteId,
+    /// The newest write that a server has reported to be in the bucket since the last recovery.
+    pub promised: Option<WriteId>,
+    pub promise: Option<BucketPromise>,
+    /// When the bucket was last emptied. The promises of earlier checks are void.
+    pub emptied: Option<Instant>,
     /// True if the bucket may prove a state that it cannot restore.
     pub may_have_gap: bool,
     /// The target of the last rollback, and a write that it has discarded.
@@ -76,13 +88,16 @@ impl World {
         };
         // The bucket cannot be reached from a network namespace.
         let mut config = if has("network") { String::new() } else { store.config_without("timeout") };
-        config.extend(has("stream").then_some("etcd-s3-archive: true\n"));
+        config.extend(has("snapshots").then_some("etcd-s3-archive: false\n"));
         config.extend(has("encrypt").then_some("etcd-snapshot-encryption: token\n"));
         config.extend(endpoint.iter().map(|endpoint| format!("datastore-endpoint: '{endpoint}'\n")));
         let holds: BTreeMap<_, _> = points.map(|point| (point.to_owned(), FaultHold::new())).collect();
         holds.values().for_each(FaultHold::release);
         let faults: Vec<String> = holds.iter().map(|(point, hold)| hold.at(point)).collect();
         let mut cluster = cluster.with(|node| node.config(&config).env("FAILPOINTS", &faults.join(";")));
+        if has("frequent-checks") {
+            cluster = cluster.with(|node| node.env("QUORATE_TEST_BUCKET_CHECK_MS", "5000"));
+        }
         cluster.start_ready();
         if endpoint.is_none() && !has("init") {
             eventually("the founder's restart", || cluster.nodes().iter().find(|one| one.has_event("timing-changed")));
@@ -98,6 +113,9 @@ impl World {
             disks: vec![Disk::Intact; count],
             on_disk: vec![0; count],
             backed_up: 0,
+            promised: None,
+            promise: None,
+            emptied: None,
             may_have_gap: false,
             rollback: None,
             holds,

@@ -134,6 +134,13 @@ impl Node {
         self.arg("--etcd-archive=false")
     }
 
+    /// Keeps the server from checking the bucket, and from uploading anything that the test or the schedule has not
+    /// asked for. `reason` says why the test needs the bucket to itself.
+    pub fn without_automatic_uploads(self, reason: &str) -> Self {
+        assert!(!reason.is_empty(), "a test needs a reason to turn off automatic uploads");
+        self.env("QUORATE_ETCD_S3_ARCHIVE", "false").env("QUORATE_TEST_BUCKET_WATCH_DELAY_MS", "86400000")
+    }
+
     pub fn arg(mut self, arg: &str) -> Self {
         self.args.push(arg.to_owned());
         self

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::backups::KEEP_ARCHIVE;
 use super::{facts, get, pack, unpack};
+use crate::archive::at_risk::wait_at_risk;
 use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving, value_at, wait_restorable};
 use crate::encryption::TOKEN_MODE;
@@ -128,6 +129,18 @@ fn upgraded_server_continues_its_timeline_and_can_undo() {
     node.wait_ready();
     assert_eq!(get(&node, "key"), "undone");
     node.stop();
+}
+
+#[test]
+fn upgraded_server_fills_an_empty_bucket_but_does_not_upload_its_archive() {
+    let Some(etcd) = Etcd::find("3.6") else { return };
+    let store = Store::start();
+    let mut node = Node::new(&etcd).config(&format!("{}{TOKEN_MODE}token: {TOKEN}\nnode-name: node\n", store.config()));
+    unpack(COMMIT, "server.tar.gz", &node.data_dir);
+    node.start_ready();
+    assert_eq!(wait_at_risk(&node, "nothing")["uploads"], "snapshots");
+    node.stop();
+    assert!(!store.path("prod/.changes").exists());
 }
 
 #[test]

@@ -20,6 +20,7 @@ pub fn name_of(item: &Value) -> String {
 pub fn started(store: &Store, more: &str) -> Node {
     let config = format!("{}{more}", store.config());
     let mut node = Node::new(&Etcd::usual()).config(&config).env("QUORATE_TEST_UPLOAD_MS", "300");
+    node = node.without_automatic_uploads("the tests count objects, and inject faults into particular requests");
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
     node
