@@ -1,7 +1,7 @@
 //! Measures the archive of changes. `replay` compares a point-in-time restore with Gardener's method, which restores a
 //! snapshot and then sends each revision as a client transaction. `writes` compares etcd with the archive on and off,
 //! `catch-up` measures the memory for a backlog of large values, `year` compares lookups in a year and in a week of
-//! segments, and `idle` counts what an idle server writes and uploads.
+//! segments, `idle` counts what an idle server writes and uploads, and `loss` measures how far the bucket falls behind.
 //!
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database, and `QUORATE_BENCH_CHANGES` the number
 //! of changes. It prints medians and ratios, and sets no pass or fail limits.
@@ -11,6 +11,8 @@
 
 #[path = "../tests/it/kit/mod.rs"]
 mod kit;
+#[path = "archive/loss.rs"]
+mod loss;
 #[path = "measure/mod.rs"]
 mod measure;
 
@@ -47,6 +49,9 @@ fn main() {
     }
     if is_wanted("idle") {
         idle(&etcd);
+    }
+    if is_wanted("loss") {
+        loss::run(&etcd);
     }
 }
 
@@ -213,7 +218,7 @@ fn idle(etcd: &Etcd) {
     std::thread::sleep(PERIOD);
     let (listings, others): (Vec<_>, Vec<_>) = store.seen().into_iter().partition(|seen| seen.is("GET", "list-type"));
     let files = kit::files_under(&archive).len() - files;
-    println!("idle for {} s: {} S3 listings (aim 1 a minute)", PERIOD.as_secs(), listings.len());
+    println!("idle for {} s: {} S3 listings (aim 1 a minute, and 7 every 100 s)", PERIOD.as_secs(), listings.len());
     println!("{} other S3 requests and {files} new files in the archive (aim 0)", others.len());
     node.stop();
 }
