@@ -21,6 +21,7 @@ const BACKUP_PROBLEMS: &[ErrorCode] = &[
     ErrorCode::ArchiveBehind,
     ErrorCode::ArchiveGap,
     ErrorCode::ArchiveNotPruned,
+    ErrorCode::BackupsAtRisk,
     ErrorCode::DrillFailed,
 ];
 
