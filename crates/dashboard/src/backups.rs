@@ -13,8 +13,9 @@ use super::context::AnsweringServer;
 use super::formatting::{format_time, parse_time, spell_count};
 use super::layout::{self, DisplayedProblem, format_duration};
 
-const BACKUP_PROBLEMS: [ErrorCode; 10] = [
+const BACKUP_PROBLEMS: [ErrorCode; 11] = [
     ErrorCode::ArchiveBehind,
+    ErrorCode::ArchiveDiskLow,
     ErrorCode::ArchiveNotPruned,
     ErrorCode::RotationNotBackedUp,
     ErrorCode::SnapshotsFailing,

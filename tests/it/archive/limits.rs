@@ -35,6 +35,7 @@ fn the_size_limit_shortens_the_window() {
     };
     eventually("pruning", || (size() <= 1 << 20).then_some(()));
     get(&node, &format!("@{first}"), "key").fails(ErrorCode::ArchiveGap, &[]);
+    node.wait_event("archive-shortened", &["etcd-archive-max-size"]);
     eventually("the newest round", || (get(&node, "@latest", "round").out == "9\n").then_some(()));
     assert_eq!(json(&node, &["ls"])["items"].as_array().unwrap().len(), 0, "bases are not listed");
     node.stop();
@@ -54,6 +55,45 @@ fn the_archive_leaves_room_on_a_small_disk() {
     put(&node, "key", "value");
     wait_restorable(&node);
     assert_eq!(value_at(&node, "@latest", "key"), "value");
+    node.stop();
+}
+
+/// Regression test: a brief shortage erased the archive without a warning, and the next base took ten minutes.
+#[test]
+fn low_disk_space_only_costs_history_if_that_helps() {
+    let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_ARCHIVE_WARNED_MS", "120000");
+    let dir = node.dir.path().join("small");
+    let Some(disk) = Mount::tmpfs(&dir, "size=900m,mode=700") else { return };
+    let mut node = node.config(&format!("etcd-snapshot-dir: {}\netcd-archive-interval: 1s\n", dir.display()));
+    start_archiving(&mut node);
+    let first = format!("@{}", put(&node, "key", "first"));
+    wait_restorable(&node);
+    put(&node, "key", "second");
+    wait_restorable(&node);
+
+    disk.remount("size=250m");
+    put(&node, "key", "missed");
+    node.wait_code(ErrorCode::ArchiveDiskLow, &[]);
+    put(&node, "key", "missed too");
+    let current = put(&node, "key", "compacted");
+    node.etcdctl(&["compaction", &current.to_string()]);
+    disk.remount("size=900m");
+    wait_restorable(&node);
+    node.wait_resolved(ErrorCode::ArchiveDiskLow);
+    assert_eq!([value_at(&node, &first, "key"), value_at(&node, "@latest", "key")], ["first", "compacted"]);
+    assert!(node.has_event("archive-skipped") && !node.has_event("archive-shortened"));
+
+    // Padding makes the oldest segment worth deleting, without the cost of writing that much to etcd.
+    node.stop();
+    let oldest = segments(&dir.join(".changes")).remove(0);
+    std::fs::write(&oldest, vec![0; 50 << 20]).unwrap();
+    disk.remount("size=300m");
+    node.start_ready();
+    node.wait_event("archive-shortened", &["free-space", "first_revision="]);
+    put(&node, "key", "last");
+    wait_restorable(&node);
+    assert!(!oldest.exists());
+    assert_eq!(value_at(&node, "@latest", "key"), "last");
     node.stop();
 }
 

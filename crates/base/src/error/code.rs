@@ -753,6 +753,11 @@ codes! {
     ArchiveBehind "archive-behind" Failed
         "Recent changes have not been written to the archive on disk or in S3, so they cannot be restored.",
         "Fix the cause that the message reports. The server keeps retrying.";
+    ArchiveDiskLow "archive-disk-low" Failed
+        "The disk of the snapshot directory has less than 64 MiB free beyond the reserve that the archive leaves for \
+         etcd, which is 256 MiB plus the size of the database. At the reserve, recording pauses, and the oldest \
+         changes are deleted if that lets it continue.",
+        "Free up space on that disk, or move `etcd-snapshot-dir` to a larger disk.";
     ArchiveNotPruned "archive-not-pruned" Failed
         "Old files could not be deleted from the archive on disk or in S3, so it keeps growing and keeps deleted keys.",
         "Fix the cause that the message reports. The server keeps retrying.";

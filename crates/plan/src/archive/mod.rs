@@ -18,6 +18,7 @@ pub mod outline;
 pub mod resolve;
 pub mod resume;
 pub mod retention;
+pub mod space;
 pub mod timing;
 pub mod trust;
 pub mod upload;

@@ -1,8 +1,9 @@
-//! Reports an archive that is not keeping up, or is not being pruned. These problems never make a server unhealthy,
-//! because etcd does not depend on the archive.
+//! Reports an archive that is not keeping up, is running out of space, or is not being pruned. These problems never
+//! make a server unhealthy, because etcd does not depend on the archive.
 
 use quorate_base::error::{Advice, AdvisedAction, ErrorCode, ErrorReport, ServiceVerb, in_one_line};
-use quorate_base::text::short_age;
+use quorate_base::host::disk::du_command_for_mount;
+use quorate_base::text::{format_bytes, short_age};
 
 use crate::command::advise;
 use crate::condition::HealthCondition::Degraded;
@@ -36,7 +37,26 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         unpruned(&archive.local_prune_failure, "on disk", log),
         unpruned(&archive.bucket_prune_failure, "in the bucket", check),
     ];
-    delays.into_iter().chain(prunes).flatten().collect()
+    [low_disk_problem(seen)].into_iter().chain(delays).chain(prunes).flatten().collect()
+}
+
+fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {
+    let (dir, disk) = seen.archive.low_disk.as_ref()?;
+    let [free, reserve, wanted] = [disk.free, disk.reserve, disk.warning_level()].map(format_bytes);
+    let consequence = if disk.shortfall().is_some() {
+        format!("the archive has paused recording to leave {reserve} for etcd. It deletes")
+    } else {
+        format!("the archive will pause recording at {reserve}. It then deletes")
+    };
+    let message =
+        format!("only {free} is free in {}, so {consequence} its oldest changes if that frees enough", dir.display());
+    let mount = seen.snapshot_contents.as_ref().and_then(|contents| contents.mount.as_ref());
+    let next = format!(
+        "free up space until {wanted} is free, or move etcd-snapshot-dir to a larger disk. See what is using the \
+         space: {}",
+        du_command_for_mount(mount, dir)
+    );
+    Some(problem(Degraded, ErrorCode::ArchiveDiskLow, message, next))
 }
 
 fn without_next(failure: &ErrorReport) -> ErrorReport {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_base::host::disk::DiskUsage;
 
+use crate::archive::space::ArchiveDisk;
 use crate::at_risk::DataAtRisk;
 use crate::client_access::{ClientAccess, ClientRefusal};
 use crate::cluster_health::ObservedServer;
@@ -202,6 +203,8 @@ pub struct ArchiveFacts {
     pub base: Option<ArchiveDelay>,
     /// Changes have not been uploaded.
     pub bucket: Option<ArchiveDelay>,
+    /// The snapshot directory and its disk, if the disk is too low for the archive.
+    pub low_disk: Option<(PathBuf, ArchiveDisk)>,
     /// Why the last attempt to prune the archive on disk has failed.
     pub local_prune_failure: Option<ErrorReport>,
     /// Why the last attempt to prune the archive in the bucket has failed.

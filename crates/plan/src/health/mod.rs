@@ -504,6 +504,14 @@ mod tests {
             (|o| (o.db_size, o.db_quota) = (95 << 20, 0), Healthy, &[]),
             (|o| o.recent_exits = 1, Healthy, &[]),
             (|o| o.recent_exits = 2, Degraded, &["etcd-restarting"]),
+            (
+                |o| {
+                    let disk = crate::archive::space::ArchiveDisk { free: 1, reserve: 2, has_refused_write: false };
+                    o.archive.low_disk = Some(("/d".into(), disk));
+                },
+                Degraded,
+                &["archive-disk-low"],
+            ),
             (|o| o.snapshot_failures = 3, Degraded, &["snapshots-failing"]),
             (|o| (o.upload_failures, o.upload_failure) = (1, Some("no route".into())), Degraded, &["uploads-failing"]),
             (|o| o.abandoned_upload = Some("the name is taken".into()), Degraded, &["uploads-failing"]),

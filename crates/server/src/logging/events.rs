@@ -252,6 +252,10 @@ pub const EVENTS: &[(&str, &str)] = &[
         "For two minutes, etcd's auth revision could not be read, so changes to users and roles do not cause a new base.",
     ),
     ("archive-skipped", "The archive has a gap from the revision `after` to `revision`."),
+    (
+        "archive-shortened",
+        "The server has deleted the changes from `from` to `to` before their retention ended. `limit` is `free-space` or `etcd-archive-max-size`.",
+    ),
     ("archive-forked", "etcd has gone back to older data, so the archive continues on a new `timeline`."),
     (
         "archive-file-ignored",

@@ -12,6 +12,7 @@ use quorate_etcd::changes::ClusterHead;
 use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::space::ArchiveDisk;
 use quorate_plan::archive::timing::ClockReading;
 use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::health::{ArchiveDelay, ArchiveFacts};
@@ -79,6 +80,8 @@ pub(super) struct ArchiveState {
     pub backlog: Option<Backlog>,
     pub local: StoreState,
     pub is_limited_by_size: bool,
+    /// Set while the disk of `dir` is too low for the archive.
+    pub low_disk: Option<ArchiveDisk>,
     /// Since when no base reaches the newest changes, in Unix milliseconds.
     pub baseless_since_ms: Option<u64>,
     pub base_failure: Option<ErrorReport>,
@@ -331,6 +334,7 @@ impl ArchiveService {
             local: delay(state.local.behind_since_ms, local.lag_seconds, state.local.failure.as_ref()),
             base: delay(baseless_since_ms, local.age_seconds, state.base_failure.as_ref()),
             bucket: bucket.filter(|_| config.uploads_archive()),
+            low_disk: state.low_disk.filter(|_| config.archive.is_on).map(|disk| (state.dir.clone(), disk)),
             local_prune_failure: state.local.prune_failure.clone(),
             bucket_prune_failure: state.bucket.prune_failure.clone().filter(|_| config.uploads_archive()),
         }

@@ -5,15 +5,17 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_base::durable::{self, PRIVATE_DIR_MODE};
-use quorate_base::error::{AppError, ErrorReport, ReportDeduplicator};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, ReportDeduplicator};
 use quorate_base::job::blocking;
 use quorate_base::{clock, faults, host, log_failure};
 use quorate_config::SnapshotConfig;
+use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, prune};
+use quorate_plan::archive::space::{ArchiveDisk, periods_given_up, prune_for_space};
 use quorate_plan::archive::trust;
 use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
 use quorate_snapshot::archive::listing::KnownFiles;
@@ -27,7 +29,7 @@ use crate::snapshots::timelines::archive_owner;
 
 /// How often the archive is checked while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the archive is checked while it needs a base, or cannot be pruned.
+/// How often the archive is checked while it needs a base, is low on space, or cannot be pruned.
 const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two bases of one timeline, so that repeated gaps do not keep the disk busy.
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
@@ -35,8 +37,6 @@ const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
 const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the files outside the index are checked for expiry. While the archive is off, that applies to all files.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
-/// The part of the free space that old files are pruned to keep available for new segments.
-const HEADROOM_BYTES: u64 = 64 << 20;
 
 /// Where and how a base is saved.
 #[derive(PartialEq, Eq)]
@@ -59,6 +59,10 @@ struct Upkeep {
     prune_failure: Option<ErrorReport>,
     /// When the segments on disk were last compared with the index.
     scanned: Option<Instant>,
+    /// Since when the disk has been reported as low.
+    low_since: Option<Instant>,
+    /// True if recording has been paused for lack of space since the last base. A resulting gap gets its base at once.
+    was_paused: bool,
     logged: ReportDeduplicator,
 }
 
@@ -95,7 +99,10 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
         let failure = failure.or(expiry_failure.as_ref().filter(|_| has_unindexed)).cloned();
         let is_pending = {
             let state = service.archive.state.borrow();
-            state.baseless_since_ms.is_some() || state.unsaved_users.is_some() || upkeep.prune_failure.is_some()
+            state.baseless_since_ms.is_some()
+                || state.unsaved_users.is_some()
+                || state.low_disk.is_some()
+                || upkeep.prune_failure.is_some()
         };
         service.archive.note(|state| state.local.prune_failure = failure);
         tokio::select! {
@@ -162,16 +169,51 @@ impl Upkeep {
         }
         // Nothing can be pruned without the list of bases.
         refresh_bases(service, &local).await.inspect_err(|failure| self.prune_failure = Some(failure.to_report()))?;
+        let disk = self.check_disk(service, &local).await?;
+        let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: config.archive.max_size };
+        let pruned = async {
+            prune_local(service, &local, limits).await?;
+            self.make_room(service, &local).await
+        };
+        let pruned = pruned.await;
+        self.prune_failure = pruned.as_ref().err().map(AppError::to_report);
+        // On a small disk, bases are taken more often, so that the archive can be shortened instead of emptied.
+        let capacity = disk.capacity(archive.state.borrow().local.bytes).unwrap_or(u64::MAX);
+        let limits = ArchiveLimits { max_bytes: limits.max_bytes.min(capacity), ..limits };
+        self.take_base_if_needed(service, &local, limits, disk).await.and(pruned)
+    }
+
+    /// Measures the free space, and reports it to the health checks if it is low.
+    async fn check_disk(&mut self, service: &SnapshotService, local: &LocalArchive) -> Result<ArchiveDisk, AppError> {
         let dir = local.0.clone();
         let free = blocking(move || host::free_bytes(&dir)).await?.unwrap_or(u64::MAX);
-        let room = archive.state.borrow().local.bytes.saturating_add(free);
-        let limits = ArchiveLimits {
-            retention_ms: config.archive.retention_ms(),
-            max_bytes: config.archive.max_size.min(room.saturating_sub(reserved_bytes(service) + HEADROOM_BYTES)),
-        };
-        let pruned = prune_local(service, &local, limits).await;
-        self.prune_failure = pruned.as_ref().err().map(AppError::to_report);
-        self.take_base_if_needed(service, &local, limits).await.and(pruned)
+        let failure = service.archive.state.borrow().local.failure.as_ref().map(|failure| failure.code);
+        let has_refused_write = failure == Some(ErrorCode::NoSpace);
+        let disk = ArchiveDisk { free, reserve: reserved_bytes(service), has_refused_write };
+        self.low_since = disk.is_low().then(|| self.low_since.unwrap_or_else(Instant::now));
+        self.was_paused |= has_refused_write || disk.shortfall().is_some();
+        service.archive.note(|state| state.low_disk = disk.is_low().then_some(disk));
+        Ok(disk)
+    }
+
+    /// Deletes the oldest history if recording is paused for lack of space, and can then continue.
+    async fn make_room(&mut self, service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
+        let Some(since) = self.low_since else { return Ok(()) };
+        // The files that have just expired may already have made enough room.
+        let disk = self.check_disk(service, local).await?;
+        let Some((index, current)) = disk.shortfall().and_then(|_| prunable_files(service)) else { return Ok(()) };
+        let warned_for = since.elapsed() + faults::tunable("QUORATE_TEST_ARCHIVE_WARNED_MS", Duration::ZERO);
+        let Some(pruned) = prune_for_space(&index, &current, disk, warned_for) else { return Ok(()) };
+        let mut kept = index.clone();
+        forget(&mut kept, &pruned);
+        // Log first, because a deletion that fails halfway has given up history too.
+        log_given_up(&index, &kept, "free-space");
+        local.remove(pruned.clone()).await?;
+        service.archive.update(|state| {
+            forget(&mut state.index, &pruned);
+            state.is_limited_by_size = true;
+        });
+        Ok(())
     }
 
     async fn take_base_if_needed(
@@ -179,6 +221,7 @@ impl Upkeep {
         service: &Arc<SnapshotService>,
         local: &LocalArchive,
         limits: ArchiveLimits,
+        disk: ArchiveDisk,
     ) -> Result<(), AppError> {
         let (archive, now_ms) = (&service.archive, clock::unix_millis(clock::now()));
         let is_encrypted = service.settings.borrow().encryption.is_on();
@@ -193,7 +236,9 @@ impl Upkeep {
         let is_missing = reason == Some(BaseReason::Missing);
         archive.note(|state| state.baseless_since_ms = is_missing.then(|| state.baseless_since_ms.unwrap_or(now_ms)));
         let place = BaseTarget { local: local.clone(), timeline, is_encrypted };
-        let is_early = self.next_base.as_ref().is_some_and(|(last, next)| *last == place && Instant::now() < *next);
+        let is_overdue = is_missing && self.was_paused && disk.shortfall().is_none();
+        let is_early =
+            !is_overdue && self.next_base.as_ref().is_some_and(|(last, next)| *last == place && Instant::now() < *next);
         let users = archive.state.borrow().unsaved_users;
         // The members of an external etcd can disagree about the version, so one base for each version has to suffice.
         let has_new_users = users.is_some()
@@ -214,6 +259,7 @@ impl Upkeep {
             Ok(Some(_)) => MIN_BASE_INTERVAL,
             Err(_) => BASE_RETRY_INTERVAL,
         };
+        self.was_paused = disk.shortfall().is_some();
         self.next_base = Some((place, Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause)));
         let pause = pause_after_base(begun.elapsed()).min(MIN_BASE_INTERVAL);
         self.next_users_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
@@ -241,30 +287,58 @@ pub(super) async fn save_base(
     Ok(save_archive_base(service, local.bases_dir(), cancelled).await?.map(|manifest| manifest.revision))
 }
 
+/// Returns the local files of the timelines that this server may prune, and the timeline that is being written.
+fn prunable_files(service: &SnapshotService) -> Option<(ArchiveIndex, Timeline)> {
+    let state = service.archive.state.borrow();
+    let newest = || state.index.timelines().into_iter().max_by_key(|timeline| state.index.last_written_ms(timeline));
+    let current = state.position.as_ref().map(|position| &position.timeline).or_else(newest)?.clone();
+    let (mut index, prunable) = (state.index.clone(), service.timelines.borrow().prunable.clone());
+    index.retain_timelines(|timeline| *timeline == current || prunable.contains(timeline));
+    Some((index, current))
+}
+
+fn forget(index: &mut ArchiveIndex, pruned: &ArchiveIndex) {
+    let segments: HashSet<_> = pruned.segments.iter().map(|segment| &segment.name).collect();
+    index.segments.retain(|segment| !segments.contains(&segment.name));
+    index.bases.retain(|base| !pruned.bases.contains(base));
+}
+
+/// Logs each period that retention would have kept, but that `limit` removes.
+fn log_given_up(retained: &ArchiveIndex, kept: &ArchiveIndex, limit: &str) {
+    for ArchiveWindow { timeline, first_revision, last_revision, from_ms, to_ms } in periods_given_up(retained, kept) {
+        let [from, to] = [from_ms, to_ms].map(|ms| clock::rfc3339(UNIX_EPOCH + Duration::from_millis(ms)));
+        tracing::warn!(
+            event = "archive-shortened",
+            limit,
+            from,
+            to,
+            first_revision,
+            last_revision,
+            %timeline,
+            "deleting archived changes to stay within a limit; this period can no longer be restored from this disk"
+        );
+    }
+}
+
+/// Applies the retention period and the size limit.
 async fn prune_local(service: &SnapshotService, local: &LocalArchive, limits: ArchiveLimits) -> Result<(), AppError> {
-    let plan = {
-        let state = service.archive.state.borrow();
-        let newest =
-            || state.index.timelines().into_iter().max_by_key(|timeline| state.index.last_written_ms(timeline));
-        let Some(current) = state.position.as_ref().map(|position| &position.timeline).or_else(newest) else {
-            return Ok(());
-        };
-        let (mut index, prunable) = (state.index.clone(), service.timelines.borrow().prunable.clone());
-        index.retain_timelines(|timeline| timeline == current || prunable.contains(timeline));
-        prune(&index, Some(current), clock::unix_millis(clock::now()), limits)
-    };
+    let Some((index, current)) = prunable_files(service) else { return Ok(()) };
+    let now_ms = clock::unix_millis(clock::now());
+    let plan = prune(&index, Some(&current), now_ms, limits);
     let pruned = plan.pruned;
     if pruned.segments.is_empty() && pruned.bases.is_empty() {
         return Ok(());
     }
+    if plan.is_limited_by_size {
+        let retained = prune(&index, Some(&current), now_ms, ArchiveLimits { max_bytes: u64::MAX, ..limits }).kept;
+        log_given_up(&retained, &plan.kept, "etcd-archive-max-size");
+    }
     local.remove(pruned.clone()).await?;
-    let segments: HashSet<_> = pruned.segments.iter().map(|segment| &segment.name).collect();
     service.archive.update(|state| {
-        state.index.segments.retain(|segment| !segments.contains(&segment.name));
-        state.index.bases.retain(|base| !pruned.bases.contains(base));
+        forget(&mut state.index, &pruned);
         // The files that lose their base to the size limit are pruned in the next round, which must not clear this.
         state.is_limited_by_size = plan.is_limited_by_size || (state.is_limited_by_size && pruned.bases.is_empty());
     });
-    tracing::debug!(segments = segments.len(), bases = pruned.bases.len(), "pruned the archive");
+    tracing::debug!(segments = pruned.segments.len(), bases = pruned.bases.len(), "pruned the archive");
     Ok(())
 }
