@@ -343,6 +343,18 @@ tests:
               description: "The leader changed 5 times in the last hour, and each change interrupts writes. To check round-trip times and other problems, run `quorate status`."
               runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
 
+  - name: a drill has failed
+    interval: 1m
+    input_series:
+      - {series: 'quorate_snapshot_drill_failed{cluster="prod", instance="node1"}', values: '1x10'}
+      - {series: 'quorate_snapshot_drill_failed{cluster="prod", instance="node2"}', values: '1 0x9'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateDrillFailed", alertstate="firing", severity="warning", cluster="prod", instance="node1"}', value: 1}
+
   - name: a clock is wrong
     interval: 1m
     input_series:

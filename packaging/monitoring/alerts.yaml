@@ -194,6 +194,18 @@ groups:
             snapshot now, and `quorate status` to see when the next snapshot is due.
           runbook: docs/recover/symptoms.md#snapshots-or-uploads-fail
 
+      - alert: QuorateDrillFailed
+        expr: quorate_snapshot_drill_failed == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last restore drill on {{ $labels.instance }} failed."
+          description: >-
+            The backups may not be restorable. To see the cause, run `quorate status` on {{ $labels.instance }}. The
+            alert ends when a drill passes.
+          runbook: docs/backup/snapshots.md#if-a-drill-fails
+
       # The eighth attempt is made about an hour after the first.
       - alert: QuorateUploadsFail
         expr: quorate_etcd_snapshot_upload_consecutive_failures >= 8

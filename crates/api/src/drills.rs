@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use quorate_base::clock;
-use quorate_base::error::ErrorReport;
+use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,8 @@ pub struct DrillOutcome {
     pub passed: bool,
     /// The error message with its causes, if the drill failed.
     pub failure: Option<String>,
+    /// The error code, if the drill failed. Results that quorate 0.4.0 or earlier has recorded have no code.
+    pub code: Option<ErrorCode>,
     /// The version of etcd that ran on the data. It is empty if the drill failed.
     pub etcd_version: String,
     /// How long the drill took, or 0 if it failed.
@@ -51,6 +53,7 @@ impl DrillOutcome {
             at: clock::rfc3339(at),
             passed: true,
             failure: None,
+            code: None,
             etcd_version: passed.etcd.to_string(),
             took_ms: u64::try_from(passed.took.as_millis()).unwrap_or(u64::MAX),
         }
@@ -61,6 +64,12 @@ impl DrillOutcome {
     pub fn failed(snapshot: &str, report: &ErrorReport, at: SystemTime) -> Self {
         let causes: String = report.because.iter().map(|cause| format!(": {cause}")).collect();
         let failure = Some(format!("{}{causes}", report.message));
-        Self { snapshot: snapshot.to_owned(), at: clock::rfc3339(at), failure, ..Self::default() }
+        Self {
+            snapshot: snapshot.to_owned(),
+            at: clock::rfc3339(at),
+            failure,
+            code: Some(report.code),
+            ..Self::default()
+        }
     }
 }

@@ -13,10 +13,11 @@ use super::context::AnsweringServer;
 use super::formatting::{format_time, parse_time, spell_count};
 use super::layout::{self, DisplayedProblem, format_duration};
 
-const BACKUP_PROBLEMS: [ErrorCode; 11] = [
+const BACKUP_PROBLEMS: [ErrorCode; 12] = [
     ErrorCode::ArchiveBehind,
     ErrorCode::ArchiveDiskLow,
     ErrorCode::ArchiveNotPruned,
+    ErrorCode::DrillFailed,
     ErrorCode::RotationNotBackedUp,
     ErrorCode::SnapshotsFailing,
     ErrorCode::UploadsFailing,
@@ -55,7 +56,10 @@ fn server_issues(snapshots: &SnapshotsStatus, problems: &[HealthProblem]) -> Vec
         let next = "fix the cause, then take a snapshot on the Snapshots page";
         issues.push(warning("the last snapshot failed", snapshots.last_failure.as_deref(), next));
     }
-    if let Some(drill) = snapshots.drill.as_ref().and_then(|drill| drill.last.as_ref()).filter(|drill| !drill.passed) {
+    // Earlier versions of quorate do not report a failed drill as a problem.
+    let is_reported = problems.iter().any(|problem| problem.code == ErrorCode::DrillFailed);
+    let last_drill = snapshots.drill.as_ref().and_then(|drill| drill.last.as_ref());
+    if let Some(drill) = last_drill.filter(|drill| !drill.passed && !is_reported) {
         let next = "take a new snapshot and test it: quorate etcd-snapshot verify --drill latest";
         issues.push(warning("the last restore drill failed", drill.failure.as_deref(), next));
     }

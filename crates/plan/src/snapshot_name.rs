@@ -81,6 +81,12 @@ impl NamePrefix {
         Self("after-rotation".to_owned())
     }
 
+    /// Returns the base name of snapshots taken after a drill has found a damaged backup.
+    #[must_use]
+    pub fn after_drill() -> Self {
+        Self("after-drill".to_owned())
+    }
+
     /// Returns the base name of emergency snapshots, taken when etcd's files disappear while it is running.
     #[must_use]
     pub fn rescue() -> Self {

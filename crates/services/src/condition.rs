@@ -98,6 +98,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         last_exit: child.last_exit,
         snapshot_failures: history.failures,
         snapshot_failure: history.last_failure,
+        failed_drill: history.failed_drill,
         upload_failures: upload.as_ref().map_or(0, |upload| upload.failures),
         upload_failure: upload.and_then(|upload| upload.last_failure),
         abandoned_upload: uploads.abandoned().filter(|_| s3.is_on),

@@ -111,6 +111,26 @@ pub fn record_if_corrupt(path: &Path, snapshot_dir: &Path) {
     }
 }
 
+/// Records the snapshot at `path` as corrupt because of a `finding` that a verification does not make. A snapshot
+/// without a manifest is left alone, and a failure is only logged.
+pub(crate) fn record_finding(path: &Path, finding: String) {
+    let (Ok(on_disk), Some(dir)) = (fs::metadata(path), path.parent()) else { return };
+    let Some(mut manifest) = list::at(path).and_then(|listed| listed.manifest) else { return };
+    manifest.verification = Some(VerificationResult {
+        status: SnapshotStatus::Corrupt.keyword().into(),
+        at: clock::rfc3339(clock::now()),
+        size: on_disk.len(),
+        modified: modified(&on_disk),
+        finding: Some(finding),
+    });
+    let location = path.display().to_string();
+    if let Err(error) = manifest.write(dir) {
+        log_failure!(warn, ErrorReport::of(&error), location, "cannot record that the snapshot is corrupt");
+    } else {
+        log_marked_corrupt(&location);
+    }
+}
+
 /// Logs that the snapshot at `location` has been recorded as corrupt.
 pub(super) fn log_marked_corrupt(location: &str) {
     tracing::warn!(

@@ -57,7 +57,8 @@ const BROWSERS: [Reader; 4] = [
 
 #[test]
 fn every_reader_records_a_corrupt_local_snapshot() {
-    let mut node = Node::new(&Etcd::usual());
+    // With automatic backups, the server would take a new snapshot after the failed drill.
+    let mut node = Node::new(&Etcd::usual()).arg("--etcd-disable-snapshots");
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
     let intact = name_of(&save(&node, &["--name", "intact"]));

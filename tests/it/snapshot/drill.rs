@@ -6,6 +6,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use crate::kit::{Etcd, FaultHold, Node, etcds_on, eventually, fake_etcd, files_under, http_get};
+use crate::snapshot::corrupt::status_of;
 use crate::snapshot::save::{path_of, save};
 
 crate::matrix!(a_snapshot_is_restored_without_touching_the_data: v3_4);
@@ -157,6 +158,40 @@ fn the_newest_good_snapshot_is_drilled_on_schedule() {
     // The command gets the same report.
     let failure = failed["failure"].as_str().unwrap();
     eventually("the command", || fs::read_to_string(report.path()).unwrap().contains(failure).then_some(()));
+    node.stop();
+}
+
+/// Regression test: the server stayed healthy, and had no good snapshot until the schedule took the next one.
+#[test]
+fn a_failed_drill_is_a_problem_and_the_damaged_snapshot_is_replaced() {
+    let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_LOOK_MS", "100");
+    let mut node = node.config("etcd-disable-snapshots: true\netcd-snapshot-drill-cron: '@yearly'\n");
+    node.start_ready();
+    let older = save(&node, &["--name", "a-first"]);
+    node.etcdctl(&["put", "a", "1"]);
+    let damaged = save(&node, &[]);
+    let status = |item: &Value| status_of(&node, "--local", item["name"].as_str().unwrap());
+    let mut bytes = fs::read(path_of(&damaged)).unwrap();
+    bytes[60] ^= 1;
+    fs::write(path_of(&damaged), bytes).unwrap();
+    // The first drill is due one period after this file was written.
+    fs::File::open(node.etcd_dir().join("name")).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+    node.wait_event("snapshot-saved", &["after-drill"]);
+    node.wait_code(ErrorCode::DrillFailed, &[]);
+    assert_eq!(status(&damaged), "corrupt");
+    let last_good = || node.status_json()["snapshots"]["last_good"]["name"].as_str().map(str::to_owned);
+    eventually("the new snapshot", || last_good().filter(|name| name.starts_with("after-drill")));
+    assert!(http_get(node.ports.metrics(), "/metrics").1.contains("quorate_snapshot_drill_failed 1"));
+    node.follow(ErrorCode::DrillFailed, "--drill");
+    node.wait_resolved(ErrorCode::DrillFailed);
+    assert_eq!(node.count_events("snapshot-saved"), 4, "the server has taken only one snapshot");
+
+    // A file that is intact, but has other contents than were saved, is damaged too.
+    fs::copy(path_of(&save(&node, &["--name", "other"])), path_of(&older)).unwrap();
+    node.quorate(&["etcd-snapshot", "verify", "--drill", older["name"].as_str().unwrap()])
+        .fails(ErrorCode::DrillFailed, &[]);
+    assert_eq!(status(&older), "corrupt");
+    eventually("another snapshot", || (node.count_events("snapshot-saved") == 6).then_some(()));
     node.stop();
 }
 

@@ -856,7 +856,7 @@ codes! {
         operation.";
     DrillFailed "drill-failed" Failed
         "A restore drill found that the snapshot cannot be restored, or that its contents differ from the data that \
-        was saved.",
+        was saved. In `quorate status`, it means that the last drill failed, for any reason.",
         "Do not rely on this snapshot. Save a new snapshot, and test it with `quorate etcd-snapshot verify --drill \
         latest`.";
 

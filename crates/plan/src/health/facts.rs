@@ -84,6 +84,18 @@ pub struct FailingClientCert {
     pub days_left: Option<u64>,
 }
 
+/// A restore drill that has failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailedDrill {
+    /// The name of the snapshot or moment.
+    pub snapshot: String,
+    /// When the drill ended, in Unix seconds.
+    pub at: u64,
+    pub code: ErrorCode,
+    /// The error message.
+    pub why: String,
+}
+
 /// All facts on which a server's health assessment is based.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
@@ -125,6 +137,8 @@ pub struct ServerFacts {
     pub snapshot_failures: u64,
     /// The error of the most recent failed snapshot.
     pub snapshot_failure: Option<String>,
+    /// The last restore drill, if it has failed.
+    pub failed_drill: Option<FailedDrill>,
     /// The number of consecutive failed attempts to upload a snapshot.
     pub upload_failures: u32,
     /// The error of the most recent failed upload.

@@ -17,6 +17,7 @@
 //! | `snapshot…`, `uploads-failing` | `upload_problem`, `overdue_problems` and others | `services::snapshots` |
 //! | `archive-…` | `archive::assess` | `services::snapshots::archive` |
 //! | `backups-at-risk` | `at_risk::assess` | `services::snapshots::bucket_watch` |
+//! | `drill-failed` | `drill::assess` | `services::snapshots::service` |
 //! | `backup-key…` | `backup_keys::assess` | `services::snapshots::key_files`, `services::token_copy` |
 //! | `rotation-not-backed-up` | `backup_keys::assess` | `services::snapshots::after_rotation` |
 //! | `certificate-lost` | `lost_certificate_problem` | `services::disk_sample` |
@@ -34,6 +35,7 @@
 mod archive;
 mod at_risk;
 mod backup_keys;
+mod drill;
 mod external;
 mod facts;
 mod heartbeat;
@@ -45,8 +47,8 @@ use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, Ser
 use quorate_base::text::{format_bytes, short_age};
 
 pub use self::facts::{
-    ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailingClientCert, FilePresence, QUOTA_WARNING_PERCENT,
-    RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk,
+    ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
+    QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk,
 };
 pub use self::heartbeat::heartbeat_blocker;
 pub use self::storage::{is_of_open_files, stops_etcd};
@@ -124,6 +126,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(archive::assess(seen));
     problems.extend(backup_keys::assess(seen));
     problems.extend(at_risk::assess(seen, &problems));
+    problems.extend(drill::assess(seen));
     // The sort is stable, so causes stay ahead of their consequences among problems of equal severity.
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.condition));
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);
@@ -512,6 +515,7 @@ mod tests {
                 Degraded,
                 &["archive-disk-low"],
             ),
+            (|o| o.failed_drill = Some(FailedDrill::default()), Degraded, &["drill-failed"]),
             (|o| o.snapshot_failures = 3, Degraded, &["snapshots-failing"]),
             (|o| (o.upload_failures, o.upload_failure) = (1, Some("no route".into())), Degraded, &["uploads-failing"]),
             (|o| o.abandoned_upload = Some("the name is taken".into()), Degraded, &["uploads-failing"]),

@@ -18,7 +18,7 @@ use quorate_snapshot::store::local::LocalStore;
 use crate::retry::{AttemptOutcome, retry_while_serving};
 use crate::snapshots::manage;
 use crate::snapshots::save::{SaveCommand, save_in_background};
-use crate::snapshots::service::{ROTATION_REASON, SnapshotService, dir, owner};
+use crate::snapshots::service::{DRILL_REASON, ROTATION_REASON, SnapshotService, dir, owner};
 use crate::token::{ReplacedSeals, TokenService};
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,9 +60,10 @@ pub(super) async fn back_up(
     reason: &'static str,
 ) -> Result<bool, AppError> {
     let config = service.settings.borrow().clone();
+    let is_for_scheduled_drill = reason == DRILL_REASON && config.drill.is_some();
     if config.archive.is_on {
         service.archive.wait_until_recording(RECORDING_TIMEOUT).await;
-    } else if config.schedule.is_none() {
+    } else if config.schedule.is_none() && !is_for_scheduled_drill {
         return Ok(true);
     }
     let Some(saved) = save_in_background(service, SaveCommand::automatic(base.clone(), reason)).await? else {

@@ -1,6 +1,7 @@
 //! Runs restore drills of the newest good snapshot on the schedule in `etcd-snapshot-drill-cron`.
 //!
-//! A drill uses an isolated etcd, and never touches the data in use. Its result is recorded for the status.
+//! A drill uses an isolated etcd, and never touches the data in use. Its result is recorded for the status. If a drill
+//! finds a damaged backup, a new snapshot is taken, even if a command has run that drill.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,11 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Local};
-use quorate_base::error::{AppError, ErrorReport};
-use quorate_base::job::JobControl;
+use quorate_base::error::{AppError, ErrorReport, diagnostic};
+use quorate_base::job::{JobControl, blocking};
 use quorate_base::{clock, faults, log_failure};
 use quorate_etcd::binary;
+use quorate_plan::health::FailedDrill;
 use quorate_plan::schedule::{SnapshotDue, newest};
+use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_select::LATEST;
 use quorate_recovery::drill::record::{DrillOutcome, DrillRecord};
 use quorate_recovery::drill::{DrillError, DrillReport, RestoreDrill};
@@ -20,13 +23,16 @@ use quorate_recovery::isolated_etcd::IsolatedProgram;
 use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::archive::restore::{ReplayHistory, ReplayOptions};
 use quorate_snapshot::fetch::{FetchOptions, FetchedBackup, ResolvedBackup, ScratchDir};
+use quorate_snapshot::list::{self, SnapshotStatus};
 use quorate_snapshot::store::locate::{SearchScope, SnapshotLocator};
 use quorate_snapshot::store::select::{LocatedSnapshot, log_notice};
+use tokio::time::Instant;
 
 use crate::etcd_health::EtcdHealth;
+use crate::snapshots::after_rotation::back_up;
 use crate::snapshots::archive::moments;
 use crate::snapshots::manage::stores;
-use crate::snapshots::service::SnapshotService;
+use crate::snapshots::service::{DRILL_REASON, SnapshotService};
 use crate::snapshots::{schedule, service};
 
 /// Maximum time between two readings of the wall clock.
@@ -35,6 +41,48 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const DRILL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// The name of the temporary directory for a snapshot that is downloaded from S3.
 const DOWNLOAD_DIR: &str = "quorate-drill-download";
+/// The time until the snapshot after a failed drill is attempted again.
+const REPLACEMENT_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The search for the newest good snapshot has found a damaged snapshot, and has passed over it.
+#[derive(Debug, thiserror::Error)]
+#[error("{name} is damaged, so the drill used another snapshot: {finding}")]
+struct SkippedDamage {
+    name: String,
+    finding: String,
+}
+
+diagnostic! { SkippedDamage {
+    Self { .. } => SnapshotCorrupt("check the disk that holds the snapshots"),
+}}
+
+/// Takes one new snapshot for each drill that finds a damaged backup.
+#[derive(Default)]
+struct Replacement {
+    done_for: Option<FailedDrill>,
+    retry_at: Option<Instant>,
+}
+
+impl Replacement {
+    async fn take_if_needed(&mut self, service: &Arc<SnapshotService>) {
+        service::check_history(service).await;
+        let history = service.history();
+        let last_good = history.last_good.and_then(|good| clock::parse_rfc3339(&good.created)).map(clock::unix_seconds);
+        let failed = history.failed_drill.filter(|drill| drill.needs_new_snapshot(last_good));
+        let is_early = self.retry_at.is_some_and(|at| Instant::now() < at);
+        if failed.is_none() || failed == self.done_for || is_early || service.context.facts().is_err() {
+            return;
+        }
+        match Box::pin(back_up(service, NamePrefix::after_drill(), DRILL_REASON)).await {
+            Ok(true) => self.done_for = failed,
+            Ok(false) => {}
+            Err(failure) => {
+                log_failure!(warn, failure.to_report(), "cannot take a snapshot after the failed drill; retrying");
+                self.retry_at = Some(Instant::now() + REPLACEMENT_RETRY_INTERVAL);
+            }
+        }
+    }
+}
 
 /// Waits for etcd to become healthy, and then runs the scheduled drills until the server stops.
 pub async fn run(service: Arc<SnapshotService>) {
@@ -45,7 +93,9 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut settings = service.settings.clone();
     // Each scheduled drill is attempted only once, even if its result cannot be recorded.
     let mut attempted: Option<DateTime<Local>> = None;
+    let mut replacement = Replacement::default();
     loop {
+        replacement.take_if_needed(&service).await;
         let config = settings.borrow_and_update().clone();
         let now = DateTime::<Local>::from(clock::now());
         let known = DrillRecord::read(&service.context.data)
@@ -115,7 +165,9 @@ async fn run_scheduled_drill(service: &Arc<SnapshotService>) {
             DrillOutcome::failed(&snapshot, &report, clock::now())
         }
     };
-    let written = DrillRecord::read(&service.context.data).with(outcome).write(&service.context.data);
+    let written = DrillRecord::read(&service.context.data).with(outcome.clone()).write(&service.context.data);
+    tokio::task::block_in_place(|| service::refresh_history(service));
+    service::note_drill(service, outcome);
     if let Err(error) = written {
         log_failure!(error, ErrorReport::of(&error), "cannot record the result of a restore drill");
     }
@@ -143,6 +195,7 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let places = stores(service, BTreeMap::new())?.locator(false, log_notice);
     let places = SnapshotLocator { whose: SearchScope::Server, ..places };
     let near = service.context.data.db();
+    let known = corrupt_snapshots(service).await?;
     let resolved = places.resolve(LATEST, Box::pin(moments::flush(service))).await?;
     let is_local = matches!(resolved.snapshot(), Some(LocatedSnapshot::Local(_)));
     *name = if is_local { resolved.name() } else { resolved.location() };
@@ -162,7 +215,21 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     if service.settings.borrow().archive.is_on {
         Box::pin(drill_archive(service, &places, &drill, job, name)).await?;
     }
+    if let Some((damaged, finding)) =
+        corrupt_snapshots(service).await?.into_iter().rfind(|(name, _)| !known.contains_key(name))
+    {
+        name.clone_from(&damaged);
+        return Err(SkippedDamage { name: damaged, finding }.into());
+    }
     Ok(passed)
+}
+
+/// Returns the finding for each local snapshot that is marked as corrupt, by name.
+async fn corrupt_snapshots(service: &SnapshotService) -> Result<BTreeMap<String, String>, AppError> {
+    let dir = service::dir(service);
+    let all = blocking(move || list::list(&dir).unwrap_or_default()).await?;
+    let corrupt = all.into_iter().filter(|listed| listed.status == SnapshotStatus::Corrupt);
+    Ok(corrupt.filter_map(|listed| Some((listed.name, listed.manifest?.verification?.finding?))).collect())
 }
 
 /// Downloads or replays `resolved` into a temporary directory in `parent`, if necessary.

@@ -26,7 +26,8 @@ use quorate_snapshot::{dir, save};
 use quorate_sql::datastore;
 
 use crate::snapshots::service::{
-    INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, refresh_history,
+    DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir,
+    refresh_history,
 };
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::token;
@@ -176,8 +177,8 @@ async fn save_exclusive(
     let limit = service.settings.borrow().timeout;
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
-    let is_background =
-        [INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON].contains(&command.reason);
+    let is_background = [DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
+        .contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
     let (done, is_late) = {
         let mut saving = std::pin::pin!(save_to_directory(service, command, &job, progress));

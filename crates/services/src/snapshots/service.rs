@@ -18,9 +18,11 @@ use quorate_config::encryption::EncryptionConfig;
 use quorate_etcd::client::MemberHealth;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::health::FailedDrill;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::stagger::VoterRanking;
+use quorate_recovery::drill::record::{DrillOutcome, DrillRecord};
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::list_protection::appears_encrypted;
 use quorate_snapshot::manifest::Manifest;
@@ -47,6 +49,8 @@ pub(crate) const UPGRADE_REASON: &str = "after-upgrade";
 pub(crate) const RESTORE_REASON: &str = "after-restore";
 /// The `reason` in the manifest of a snapshot that is taken because the bucket has no copy of the current timeline.
 pub(crate) const INITIAL_UPLOAD_REASON: &str = "initial-upload";
+/// The `reason` in the manifest of a snapshot that is taken after a drill has found a damaged backup.
+pub(crate) const DRILL_REASON: &str = "after-drill";
 
 /// How long a status request waits for the snapshots to be listed again.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -181,8 +185,9 @@ struct ListingInputs {
     dir: PathBuf,
     base: NamePrefix,
     encryption: EncryptionConfig,
-    /// The modification times of the snapshot directory, its manifest directory, and the cached bucket listing.
-    modified: [Option<i128>; 3],
+    /// The modification times of the snapshot directory, its manifest directory, the cached bucket listing, and the
+    /// record of drills.
+    modified: [Option<i128>; 4],
 }
 
 fn bucket_cache_path(service: &SnapshotService) -> Option<PathBuf> {
@@ -195,7 +200,8 @@ fn bucket_cache_path(service: &SnapshotService) -> Option<PathBuf> {
 pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
     let dir = dir(service);
     let base = service.settings.borrow().base.clone();
-    let paths = [Some(dir.clone()), Some(dir.join(manifest::METADATA_DIR)), bucket_cache_path(service)];
+    let drills = service.context.data.drills();
+    let paths = [Some(dir.clone()), Some(dir.join(manifest::METADATA_DIR)), bucket_cache_path(service), Some(drills)];
     let modified = paths.map(|path| std::fs::metadata(path?).ok().map(|found| manifest::modified(&found)));
     let encryption = service.settings.borrow().encryption.clone();
     let inputs = Some(ListingInputs { dir, base, encryption, modified });
@@ -221,8 +227,26 @@ pub async fn check_history(service: &Arc<SnapshotService>) {
     let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
 }
 
+/// Adds the result of a drill to the history, unless the history has a later failure. The record on disk can be
+/// behind, because a full disk fails both the drill and the attempt to record it.
+pub(crate) fn note_drill(service: &SnapshotService, outcome: DrillOutcome) {
+    let at = clock::parse_rfc3339(&outcome.at).map_or(0, clock::unix_seconds);
+    let now = clock::unix_seconds(clock::now());
+    let DrillOutcome { snapshot, passed, failure, code, .. } = outcome;
+    let failed = FailedDrill { snapshot, at, code: code.unwrap_or_default(), why: failure.unwrap_or_default() };
+    service.update_history(|history| {
+        // A result in the future shows that the clock was set back, so its time says nothing about the order.
+        if history.failed_drill.as_ref().is_none_or(|known| known.at <= at || known.at > now) {
+            history.failed_drill = (!passed).then_some(failed);
+        }
+    });
+}
+
 /// Lists the snapshot directory, and updates the history from it. Blocks on file system access.
 pub(crate) fn refresh_history(service: &SnapshotService) {
+    if let Some(outcome) = DrillRecord::read(&service.context.data).last {
+        note_drill(service, outcome);
+    }
     let place = dir(service);
     // List the directory even if it is unusable for new snapshots, because it may still contain older ones.
     let is_own = service.settings.borrow().dir.is_none();
@@ -314,6 +338,8 @@ pub struct SnapshotHistory {
     pub last_failure: Option<String>,
     /// When the next scheduled snapshot is due.
     pub next: Option<SystemTime>,
+    /// The last drill, if it has failed.
+    pub failed_drill: Option<FailedDrill>,
     /// When the next drill is due.
     pub next_drill: Option<SystemTime>,
     /// Why the snapshot directory was unusable at the last check. If it could not be listed, the snapshots in the

@@ -156,7 +156,7 @@ impl RemoteSnapshot {
 
     /// Records the object as corrupt. If there is no `finding` yet, it streams the object again and records it only if
     /// that confirms the damage.
-    async fn record_corrupt(&self, finding: Option<String>) {
+    pub(super) async fn record_corrupt(&self, finding: Option<String>) {
         let all = match listing::list(&self.store.bucket, self.store.cache.as_deref()).await {
             Ok(all) => all,
             Err(error) => {

@@ -29,12 +29,27 @@ impl SnapshotSource {
     }
 
     /// Returns `result` unchanged. If it is an error that suggests damage, first verifies the snapshot and records it
-    /// as corrupt if it is.
+    /// as corrupt if it is. A drill that finds other contents than were saved is proof enough.
     pub async fn checked<T>(&self, result: Result<T, AppError>) -> Result<T, AppError> {
         if result.as_ref().is_err_and(suggests_damage) {
             self.record_if_corrupt().await;
         }
+        let mismatch = result.as_ref().err().filter(|failure| failure.code() == ErrorCode::DrillFailed);
+        if let Some(finding) = mismatch.map(|failure| failure.to_report().message) {
+            self.record_finding(finding).await;
+        }
         result
+    }
+
+    async fn record_finding(&self, finding: String) {
+        match self {
+            Self::File { path, .. } => {
+                let path = path.clone();
+                let _ = blocking(move || verification_record::record_finding(&path, finding)).await;
+            }
+            Self::Download { object, .. } => Box::pin(object.record_corrupt(Some(finding))).await,
+            Self::Unlisted => {}
+        }
     }
 
     /// Verifies the snapshot, and records the result if it is corrupt.

@@ -82,7 +82,7 @@ fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &Dr
     register_snapshot_metrics(&mut registry, server);
     register_archive_metrics(&mut registry, server);
     register_risk_metrics(&mut registry, &at_risk(&server.snapshots, &server.view));
-    register_drill_metrics(&mut registry, drills_done);
+    register_drill_metrics(&mut registry, drills_done, server.snapshots.history().failed_drill.is_some());
     let days = Family::<Labels, Gauge>::default();
     for certificate in status::certificate_validities(server) {
         days.get_or_create(&[("name", certificate.name)]).set(i64::try_from(certificate.days_left).unwrap_or(i64::MAX));
@@ -299,8 +299,10 @@ fn register_risk_metrics(registry: &mut Registry, risk: &DataAtRisk) {
     }
 }
 
-fn register_drill_metrics(registry: &mut Registry, record: &DrillRecord) {
+fn register_drill_metrics(registry: &mut Registry, record: &DrillRecord, has_failed: bool) {
     register_counter(registry, "snapshot_drill_failures", "Number of failed restore drills", record.failures);
+    let help = "1 if the last restore drill failed";
+    register_gauge(registry, "snapshot_drill_failed", help, None, f64::from(u8::from(has_failed)));
     if let Some(at) = record.last_success.as_deref().and_then(clock::parse_rfc3339) {
         let help = "Unix time of the last successful restore drill";
         #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats; seconds are below 2^53")]

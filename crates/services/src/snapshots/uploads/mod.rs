@@ -35,7 +35,8 @@ use quorate_snapshot::store::s3::store::S3Store;
 use quorate_snapshot::{dir, list, manifest};
 
 use crate::snapshots::service::{
-    INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService, UPGRADE_REASON,
+    DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService,
+    UPGRADE_REASON,
 };
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::snapshots::uploads::queue::{NewestUpload, PendingUploadEntry};
@@ -150,9 +151,15 @@ async fn upload_one(
                 took_ms = took.as_millis(),
                 "snapshot uploaded and verified"
             );
-            let is_automatic =
-                [SCHEDULED_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
-                    .contains(&manifest.reason.as_str());
+            let is_automatic = [
+                SCHEDULED_REASON,
+                DRILL_REASON,
+                INITIAL_UPLOAD_REASON,
+                RESTORE_REASON,
+                ROTATION_REASON,
+                UPGRADE_REASON,
+            ]
+            .contains(&manifest.reason.as_str());
             let base: Option<NamePrefix> = manifest.base.parse().ok();
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;
