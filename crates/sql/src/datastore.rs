@@ -12,6 +12,7 @@ use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE, SQLITE_LOCK_FILE, S
 use quorate_base::durable::{DirError, DirHandle, PathContext as _, PendingDir, WriteError};
 use quorate_base::error::diagnostic;
 use quorate_base::{datadir, durable};
+use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::keyspace;
 use quorate_boltdb::membership::InitialMembership;
 use quorate_boltdb::recent::RecentRecords;
@@ -141,6 +142,18 @@ pub fn records_after(data: &DataDir, revision: i64, max_bytes: usize) -> Result<
         Ok(if bytes <= max_bytes { RecentRecords(records) } else { RecentRecords::default() })
     };
     Ok(read(&file.connection).map_err(|source| read_error(&member, source))?)
+}
+
+/// Returns the revision of the last record in the server's current data, or `None` if it cannot be read. No server may
+/// be running on the directory.
+#[must_use]
+pub fn last_revision(data: &DataDir) -> Option<i64> {
+    let member = data.open_member().ok()??;
+    sqlite_revision(&member).or_else(|| {
+        let file = datadir::database_name(&member).ok()??;
+        let key = BoltDatabase::open_newest(&file).ok()?.last_key(b"key").ok()??;
+        Some(keyspace::revision(&key).ok()?.0.main)
+    })
 }
 
 /// Checks whether authentication is enabled in the server's SQLite file, without exporting the file. Returns `None` if

@@ -4,6 +4,7 @@ use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
+use super::bucket::uploading;
 use super::{flush, put, revision, start_archiving};
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, delete_dir, eventually};
@@ -118,6 +119,38 @@ fn clean_stop_uploads_everything_although_the_bucket_was_never_reachable_before(
 }
 
 #[test]
+fn stop_reports_the_writes_that_could_not_be_recorded() {
+    let store = Store::start();
+    let mut node = with_bucket(&store, "");
+    start_archiving(&mut node);
+    wait_at_risk(&node, "nothing");
+    node.stop();
+    node = node.env("FAILPOINTS", "archive::segment=return(eio)");
+    node.start_ready();
+    put(&node, "key", "value");
+    eventually("the unrecorded write", || (node.status_json()["at_risk"]["writes"] == 1).then_some(()));
+    flush(&node);
+    node.stop();
+    assert!(node.has_event("archive-upload-incomplete"));
+}
+
+#[test]
+fn deleted_base_with_the_newest_users_is_uploaded_again() {
+    let store = Store::start();
+    let mut node = uploading(Node::new(&Etcd::usual()), &store).env("QUORATE_TEST_BUCKET_CHECK_MS", "1000");
+    start_archiving(&mut node);
+    wait_at_risk(&node, "nothing");
+    node.etcdctl(&["user", "add", "app:secret"]);
+    node.wait_event("archive-users-uploaded", &[]);
+    wait_at_risk(&node, "nothing");
+    let bases = store.objects("prod/.changes/bases");
+    std::fs::remove_file(store.path("prod/.changes/bases").join(bases.iter().max().unwrap())).unwrap();
+    eventually("a second upload", || (node.count_events("archive-users-uploaded") == 2).then_some(()));
+    wait_at_risk(&node, "nothing");
+    node.stop();
+}
+
+#[test]
 fn joining_and_restored_servers_inherit_the_default_of_a_new_cluster() {
     let store = Store::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
@@ -131,7 +164,7 @@ fn joining_and_restored_servers_inherit_the_default_of_a_new_cluster() {
     cluster.stop();
     cluster.start_ready();
     eventually("a new record", || cluster.nodes().iter().find(|node| node.has_event("bootstrap-stored")));
-    let last = revision(&cluster[0]);
+    let last = put(&cluster[0], "key", "value");
     cluster.stop();
 
     let mut node = bare_machine();

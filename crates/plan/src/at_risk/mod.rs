@@ -82,8 +82,6 @@ pub struct RiskFacts {
     pub check: Result<BucketCheck, String>,
     /// etcd's revision, or `None` if it is not serving.
     pub revision: Option<i64>,
-    /// True if the archive is following etcd, so that etcd is known to be on the check's timeline.
-    pub is_recording: bool,
     /// A time before which the first write after the safe point was not made, in Unix milliseconds.
     pub first_write_ms: Option<u64>,
     pub users: Option<AuthVersion>,
@@ -113,11 +111,11 @@ impl DataAtRisk {
         let known = Self { safe_point: Some(safe.point.clone()), ..checked };
         let Some(revision) = facts.revision else { return unknown(known, "this server is not serving") };
         let is_same_timeline = safe.point.timeline == check.timeline;
-        // A member that is being recorded can only be behind the uploader. Any other etcd may have gone back.
-        if is_same_timeline && revision < safe.point.revision && !facts.is_recording {
-            return unknown(known, "the bucket has a later revision than etcd");
+        // This member may be lagging, or etcd may have gone back to older data.
+        if is_same_timeline && revision < safe.point.revision {
+            return unknown(known, "the bucket has a later revision than this server");
         }
-        let writes = is_same_timeline.then(|| (revision - safe.point.revision).max(0).unsigned_abs());
+        let writes = is_same_timeline.then(|| revision.abs_diff(safe.point.revision));
         let since_ms = facts.first_write_ms.filter(|_| is_same_timeline).unwrap_or(0).max(safe.time_ms);
         let seconds = (writes != Some(0)).then(|| facts.now_ms.saturating_sub(since_ms).div_ceil(1000).max(1));
         let users = facts.users.map(|users| !users.is_covered_by(safe.users));
@@ -195,7 +193,6 @@ mod tests {
             uploads: BucketUploads::Changes,
             check: Ok(check(1, safe)),
             revision: Some(revision),
-            is_recording: true,
             first_write_ms: None,
             users: Some(AuthVersion::default()),
             now_ms: ms(safe) + 3_600_000,
@@ -213,8 +210,7 @@ mod tests {
             ("a write after an idle hour", recent, Changes, Some(4), Some(7), false),
             ("no upload for an hour", facts(5, 9), Changes, Some(4), Some(3600), true),
             ("only users", users, Changes, Some(0), None, false),
-            ("a follower behind the uploader", facts(5, 4), Nothing, Some(0), None, false),
-            ("etcd went back", RiskFacts { is_recording: false, ..facts(5, 4) }, Unknown, None, None, true),
+            ("a lagging member", facts(5, 4), Unknown, None, None, true),
             ("not serving", RiskFacts { revision: None, ..facts(5, 5) }, Unknown, None, None, true),
             ("a failed check", RiskFacts { check: Err("403".into()), ..facts(5, 5) }, Unknown, None, None, true),
             ("an empty bucket", with(BucketCheck { safe_point: None, ..check(1, 5) }), Everything, None, None, true),
@@ -244,8 +240,8 @@ mod tests {
         #[test]
         fn nothing_is_at_risk_only_if_the_bucket_has_every_write(safe in 1i64..20, revision in 1i64..20) {
             let risk = DataAtRisk::assess(&facts(safe, revision));
-            prop_assert_eq!(risk.extent == RiskExtent::Nothing, safe >= revision);
-            prop_assert!(safe + risk.writes.unwrap().cast_signed() >= revision);
+            prop_assert_eq!(risk.extent == RiskExtent::Nothing, safe == revision);
+            prop_assert!(risk.writes.is_none_or(|writes| safe + writes.cast_signed() == revision));
         }
     }
 }

@@ -15,17 +15,22 @@ use tokio::sync::watch;
 
 use crate::context::ServerContext;
 
-/// Determines and publishes the default of the cluster `cluster_id`. `is_recorded` is true if a record in etcd has it.
-pub(crate) async fn learn(context: &ServerContext, cluster_id: &str, is_recorded: bool) {
+/// Determines and publishes the default of the cluster `cluster_id`. `recorded` is the default in etcd's record. Data
+/// without a record, such as an imported snapshot, keeps the default of the cluster that it has replaced.
+pub(crate) async fn learn(context: &ServerContext, cluster_id: &str, recorded: Option<bool>) {
     let (data, id) = (context.data.clone(), cluster_id.to_owned());
     let is_on = blocking(move || {
-        let is_on = is_recorded || served::load(&data).uploads_by_default(Some(&id));
+        let known = served::load(&data);
+        let is_on = recorded.unwrap_or(known.uploading_cluster.is_some()) || known.uploads_by_default(Some(&id));
+        if known.uploading_cluster.is_some() && !is_on {
+            tracing::warn!("this data is from a cluster that only uploads its archive if etcd-s3-archive is set");
+        }
         if let Err(error) = served::update(&data, |served| served.uploading_cluster = is_on.then_some(id)) {
             log_failure!(warn, ErrorReport::of(&error), "cannot remember the cluster's default for etcd-s3-archive");
         }
         is_on
     });
-    let is_on = is_on.await.unwrap_or(is_recorded);
+    let is_on = is_on.await.unwrap_or(recorded == Some(true));
     context.uploads_by_default.send_if_modified(|known| known.replace(is_on) != Some(is_on));
 }
 

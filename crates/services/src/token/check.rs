@@ -54,7 +54,12 @@ pub(super) async fn reconcile(
     for _ in 0..MAX_ATTEMPTS {
         let trust = RecordVerifier::load(&service.context, facts.cluster_id.clone()).await?;
         let listing = trust.list(client, opened).await?;
-        upload_default::learn(&service.context, &facts.cluster_id, listing.uploads_archive).await;
+        upload_default::learn(
+            &service.context,
+            &facts.cluster_id,
+            (listing.count > 0).then_some(listing.uploads_archive),
+        )
+        .await;
         let state = load_state(service).await?;
         let shares_database = service.context.binary.datastore.is_shared();
         let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1 && !shares_database);

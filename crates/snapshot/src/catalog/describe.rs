@@ -5,7 +5,7 @@ use quorate_base::clock;
 use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::name::Timeline;
-use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
@@ -258,7 +258,11 @@ impl Catalog {
     fn advised_name(&self, history: &History, newest: &RestorablePoint) -> String {
         let is_end = self.facts.index.last_revision(&history.head) == Some(newest.point.revision)
             && newest.point.timeline == history.head;
-        match &newest.snapshot {
+        // Changes to users have no revision, so a base can have newer users than a snapshot of the same revision.
+        let base_users = choose_base(&self.facts.index, &newest.point).and_then(|base| self.users_of(&base.name));
+        let has_users =
+            |one: &&SnapshotFacts| base_users.is_none_or(|users| users.is_covered_by(self.users_of(&one.name)));
+        match newest.snapshot.as_ref().filter(has_users) {
             Some(snapshot) => escape_control(&snapshot.name),
             None if is_end && self.choice.chosen() == Some(history) => "@latest".to_owned(),
             None => newest.point.to_string(),

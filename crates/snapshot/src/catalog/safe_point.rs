@@ -2,6 +2,7 @@
 
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::choose_base;
+use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::at_risk::check::{BucketCheck, SafePoint};
 use quorate_plan::history::shortfall::BackupShortfall;
 
@@ -23,6 +24,11 @@ impl Catalog {
         }
     }
 
+    /// Returns the version of the users and roles in the snapshot `name`, if its manifest has it.
+    pub(super) fn users_of(&self, name: &str) -> Option<AuthVersion> {
+        self.snapshots.iter().find(|found| found.listed.name == name)?.listed.manifest.as_ref()?.auth
+    }
+
     fn safe_point(&self, timeline: &Timeline) -> Option<SafePoint> {
         let history = self.graph.history(timeline);
         let newest = self.newest(&history)?;
@@ -31,11 +37,10 @@ impl Catalog {
         }
         let base = choose_base(&self.facts.index, &newest.point);
         let name = base.map(|base| &base.name).or(newest.snapshot.as_ref().map(|snapshot| &snapshot.name));
-        let source = self.snapshots.iter().find(|found| Some(&found.listed.name) == name);
         Some(SafePoint {
             time_ms: newest.time_ms,
             base_revision: base.map(|base| base.revision),
-            users: source.and_then(|found| found.listed.manifest.as_ref()?.auth),
+            users: name.and_then(|name| self.users_of(name)),
             point: newest.point,
         })
     }

@@ -52,6 +52,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     };
     let (upkeep, upload) = (Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, &view, is_recorded)));
     let (ended, users, (), mut uploader) = tokio::join!(record, users, upkeep, upload);
+    let polled = service.context.facts().ok().map(|facts| facts.revision);
     drop(running);
 
     let _ = exiting.wait_for(|is_exiting| *is_exiting).await;
@@ -64,14 +65,14 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
         {
             log_failure!(warn, failure.to_report(), "cannot archive etcd's last writes");
         }
-        upload::upload_everything(&service, &mut uploader).await?;
-        match &users {
-            Some(users) => users::upload_last(&service, users).await,
-            None => Ok(()),
+        let reached = upload::upload_everything(&service, &mut uploader).await?;
+        if reached < tail::last_revision(&service, polled).await {
+            return Err(upload::LastUploadError::Behind.into());
         }
+        users::upload_last(&service, users.as_ref()).await
     };
     let uploaded = timeout(FINISH_TIMEOUT, Box::pin(upload)).await;
-    if let Err(failure) = uploaded.unwrap_or_else(|_| Err(AppError::from(upload::UploadStalled))) {
+    if let Err(failure) = uploaded.unwrap_or_else(|_| Err(AppError::from(upload::LastUploadError::Timeout))) {
         log_failure!(
             warn,
             failure.to_report(),

@@ -44,13 +44,24 @@ fn read_tail(data: &DataDir, mut segment: SegmentBuilder) -> Result<SegmentBuild
     Ok(segment)
 }
 
+/// Checks whether the data ends with this server. An external etcd and a shared database keep accepting writes.
+fn owns_data(service: &SnapshotService) -> bool {
+    service.context.external.is_none() && !service.context.binary.datastore.is_shared()
+}
+
+/// Returns the last revision that this server has had. `polled` is from the last health check. etcd must have exited.
+pub(super) async fn last_revision(service: &SnapshotService, polled: Option<i64>) -> Option<i64> {
+    let (data, is_own) = (service.context.data.clone(), owns_data(service));
+    let stored = blocking(move || is_own.then(|| datastore::last_revision(&data)).flatten()).await.ok().flatten();
+    let recorded = service.archive.state.borrow().position.as_ref().map(|position| position.revision);
+    stored.max(polled).max(recorded)
+}
+
 /// Stores the tail as a segment. etcd must have exited.
 pub(super) async fn store(service: &Arc<SnapshotService>, ended: EndedRecording) -> Result<(), AppError> {
     let EndedRecording { segment, writer } = ended;
     let end = ArchivePoint { timeline: segment.name().timeline.clone(), revision: segment.name().last };
-    // An external etcd and a shared database outlive this server, and keep their writes.
-    let owns_data = service.context.external.is_none() && !service.context.binary.datastore.is_shared();
-    if !owns_data || service.archive.state.borrow().position.as_ref() != Some(&end) {
+    if !owns_data(service) || service.archive.state.borrow().position.as_ref() != Some(&end) {
         return Ok(());
     }
     let data = service.context.data.clone();

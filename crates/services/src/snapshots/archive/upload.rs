@@ -38,10 +38,17 @@ struct NotCompared;
 diagnostic!(NotCompared => ArchiveBehind("check that etcd is serving, and check the bucket: quorate etcd-snapshot s3-check"));
 
 #[derive(Debug, thiserror::Error)]
-#[error("the last uploads did not finish in time")]
-pub(super) struct UploadStalled;
+pub(super) enum LastUploadError {
+    #[error("the last uploads did not finish in time")]
+    Timeout,
+    #[error("the archive ends before etcd's last write")]
+    Behind,
+}
 
-diagnostic!(UploadStalled => ArchiveBehind("check the bucket: quorate etcd-snapshot s3-check"));
+diagnostic! { LastUploadError {
+    Self::Timeout => ArchiveBehind("check the bucket: quorate etcd-snapshot s3-check"),
+    Self::Behind => ArchiveBehind("start the server again, and take a snapshot: quorate backup"),
+}}
 
 fn is_compared(service: &SnapshotService) -> bool {
     *service.archive.comparison.borrow() == BucketComparison::Done
@@ -76,11 +83,11 @@ pub(super) async fn run(
 }
 
 /// Uploads all that the bucket lacks of the current timeline. Every server does so when it stops, whether or not it was
-/// the uploader, because all servers may be stopping.
+/// the uploader, because all servers may be stopping. Returns the newest revision that the bucket can then restore.
 pub(super) async fn upload_everything(
     service: &Arc<SnapshotService>,
     slot: &mut Option<Uploader>,
-) -> Result<(), AppError> {
+) -> Result<Option<i64>, AppError> {
     let config = service.settings.borrow().clone();
     let has_position = service.archive.state.borrow().position.is_some();
     if has_position && !is_compared(service) {
@@ -89,7 +96,7 @@ pub(super) async fn upload_everything(
     match connect(service, &config, slot).await? {
         Some(_) if !is_compared(service) => Err(NotCompared.into()),
         Some(uploader) => Box::pin(uploader.upload_everything(service)).await,
-        None => Ok(()),
+        None => Ok(None),
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_base::durable::PathContext as _;
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::AppError;
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_base::{clock, faults, log_failure};
 use quorate_config::encryption::EncryptionConfig;
@@ -63,12 +63,6 @@ const OUTLINE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_BACKLOG_SEGMENTS: usize = 20;
 /// The number of segments that a shutdown uploads at once. At other times, they arrive in order, and leave no gap.
 const MAX_CONCURRENT_UPLOADS: usize = 8;
-
-#[derive(Debug, thiserror::Error)]
-#[error("no snapshot in the bucket reaches the newest changes")]
-struct BaseMissing;
-
-diagnostic!(BaseMissing => ArchiveGap("start the server again, and take a snapshot: quorate backup"));
 
 pub(super) fn list_interval() -> Duration {
     faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", LIST_INTERVAL)
@@ -152,8 +146,8 @@ pub(super) struct Uploader {
     published_keys: Option<Vec<KeyId>>,
     /// When the last listing of the whole archive began.
     outlined: Instant,
-    /// The time of the connection, in Unix milliseconds. No file is overdue before it.
-    connected_ms: u64,
+    /// No file is overdue before the connection.
+    connected: Instant,
     /// The timeline that was last listed, and when.
     listed: Option<(Timeline, Instant)>,
     /// The number of listings in a row that have found segments which no server had reported.
@@ -194,7 +188,7 @@ impl Uploader {
             encryption,
             published_keys: None,
             outlined: Instant::now(),
-            connected_ms: clock::unix_millis(clock::now()),
+            connected: Instant::now(),
             listed: None,
             unreported_uploads: 0,
             learned: Instant::now(),
@@ -300,10 +294,11 @@ impl Uploader {
         })
     }
 
-    /// Uploads all that the bucket lacks of the current timeline, whether or not this server is the uploader.
-    pub(super) async fn upload_everything(&mut self, service: &Arc<SnapshotService>) -> Result<(), AppError> {
+    /// Uploads all that the bucket lacks of the current timeline, whether or not this server is the uploader. Returns
+    /// the newest revision that the bucket can then restore.
+    pub(super) async fn upload_everything(&mut self, service: &Arc<SnapshotService>) -> Result<Option<i64>, AppError> {
         let position = service.archive.state.borrow().position.clone();
-        let Some(ArchivePoint { timeline, revision }) = position else { return Ok(()) };
+        let Some(ArchivePoint { timeline, .. }) = position else { return Ok(None) };
         if self.missing(service, true) != MissingFiles::default() {
             self.base_failure = None;
             // The other servers may have uploaded most of it, and may still be uploading.
@@ -315,8 +310,7 @@ impl Uploader {
             }
             self.base_failure.take().map_or(Ok(()), Err)?;
         }
-        let reached = self.index.all_windows(&timeline).pop().map(|window| window.last_revision);
-        if reached < Some(revision) { Err(BaseMissing.into()) } else { Ok(()) }
+        Ok(self.index.all_windows(&timeline).pop().map(|window| window.last_revision))
     }
 
     /// Adds the changes that the uploader has reported to `index`, and has the whole archive listed again if a check has
@@ -341,7 +335,9 @@ impl Uploader {
 
     /// Returns how long the oldest missing file has been waiting. The time before the connection does not count.
     fn waited(&self, since_ms: u64) -> Duration {
-        Duration::from_millis(clock::unix_millis(clock::now()).saturating_sub(since_ms.max(self.connected_ms)))
+        // A file from the future was written before the clock was set back.
+        let age = clock::unix_millis(clock::now()).checked_sub(since_ms).map_or(Duration::MAX, Duration::from_millis);
+        age.min(self.connected.elapsed())
     }
 
     /// Returns the time until the oldest missing segment is overdue, or `None` if no segment is missing.

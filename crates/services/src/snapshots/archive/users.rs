@@ -37,17 +37,24 @@ const TAKEOVER_POLLS: u32 = 40;
 /// The number of failed polls in a row after which the operator is warned.
 const MAX_FAILED_POLLS: u32 = 8;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a status request or a shutdown waits for the version of the users.
-const PROMPT_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a status request, and a shutdown, wait for the version of the users.
+const STATUS_READ_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for a base with changed users.
 const LAST_BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const REVISION_METRIC: &str = "etcd_debugging_auth_revision ";
 
 #[derive(Debug, thiserror::Error)]
-#[error("a snapshot could not be saved within {} s", LAST_BASE_TIMEOUT.as_secs())]
-struct UsersNotSaved;
+enum LastUsersError {
+    #[error("a snapshot could not be saved within {} s", LAST_BASE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("no snapshot has the last changes to users and roles")]
+    NoBase,
+    #[error("cannot check whether users or roles have changed")]
+    Unknown,
+}
 
-diagnostic!(UsersNotSaved => ArchiveBehind("start the server again, and take a snapshot: quorate backup"));
+diagnostic!(LastUsersError => ArchiveBehind("start the server again, and take a snapshot: quorate backup"));
 
 fn poll_interval() -> Duration {
     faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", LIST_INTERVAL) / POLLS_PER_LIST_INTERVAL
@@ -65,8 +72,8 @@ pub(super) struct ObservedUsers {
 #[derive(Default)]
 struct UsersWatcher {
     observed: Option<ObservedUsers>,
-    /// True once every store has a base with the `observed` users.
-    is_archived: bool,
+    /// When every store was found to have a base with the `observed` users.
+    archived: Option<Instant>,
     /// Since when the bucket may have lacked the local base with the newest users.
     upload_due: Option<Instant>,
     failed_polls: u32,
@@ -74,7 +81,7 @@ struct UsersWatcher {
 }
 
 /// Polls the version of the users while changes are being recorded, until the server stops. It then saves a last base
-/// if they have changed. Returns the users if the bucket may lack them.
+/// if they have changed. Returns etcd's last users, unless they cannot be read.
 pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers> {
     let mut watcher = UsersWatcher::default();
     let polls = async {
@@ -93,14 +100,14 @@ pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers>
         () = service.context.wait_for_shutdown() => {}
         () = polls => {}
     }
-    let timeline = service.archive.timeline()?;
-    let version = timeout(PROMPT_READ_TIMEOUT, read_version(service, None)).await.ok().flatten();
-    let version = version.or(service.archive.users()).filter(|version| !version.is_initial())?;
+    let timeline = service.archive.state.borrow().position.clone()?.timeline;
+    let version = timeout(LAST_READ_TIMEOUT, read_version(service, service.archive.users())).await.ok()??;
     let seen = ObservedUsers { timeline, version, config: service.settings.borrow().clone() };
-    if watcher.is_archived && watcher.observed.as_ref() == Some(&seen) {
-        return None;
-    }
-    if let Err(failure) = Box::pin(save_last(service, &seen)).await {
+    // A snapshot only becomes a base while the archive is being recorded.
+    if !version.is_initial()
+        && service.archive.timeline().is_some()
+        && let Err(failure) = Box::pin(save_last(service, &seen)).await
+    {
         log_failure!(warn, failure.to_report(), "cannot archive the last changes to users and roles");
     }
     Some(seen)
@@ -115,21 +122,25 @@ async fn save_last(service: &SnapshotService, seen: &ObservedUsers) -> Result<()
         return Ok(());
     }
     let local = LocalArchive(seen.config.place(&service.context.data));
-    let revision = save_base(service, &local, sleep_until(deadline)).await?.ok_or(UsersNotSaved)?;
+    let revision = save_base(service, &local, sleep_until(deadline)).await?.ok_or(LastUsersError::Timeout)?;
     let reason = BaseReason::UsersChanged;
     tracing::info!(event = "archive-base-saved", revision, ?reason, "saved a base snapshot for the archive");
     Ok(())
 }
 
-/// Uploads the base that [`run`] has left, unless the bucket already has its users.
-pub(super) async fn upload_last(service: &SnapshotService, seen: &ObservedUsers) -> Result<(), AppError> {
-    let local = LocalArchive(seen.config.place(&service.context.data));
-    match newest_local_users(service, seen).await? {
-        Some((Some(version), base)) if base.is_encrypted || !seen.config.encryption.is_on() => {
-            Box::pin(upload(service, &seen.config, &local, &base, version)).await.map(drop)
-        }
-        _ => Ok(()),
+/// Makes sure that the bucket has the users that [`run`] has returned.
+pub(super) async fn upload_last(service: &SnapshotService, seen: Option<&ObservedUsers>) -> Result<(), AppError> {
+    let seen = seen.ok_or(LastUsersError::Unknown)?;
+    if seen.version.is_initial() {
+        return Ok(());
     }
+    let local = LocalArchive(seen.config.place(&service.context.data));
+    let is_usable = |(version, base): &(Option<AuthVersion>, BaseSnapshot)| {
+        seen.version.is_covered_by(*version) && (base.is_encrypted || !seen.config.encryption.is_on())
+    };
+    let (_, base) = newest_local_users(service, seen).await?.filter(is_usable).ok_or(LastUsersError::NoBase)?;
+    let is_uploaded = Box::pin(upload(service, &seen.config, &local, &base, seen.version)).await?;
+    if is_uploaded { Ok(()) } else { Err(LastUsersError::NoBase.into()) }
 }
 
 async fn newest_local_users(
@@ -146,7 +157,10 @@ pub async fn observe(service: &SnapshotService, must_be_fresh: bool) {
     let known = service.archive.state.borrow().users;
     let is_needed = service.settings.borrow().s3.is_on && service.context.facts().is_ok();
     if is_needed && known.is_none_or(|(_, at)| at.elapsed() >= max_age) {
-        let _ = timeout(PROMPT_READ_TIMEOUT, read_version(service, known.map(|(version, _)| version))).await;
+        let read = timeout(STATUS_READ_TIMEOUT, read_version(service, known.map(|(version, _)| version))).await;
+        if !matches!(read, Ok(Some(_))) {
+            service.archive.note(|state| state.users = None);
+        }
     }
 }
 
@@ -231,11 +245,15 @@ impl UsersWatcher {
         };
         self.failed_polls = 0;
         let seen = ObservedUsers { timeline, version, config };
-        if self.observed.replace(seen.clone()).as_ref() != Some(&seen) || !self.is_archived {
-            self.is_archived = false;
-            self.is_archived = self.archive(service, &seen).await?;
+        let later_check = |at: Instant| service.bucket.own_check().filter(|check| check.age() < at.elapsed());
+        let is_deleted = self.archived.and_then(later_check).is_some_and(|check| {
+            seen.config.uploads_archive() && !version.is_covered_by(check.safe_point.and_then(|safe| safe.users))
+        });
+        if self.observed.replace(seen.clone()).as_ref() != Some(&seen) || self.archived.is_none() || is_deleted {
+            self.archived = None;
+            self.archived = self.archive(service, &seen).await?.then(Instant::now);
         }
-        if self.is_archived {
+        if self.archived.is_some() {
             self.upload_due = None;
             archive.note(|state| (state.unsaved_users, state.users_upload) = (None, None));
         }

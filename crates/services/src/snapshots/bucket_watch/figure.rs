@@ -12,10 +12,13 @@ use tokio::time::Instant;
 
 use crate::cluster::view::ViewService;
 use crate::snapshots::bucket_watch::evidence::current_check;
+use crate::snapshots::bucket_watch::state::RiskExcess;
 use crate::snapshots::service::SnapshotService;
 
 /// How long more may be at risk than the settings promise before that is a problem.
 const OVERDUE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Changed users may take this many times as long, because bases can be ten minutes apart.
+const USERS_TIMEOUT_FACTOR: u32 = 5;
 /// The time that an upload and a change of the uploader may add to `etcd-archive-interval`.
 const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(60);
 
@@ -39,17 +42,17 @@ fn why_unchecked(service: &SnapshotService) -> String {
 pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
     let config = service.settings.borrow().clone();
     if !config.s3.is_on {
-        *service.bucket.exceeded_since.lock() = None;
+        *service.bucket.excess.lock() = RiskExcess::default();
         return DataAtRisk::without_bucket();
     }
     let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
     let (archive, polled) = (&service.archive, service.context.facts().ok().map(|facts| facts.revision));
     let safe = check.as_ref().ok().and_then(|check| check.current_copy());
+    let safe_users = safe.and_then(|safe| safe.users);
     let risk = DataAtRisk::assess(&RiskFacts {
         uploads: if config.uploads_archive() { BucketUploads::Changes } else { BucketUploads::Snapshots },
         // The watch is ahead of the health check, unless recording is paused.
         revision: polled.map(|polled| polled.max(archive.received_revision().unwrap_or(0))),
-        is_recording: archive.timeline().is_some(),
         first_write_ms: safe.and_then(|safe| archive.first_write_after(&safe.point)),
         users: archive.users(),
         now_ms: clock::unix_millis(clock::now()),
@@ -57,8 +60,14 @@ pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
     });
     // A server that is not serving has a more important problem to report.
     let is_exceeded = polled.is_some() && promised_seconds(&config).is_some_and(|seconds| risk.exceeds(seconds));
-    let mut since = service.bucket.exceeded_since.lock();
-    *since = is_exceeded.then(|| since.unwrap_or_else(Instant::now));
+    let mut excess = service.bucket.excess.lock();
+    excess.writes_since = is_exceeded.then(|| excess.writes_since.unwrap_or_else(Instant::now));
+    // If users keep changing, the bucket is always a little behind, so only a lack of progress counts.
+    let stalled = excess.users_since.filter(|(users, _)| *users == safe_users);
+    let lacks_users = risk.users == Some(true) && config.uploads_archive();
+    excess.users_since = lacks_users.then(|| stalled.unwrap_or_else(|| (safe_users, Instant::now())));
     let limit = faults::tunable("QUORATE_TEST_AT_RISK_MS", OVERDUE_TIMEOUT);
-    DataAtRisk { is_overdue: since.is_some_and(|since| since.elapsed() >= limit), ..risk }
+    let is_overdue = excess.writes_since.is_some_and(|since| since.elapsed() >= limit)
+        || excess.users_since.is_some_and(|(_, since)| since.elapsed() >= limit * USERS_TIMEOUT_FACTOR);
+    DataAtRisk { is_overdue, ..risk }
 }

@@ -78,12 +78,14 @@ async fn keep_checking(service: &SnapshotService, view: &ViewService) {
 }
 
 fn time_until_due(service: &SnapshotService, view: &ViewService) -> Duration {
-    let best = current_check(service, view).map(|reported| reported.check);
-    // The uploader cannot extend another server's check.
-    let (rank, age) = if service.archive.is_uploading() {
-        (CheckerRank::Uploader, best.and(service.bucket.own_check()).map(|own| own.age()))
-    } else {
-        (if is_leader(service) { CheckerRank::Leader } else { CheckerRank::Other }, best.map(|best| best.age()))
+    let best = current_check(service, view).map(|reported| reported.check.age());
+    let own = best.and(service.bucket.own_check()).map(|own| own.age());
+    // The uploader cannot extend another server's check. The other servers rely on the uploader's check even if it is
+    // older than their own.
+    let (rank, age) = match (service.archive.is_uploading(), is_leader(service)) {
+        (true, _) => (CheckerRank::Uploader, own),
+        (false, true) => (CheckerRank::Leader, best.into_iter().chain(own).min()),
+        (false, false) => (CheckerRank::Other, best.into_iter().chain(own).min()),
     };
     next_check(age, rank, check_interval())
 }

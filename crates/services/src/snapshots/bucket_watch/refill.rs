@@ -82,6 +82,6 @@ async fn is_snapshot_on_its_way(service: &SnapshotService) -> bool {
         Some(is_on) => service.settings.borrow().with_cluster_default(is_on).uploads_archive(),
     };
     is_default_pending
-        || !service.uploads.active().is_empty()
+        || service.uploads.active().iter().any(|upload| upload.options.is_empty() && upload.failures == 0)
         || blocking(move || marker.exists()).await.unwrap_or(false)
 }

@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use quorate_base::error::ErrorReport;
 use quorate_config::s3::{S3Config, S3Target};
 use quorate_plan::archive::name::SegmentName;
+use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::at_risk::check::BucketCheck;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -24,14 +25,21 @@ pub(super) struct CheckState {
     pub uploaded_meanwhile: Option<Vec<SegmentName>>,
 }
 
+/// Since when more has been at risk than the settings promise.
+#[derive(Debug, Default)]
+pub(super) struct RiskExcess {
+    pub writes_since: Option<Instant>,
+    /// The outdated users in the bucket, and since when it has had them.
+    pub users_since: Option<(Option<AuthVersion>, Instant)>,
+}
+
 /// What this server has seen in the bucket.
 #[derive(Debug, Default)]
 pub struct BucketWatch {
     /// Notifies its receivers at the end of each check.
     pub(super) state: watch::Sender<CheckState>,
     pub(super) requested: Notify,
-    /// Since when more has been at risk than the settings promise.
-    pub(super) exceeded_since: Mutex<Option<Instant>>,
+    pub(super) excess: Mutex<RiskExcess>,
 }
 
 impl BucketWatch {
