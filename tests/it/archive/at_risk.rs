@@ -105,10 +105,14 @@ fn clean_stop_uploads_every_write_and_user_of_sqlite() {
 #[test]
 fn clean_stop_uploads_everything_although_the_bucket_was_never_reachable_before() {
     let store = Store::start();
-    deny(&store);
-    let mut node = with_bucket(&store, "");
+    let mut node = Node::new(&Etcd::usual());
     start_archiving(&mut node);
     put(&node, "key", "value");
+    node.stop();
+    deny(&store);
+    node = node.config(&store.config());
+    node.start_ready();
+    node.wait_event("archive-started", &[]);
     node.stop();
     assert!(node.has_event("archive-upload-incomplete"));
     node.start_ready();

@@ -30,6 +30,8 @@ pub const SECRET_KEY: &str = "a secret/that+none=may see";
 pub const BUCKET: &str = "backups";
 /// The domain for virtual-hosted-style requests, in which the bucket is part of the host name.
 pub const DOMAIN: &str = "s3.quorate.test";
+/// The length of the longest request path whose metadata file still has a valid name.
+const MAX_PATH_WITH_METADATA: usize = 170;
 
 impl std::fmt::Debug for Seen {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -445,6 +447,11 @@ async fn answer(
     if matches!(fault, Some(Fault::LoseAnswer)) {
         response.body_mut().store_all_limited(1 << 20).await.unwrap();
         return Err(std::io::Error::other("closed after the work, as the test wants it"));
+    }
+    // The store names its metadata files after the encoded key, so it fails after it has written an object with a long
+    // key, such as a signed segment after a restore.
+    if response.status().is_server_error() && seen.method == "PUT" && seen.path.len() > MAX_PATH_WITH_METADATA {
+        response = Response::new(s3s::Body::empty());
     }
     // Return the error that S3 uses for a multipart upload that no longer exists.
     if response.status() == StatusCode::FORBIDDEN && seen.is("POST", "uploadId=") {
