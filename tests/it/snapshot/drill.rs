@@ -170,7 +170,7 @@ fn a_failed_drill_is_a_problem_and_the_damaged_snapshot_is_replaced() {
     let older = save(&node, &["--name", "a-first"]);
     node.etcdctl(&["put", "a", "1"]);
     let damaged = save(&node, &[]);
-    let status = |item: &Value| status_of(&node, "--local", item["name"].as_str().unwrap());
+    let status = |node: &Node, item: &Value| status_of(node, "--local", item["name"].as_str().unwrap());
     let mut bytes = fs::read(path_of(&damaged)).unwrap();
     bytes[60] ^= 1;
     fs::write(path_of(&damaged), bytes).unwrap();
@@ -178,7 +178,7 @@ fn a_failed_drill_is_a_problem_and_the_damaged_snapshot_is_replaced() {
     fs::File::open(node.etcd_dir().join("name")).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     node.wait_event("snapshot-saved", &["after-drill"]);
     node.wait_code(ErrorCode::DrillFailed, &[]);
-    assert_eq!(status(&damaged), "corrupt");
+    assert_eq!(status(&node, &damaged), "corrupt");
     let last_good = || node.status_json()["snapshots"]["last_good"]["name"].as_str().map(str::to_owned);
     eventually("the new snapshot", || last_good().filter(|name| name.starts_with("after-drill")));
     assert!(http_get(node.ports.metrics(), "/metrics").1.contains("quorate_snapshot_drill_failed 1"));
@@ -190,7 +190,7 @@ fn a_failed_drill_is_a_problem_and_the_damaged_snapshot_is_replaced() {
     fs::copy(path_of(&save(&node, &["--name", "other"])), path_of(&older)).unwrap();
     node.quorate(&["etcd-snapshot", "verify", "--drill", older["name"].as_str().unwrap()])
         .fails(ErrorCode::DrillFailed, &[]);
-    assert_eq!(status(&older), "corrupt");
+    assert_eq!(status(&node, &older), "corrupt");
     eventually("another snapshot", || (node.count_events("snapshot-saved") == 6).then_some(()));
     node.stop();
 }
