@@ -123,26 +123,14 @@ pub fn next_check(age: Option<Duration>, rank: CheckerRank, interval: Duration) 
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::archive::fixtures::{any_index, index, is_restorable, ms, timeline};
+    use crate::archive::fixtures::{any_index, index, is_restorable, timeline};
+    use crate::at_risk::fixtures::check;
 
     const INTERVAL: Duration = Duration::from_secs(100);
-
-    /// Returns a check that has found the revisions from `base` to `revision`.
-    pub fn check(base: i64, revision: i64) -> BucketCheck {
-        let point = ArchivePoint { timeline: timeline(), revision };
-        BucketCheck {
-            place: "bucket".to_owned(),
-            timeline: timeline(),
-            safe_point: Some(SafePoint { point, time_ms: ms(revision), base_revision: Some(base), users: None }),
-            oldest_base: Some(base),
-            is_replaced: false,
-            age_ms: 20_000,
-        }
-    }
 
     #[test]
     fn a_check_reveals_deleted_files() {

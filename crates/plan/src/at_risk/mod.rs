@@ -1,9 +1,11 @@
-//! Works out what would be lost if all servers died now, by comparing etcd with the last [check](check) of the bucket.
+//! Works out what would be lost if all servers died now, by comparing etcd with the last [`check`] of the bucket.
 //!
 //! The answer may overstate the loss, because the evidence is a few seconds old. It only understates the loss if
 //! someone has deleted files from the bucket since the check.
 
 pub mod check;
+#[cfg(test)]
+mod fixtures;
 
 use std::fmt;
 
@@ -184,7 +186,7 @@ impl fmt::Display for DataAtRisk {
 mod tests {
     use proptest::prelude::*;
 
-    use super::check::tests::check;
+    use super::fixtures::check;
     use super::*;
     use crate::archive::fixtures::{ms, timeline};
 

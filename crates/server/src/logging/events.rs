@@ -262,6 +262,7 @@ pub const EVENTS: &[(&str, &str)] = &[
         "The archive has a segment or a base that is not used, because it has no valid signature.",
     ),
     ("archive-uploader-changed", "This server has started or stopped uploading the archive, as `is_uploading` shows."),
+    ("archive-upload-incomplete", "The server is stopping, and the bucket may lack its newest changes."),
     (
         "archive-drill-passed",
         "A drill has restored `@latest`. If the archive spans two snapshots, `reproduced` names the snapshot whose hash a replay has matched.",

@@ -4,7 +4,8 @@
 //! to the bucket, and `users` notices changes to users and roles. None of them ever ends the server. A failure is
 //! logged and reported in the status, and the loop tries again.
 //!
-//! A shutdown saves changed users, ends the recording and uploads it. Once etcd has exited, `tail` adds its last writes.
+//! A shutdown saves changed users, ends the recording and uploads it. Once etcd has exited, `tail` adds its last
+//! writes.
 
 mod bucket_upkeep;
 pub mod moments;

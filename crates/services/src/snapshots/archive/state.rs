@@ -258,8 +258,8 @@ impl ArchiveService {
         self.state.borrow().users.map(|(version, _)| version)
     }
 
-    /// Returns a time before which the first write after `point` was not made, in Unix milliseconds. It is `None` unless
-    /// the recorder was watching etcd at that time.
+    /// Returns a time before which the first write after `point` was not made, in Unix milliseconds. It is `None`
+    /// unless the recorder was watching etcd at that time.
     pub(crate) fn first_write_after(&self, point: &ArchivePoint) -> Option<u64> {
         let (state, next) = (self.state.borrow(), point.revision + 1);
         let position = state.position.as_ref().filter(|position| position.timeline == point.timeline)?;

@@ -313,8 +313,8 @@ impl Uploader {
         Ok(self.index.all_windows(&timeline).pop().map(|window| window.last_revision))
     }
 
-    /// Adds the changes that the uploader has reported to `index`, and has the whole archive listed again if a check has
-    /// found that files are gone.
+    /// Adds the changes that the uploader has reported to `index`, and has the whole archive listed again if a check
+    /// has found that files are gone.
     fn follow_checks(&mut self, service: &SnapshotService, view: &ViewService) {
         let reported = current_check(service, view).filter(|reported| reported.check.place == self.place());
         let Some(ReportedCheck { check, is_from_uploader }) = reported else { return };

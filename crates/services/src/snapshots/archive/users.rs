@@ -151,7 +151,8 @@ async fn newest_local_users(
     Ok(newest_users(&blocking(move || local.list_bases(&known)).await??, &seen.timeline))
 }
 
-/// Reads the version of the users for the status. Unless `must_be_fresh`, a recent reading will do. It never takes long.
+/// Reads the version of the users for the status. Unless `must_be_fresh`, a recent reading will do. It never takes
+/// long.
 pub async fn observe(service: &SnapshotService, must_be_fresh: bool) {
     let max_age = if must_be_fresh { Duration::ZERO } else { poll_interval() };
     let known = service.archive.state.borrow().users;

@@ -1,0 +1,18 @@
+//! Builds checks of a bucket for tests.
+
+use crate::archive::fixtures::{ms, timeline};
+use crate::archive::resolve::ArchivePoint;
+use crate::at_risk::check::{BucketCheck, SafePoint};
+
+/// Returns a check that has found the revisions from `base` to `revision`.
+pub(super) fn check(base: i64, revision: i64) -> BucketCheck {
+    let point = ArchivePoint { timeline: timeline(), revision };
+    BucketCheck {
+        place: "bucket".to_owned(),
+        timeline: timeline(),
+        safe_point: Some(SafePoint { point, time_ms: ms(revision), base_revision: Some(base), users: None }),
+        oldest_base: Some(base),
+        is_replaced: false,
+        age_ms: 20_000,
+    }
+}
