@@ -52,7 +52,11 @@ pub(crate) enum LoopExit {
     /// A command has requested a recovery, after which the server starts again.
     Recover(Box<PendingRecovery>),
     /// `restore-if-new` has selected the backup with this name. The server starts again once it is restored.
-    RestoreFirst(String),
+    RestoreFirst {
+        backup: String,
+        /// The configured token, whose file may only have appeared during the startup.
+        token: Option<Secret>,
+    },
     /// The token file has changed during the startup, which must be repeated with the new token.
     TokenChanged,
 }

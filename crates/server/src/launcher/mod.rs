@@ -111,7 +111,8 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 wait_for_own_lock(&config.data()).await;
                 NextStep::Start
             }
-            Ok(LoopExit::RestoreFirst(backup)) => {
+            Ok(LoopExit::RestoreFirst { backup, token }) => {
+                config.token = token;
                 wait_for_own_lock(&config.data()).await;
                 match Box::pin(handover::restore_new_cluster(&config, backup, &mut signals)).await {
                     Ok(next) => next,
@@ -238,7 +239,7 @@ async fn run_once(
     probes.shutdown().await;
     let prepared = match prepared {
         StartStep::Ready(prepared) => prepared,
-        StartStep::RestoreFirst(backup) => return Ok(LoopExit::RestoreFirst(backup)),
+        StartStep::RestoreFirst(backup) => return Ok(LoopExit::RestoreFirst { backup, token: config.token }),
     };
     let config = start::with_kept_host(config, prepared.start.kept_host.as_ref());
     startup_log::log_start(&prepared.start);
