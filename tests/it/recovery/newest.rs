@@ -12,7 +12,8 @@ use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
 
 fn server(store: &Store) -> Node {
-    Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()))
+    let node = Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()));
+    node.without_automatic_uploads("the bucket must lack the newest state")
 }
 
 /// Counts the records in the bucket that replace a timeline.

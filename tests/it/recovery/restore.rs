@@ -193,11 +193,15 @@ fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
     put(&second, "key", "newest");
     restore(&first, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["database"]);
 
-    database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
-    restore(&first, &["--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    // A server keeps running while its database is unreachable, but stops once it finds the database empty.
+    database.execute("postgres", "ALTER DATABASE cluster ALLOW_CONNECTIONS false");
+    database.execute("postgres", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'cluster'");
+    let refill = [&format!("--datastore-endpoint={}", database.endpoint("replacement")), "--yes"];
+    restore(&first, &refill).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
     delete_dir(first.etcd_dir());
-    restore(&first, &["--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    restore(&first, &refill).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
     second.stop();
+    database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
     let plan = json(&restore(&first, &["--dry-run", "-ojson"]));
     assert!(plan["notes"].to_string().contains("copy on n2"), "{plan:#}");
     restored(&second, &[], "reset");

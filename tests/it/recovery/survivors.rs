@@ -60,7 +60,12 @@ fn damaged_or_empty_server_names_the_survivor() {
     cluster[2].stop();
     cluster[0].stop();
     damage(&cluster[0]);
-    assert_newest_is_refused(&cluster[0], &["--exclude=node3"], ErrorCode::NewerDataElsewhere, &["node2"]);
+    for source in NEWEST {
+        // The local archive is newer than the bucket, so the folder's refusal leads to the command without a source.
+        let fact = if source == [FOLDER] { "quorate restore" } else { "node2" };
+        restore(&cluster[0], &[source, &["--exclude=node3", "--yes"]].concat())
+            .fails(ErrorCode::NewerDataElsewhere, &[fact]);
+    }
     // Without its bucket, the command used to suggest the name of a local backup, which is not checked.
     restore(&cluster[0], &["--exclude=node3", "--etcd-s3-secret-key=wrong", "--yes"])
         .fails(ErrorCode::NewerDataElsewhere, &["node2"]);
