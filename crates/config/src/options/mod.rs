@@ -628,7 +628,7 @@ pub const ETCD_ARCHIVE_RETENTION: OptionSpec = live(spec(
     "etcd-archive-retention",
     OptionKind::Duration,
     "7d",
-    "Longest time to keep changes, at least 1h. Changes from before the oldest snapshot are never kept, so the default \
+    "Period that can be restored, at least 1h. Changes from before the oldest snapshot are never kept, so the default \
      snapshot schedule and retention limit the archive to about two days.",
 ));
 
