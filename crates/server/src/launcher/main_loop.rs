@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_base::error::{
     ActionCondition, Advice, AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error,
 };
+use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure, systemd};
 use quorate_config::{Config, MaintenanceConfig, SnapshotConfig};
 use quorate_etcd::binary;

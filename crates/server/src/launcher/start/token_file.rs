@@ -17,6 +17,7 @@ use quorate_config::{Config, TokenFileError};
 use quorate_etcd::data_state::has_data;
 use quorate_pki::{PkiError, token};
 use quorate_recovery::first_start;
+use quorate_snapshot::protection::keyring;
 
 /// How long to wait for the token file. This matches RKE2. The server then exits with a code that makes systemd restart
 /// it.
@@ -147,7 +148,9 @@ pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenE
                 if let Some(warning) = quorate_config::token_file_warning(&path) {
                     tracing::warn!(origin = %warning.origin, "{}", warning.message);
                 }
-                return Ok(Config { token: Some(token), ..config });
+                let config = Config { token: Some(token), ..config };
+                keyring::configure_server(&config);
+                return Ok(config);
             }
             Err(source) if blocking(can_start.clone()).await? => {
                 warn_about_unusable_file(&path, &source);
