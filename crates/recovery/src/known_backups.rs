@@ -14,6 +14,7 @@ use quorate_base::text::format_ago;
 use quorate_base::{clock, log_failure};
 use quorate_config::Config;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::start::restore_or_create;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
@@ -121,7 +122,15 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     };
     let Some(catalog) = catalog else { return KnownSnapshots { unseen, ..KnownSnapshots::default() } };
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
-    let left = served::load(data).left;
+    let mut left = served::load(data).left;
+    // An import cannot hide anything of a cluster that was never used.
+    if matches!(config.restore_if_new, Some(InitialBackup::Named(_))) {
+        left.extend(unused_clusters(&catalog).await);
+        if histories.iter().all(|history| left.contains(&history.head.cluster_id)) {
+            histories = catalog.graph.histories();
+            histories.retain(|history| catalog.graph.may_own(&catalog.viewer, history));
+        }
+    }
     histories.retain(|history| catalog.newest(history).is_some() && !left.contains(&history.head.cluster_id));
     let newest = histories
         .first()
@@ -132,6 +141,45 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
     let only = histories.first().filter(|_| histories.len() == 1).and_then(|history| catalog.newest(history));
     let source = only.map(|newest| catalog.describe_timeline(&newest.point.timeline));
     KnownSnapshots { newest, unseen, candidates, source }
+}
+
+/// Returns the IDs of the clusters that have backups, but were never used.
+async fn unused_clusters(catalog: &Catalog) -> BTreeSet<String> {
+    let mut unused = BTreeSet::new();
+    for history in catalog.graph.histories() {
+        if catalog.is_unused(&history).await {
+            unused.insert(history.head.cluster_id);
+        }
+    }
+    unused
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the newest backup is of a cluster that was never used, but there are other backups with this node name: {0}")]
+struct HiddenBackups(String);
+
+diagnostic!(HiddenBackups => SnapshotAmbiguous(
+    "set token or token-file to the token of those backups, or set restore-if-new to the name of the backup that you \
+     want. To list the backups: quorate backups. To start empty: quorate server --new-cluster"
+));
+
+/// Fails if the newest backup is of an unused cluster, and hides backups that the token does not open or that another
+/// program has taken. A server that starts with the wrong token uploads such a backup within seconds.
+pub async fn check_nothing_is_hidden(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    let listed = tokio::time::timeout(S3_TIMEOUT, locator(config, data).catalog()).await;
+    let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
+    let (graph, unused) = (&catalog.graph, Box::pin(unused_clusters(&catalog)).await);
+    if catalog.choice.chosen().is_none_or(|chosen| !unused.contains(&chosen.head.cluster_id)) {
+        return Ok(());
+    }
+    let other = graph.histories().into_iter().find(|one| {
+        !unused.contains(&one.head.cluster_id) && graph.holds_keys(one) && graph.may_own(&catalog.viewer, one)
+    });
+    let placed = graph.timelines().map(|timeline| timeline.cluster_id.clone()).collect();
+    let unplaced = || newest_unplaced(&catalog, &SnapshotOwner::named(&config.node_name), &placed);
+    let hidden =
+        other.map(|history| catalog.describe_history(&history)).or_else(|| unplaced().map(|one| one.to_string()));
+    hidden.map_or(Ok(()), |hidden| Err(HiddenBackups(hidden).into()))
 }
 
 /// The backups with keys that would keep a new machine with this configuration from creating a cluster.
@@ -163,7 +211,12 @@ pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Resul
     // If signatures are required, the backups of another token are in no history.
     passed.extend(graph.timelines().map(|timeline| timeline.cluster_id.clone()));
     let unplaced = newest_unplaced(&catalog, &SnapshotOwner::named(&config.node_name), &passed);
-    Ok(if all.is_empty() && unplaced.is_none() { OtherBackups::None } else { OtherBackups::Locked })
+    Ok(match unplaced.filter(|_| all.is_empty()) {
+        None if all.is_empty() => OtherBackups::None,
+        // Only a manifest gives the revision. Without a manifest, as from RKE2, no token is known to be wrong.
+        Some(snapshot) if snapshot.revision.is_none() => OtherBackups::Opened(Vec::new()),
+        _ => OtherBackups::Locked,
+    })
 }
 
 /// Returns the timeline and revision of `database`, which has the data from before the restore of all servers

@@ -151,6 +151,28 @@ fn backups_on_one_founder_are_not_hidden() {
 }
 
 #[test]
+fn empty_backup_with_the_wrong_token_does_not_hide_the_real_backups() {
+    let store = Store::start();
+    let mut node = uploading(Node::new(&Etcd::usual()), &store).arg(&format!("--token={TOKEN}"));
+    node.start_ready();
+    put(&node, "key", "precious");
+    wait_uploaded(&node);
+    lose_disk(&mut node);
+    set(&mut node, "token", "another-long-and-random-token-1234");
+    node.args.push("--new-cluster".into());
+    node.start_ready();
+    node.args.pop();
+    wait_uploaded(&node);
+    lose_disk(&mut node);
+    set(&mut node, "restore-if-new", "true");
+    node.run_server().fails(ErrorCode::SnapshotAmbiguous, &["token"]);
+    set(&mut node, "token", TOKEN);
+    node.start_ready();
+    assert_eq!(value(&node), "precious");
+    node.stop();
+}
+
+#[test]
 fn import_is_not_repeated_once_the_cluster_has_backups() {
     let mut source = Node::new(&Etcd::usual());
     source.start_ready();
@@ -162,6 +184,10 @@ fn import_is_not_repeated_once_the_cluster_has_backups() {
 
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store).arg(&format!("--token={}", token.trim()));
+    // The empty backup of an earlier start does not count.
+    node.start_ready();
+    wait_uploaded(&node);
+    lose_disk(&mut node);
     node = node.arg(&format!("--restore-if-new={file}")).arg("--wait-on-refusal").env("QUORATE_TEST_REFUSAL_MS", "300");
     node.start();
     node.wait_event("refusal-waiting", &["restore-if-new"]);

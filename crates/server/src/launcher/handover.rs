@@ -159,6 +159,12 @@ pub(super) async fn restore_new_cluster(
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
     let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
+    if wants_newest {
+        let data = config.data();
+        let check = Box::pin(quorate_recovery::known_backups::check_nothing_is_hidden(config, &data));
+        let Some(checked) = stay_alive(config, signals, check).await else { return Ok(NextStep::Exit) };
+        checked.map_err(|failure| not_restored(failure.to_report()))?;
+    }
     let request = RecoverRequest {
         is_latest_snapshot: is_latest(&backup),
         action: RequestedRecovery::Restore(backup),

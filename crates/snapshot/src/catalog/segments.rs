@@ -10,6 +10,8 @@ use quorate_plan::archive::intervals::{BaseIntervals, unlisted};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::outline::add_to_outline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::users::AuthVersion;
+use quorate_plan::history::graph::History;
 
 use crate::archive::store::check_segment_count;
 use crate::catalog::Catalog;
@@ -127,6 +129,15 @@ impl Catalog {
             }
         }
         !self.facts.keyless.is_empty()
+    }
+
+    /// Checks whether `history` is of a cluster that was created empty, and whose backups have no client's key or user.
+    pub async fn is_unused(&self, history: &History) -> bool {
+        let mut snapshots = self.facts.snapshots.iter().filter(|one| one.cluster_id == history.head.cluster_id);
+        history.past.len() == 1
+            && self.graph.summary(&history.head).was_created()
+            && snapshots.all(|one| !one.has_keys && self.users_of(&one.name).is_some_and(AuthVersion::is_initial))
+            && Box::pin(self.is_keyless(&history.head)).await == Some(true)
     }
 
     async fn is_keyless(&self, timeline: &Timeline) -> Option<bool> {
