@@ -123,6 +123,16 @@ fn clean_stop_uploads_everything_although_the_bucket_was_never_reachable_before(
 }
 
 #[test]
+fn clean_stop_directly_after_the_first_start_uploads_everything() {
+    let store = Store::start();
+    let mut node = with_bucket(&store, "");
+    node.start_ready();
+    put(&node, "key", "value");
+    node.stop();
+    assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).succeeds(), "value\n");
+}
+
+#[test]
 fn stop_reports_the_writes_that_could_not_be_recorded() {
     let store = Store::start();
     let mut node = with_bucket(&store, "");

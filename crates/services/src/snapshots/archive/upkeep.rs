@@ -131,7 +131,7 @@ async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<()
 }
 
 /// Reads the list of snapshots again, because they are also saved, pruned and deleted without the archive.
-async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
+pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
     let (here, identity) = (local.clone(), archive_owner(service));
     let known = {
         let state = service.archive.state.borrow();

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::snapshots::archive::bucket_upkeep::send_base;
 use crate::snapshots::archive::state::{BucketComparison, FailingUpload};
-use crate::snapshots::archive::upkeep::save_base;
+use crate::snapshots::archive::upkeep::{refresh_bases, save_base};
 use crate::snapshots::service::SnapshotService;
 
 /// The interval at which the uploader lists the bucket. The intervals here are derived from it.
@@ -40,7 +40,9 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a status request, and a shutdown, wait for the version of the users.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a shutdown waits for a base with changed users.
+/// How long a shutdown waits for the recording to begin.
+const RECORDING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shutdown waits for a last base.
 const LAST_BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const REVISION_METRIC: &str = "etcd_debugging_auth_revision ";
 
@@ -81,7 +83,7 @@ struct UsersWatcher {
 }
 
 /// Polls the version of the users while changes are being recorded, until the server stops. It then saves a last base
-/// if they have changed. Returns etcd's last users, unless they cannot be read.
+/// if they have changed, or if there is no base to upload. Returns etcd's last users, unless they cannot be read.
 pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers> {
     let mut watcher = UsersWatcher::default();
     let polls = async {
@@ -100,15 +102,20 @@ pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers>
         () = service.context.wait_for_shutdown() => {}
         () = polls => {}
     }
+    let uploads = service.settings.borrow().uploads_archive();
+    // A server that has only just started may not be recording yet.
+    if uploads && service.context.facts().is_ok() && !service.archive.is_failing() {
+        service.archive.wait_until_recording(RECORDING_TIMEOUT).await;
+    }
     let timeline = service.archive.state.borrow().position.clone()?.timeline;
     let version = timeout(LAST_READ_TIMEOUT, read_version(service, service.archive.users())).await.ok()??;
     let seen = ObservedUsers { timeline, version, config: service.settings.borrow().clone() };
     // A snapshot only becomes a base while the archive is being recorded.
-    if !version.is_initial()
+    if (uploads || !version.is_initial())
         && service.archive.timeline().is_some()
         && let Err(failure) = Box::pin(save_last(service, &seen)).await
     {
-        log_failure!(warn, failure.to_report(), "cannot archive the last changes to users and roles");
+        log_failure!(warn, failure.to_report(), "cannot save a last base snapshot for the archive");
     }
     Some(seen)
 }
@@ -118,12 +125,14 @@ async fn save_last(service: &SnapshotService, seen: &ObservedUsers) -> Result<()
     let deadline = Instant::now() + LAST_BASE_TIMEOUT;
     // Any other snapshot is being cancelled.
     let _ = timeout_at(deadline, service.lock.wait_until_free()).await;
-    if seen.version.is_covered_by(newest_local_users(service, seen).await?.and_then(|(version, _)| version)) {
-        return Ok(());
-    }
+    let reason = match newest_local_users(service, seen).await? {
+        Some((saved, _)) if seen.version.is_covered_by(saved) => return Ok(()),
+        Some(_) => BaseReason::UsersChanged,
+        None => BaseReason::Missing,
+    };
     let local = LocalArchive(seen.config.place(&service.context.data));
     let revision = save_base(service, &local, sleep_until(deadline)).await?.ok_or(LastUsersError::Timeout)?;
-    let reason = BaseReason::UsersChanged;
+    refresh_bases(service, &local).await?;
     tracing::info!(event = "archive-base-saved", revision, ?reason, "saved a base snapshot for the archive");
     Ok(())
 }
