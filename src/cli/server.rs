@@ -212,6 +212,9 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         force: args.force,
         is_newest: config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
         is_latest_snapshot: config.cluster_reset_restore_path.as_deref().is_some_and(is_latest),
+        // RKE2's procedure names a snapshot, and resets one server while the others are still running.
+        refuses_second_cluster: (config.cluster_reset_restore_path.as_deref())
+            .is_some_and(|backup| is_latest(backup) || backup.starts_with('@')),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

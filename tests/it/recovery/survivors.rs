@@ -124,7 +124,11 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
             .fails(ErrorCode::ClusterHasQuorum, &["--exclude node2 --exclude node3"]);
     }
     restore(&cluster[0], &["latest", "--dry-run", "--exclude=node2,node3"]).succeeds();
-    cluster[0].run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=on-demand", "--dry-run"]).succeeds();
+    let reset = |backup: &str| {
+        cluster[0].run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={backup}"), "--dry-run"])
+    };
+    reset("on-demand").succeeds();
+    reset("latest").fails(ErrorCode::ClusterHasQuorum, &["--force"]);
     assert!(!cluster[0].etcd_dir().exists());
     restore(&cluster[0], &["--dry-run", "--exclude=node2,node3"]).succeeds();
 
