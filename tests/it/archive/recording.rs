@@ -8,7 +8,7 @@ use quorate_plan::archive::name::SegmentName;
 use serde_json::Value;
 
 use super::{archive_dir, archiving, flush, json, put, segments, start_archiving, value_at, wait_restorable};
-use crate::kit::{Etcd, Node, eventually};
+use crate::kit::{Etcd, FaultHold, Node, eventually};
 
 /// Returns the changes to the keys under `prefix`, oldest first.
 fn changes(node: &Node, prefix: &str) -> Vec<Value> {
@@ -141,5 +141,24 @@ fn a_backlog_of_large_values_is_split_into_segments() {
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
     node.quorate(&["etcd-snapshot", "verify", "--changes"]).succeeds();
     assert!(value_at(&node, &format!("@{}", last - 50), "b") == value(writes - 51));
+    node.stop();
+}
+
+/// The second watch began at etcd's current revision, so the first base reached nothing for ten minutes.
+#[test]
+fn watch_that_ends_during_the_first_base_leaves_no_gap() {
+    let hold = FaultHold::new();
+    let faults = format!("{};archive::segment=1*return(eio)", hold.at("snapshot::write"));
+    let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", &faults).arg("--etcd-archive-interval=1h");
+    node.start_ready();
+    hold.wait_reached();
+    (0..3).for_each(|_| _ = put(&node, "key", "value"));
+    eventually("a second watch", || {
+        node.quorate(&["etcd-snapshot", "changes", "--windows"]);
+        (node.count_events("archive-started") > 1).then_some(())
+    });
+    hold.release();
+    wait_restorable(&node);
+    assert_eq!(node.count_events("archive-base-saved"), 1);
     node.stop();
 }

@@ -200,8 +200,10 @@ pub(super) async fn open_watch(
     let mut timeline = choose_timeline(service, config, client, head, index).await;
     // Another server that shares the directory may have written more since `head` was read.
     let current = client.revision().await?;
-    let archived =
-        index.segments_of(&timeline).map(|segment| segment.name.last).max().or(index.last_revision(&timeline));
+    // If the previous watch has stored nothing, continue from its start, because a base may be being saved from there.
+    let previous = service.archive.state.borrow().position.as_ref().map(|position| position.revision);
+    let stored = index.segments_of(&timeline).map(|segment| segment.name.last).max();
+    let archived = stored.or(index.last_revision(&timeline)).or(previous.filter(|revision| *revision <= current));
     let mut decision = (index.last_revision(&timeline) > Some(current)).then_some(ResumeDecision::Fork);
     if let (None, Some(revision)) = (decision, archived) {
         let stored = local_evidence(service, config, index, &timeline, revision).await?;
