@@ -8,6 +8,7 @@ use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_config::RawOptions;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::record::KnownRecord;
 use quorate_snapshot::catalog::Catalog;
@@ -119,6 +120,10 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {
         output::print_note("quorate: warning: the bucket is not searched, because etcd-s3 is off; add --s3\n");
     }
+    // The figure is about the server's own bucket, so it would mislead beside any other listing.
+    let is_own = args.verb.is_none() && args.url.is_none() && context.stores.overrides.is_empty();
+    let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
+    let at_risk = status.and_then(|status| status.at_risk);
     let catalog = block_on(async {
         context.flush_archive().await;
         let mut catalog = context.locator(args.which).catalog().await?;
@@ -128,14 +133,22 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
         None => {
             let windows = block_on(catalog.outline(|_| true))??.windows();
-            // The figure is about the server's own bucket, so it would mislead beside any other listing.
-            let is_own = context.stores.overrides.is_empty() && args.url.is_none();
-            let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
-            let at_risk = status.and_then(|status| status.at_risk);
+            let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
         }
     }
     catalog.require_all_stores().map(|()| AppExitCode::Done)
+}
+
+/// Corrects the server's figure if `catalog`, which was listed afterwards, shows that the bucket has lost backups.
+fn checked_against(catalog: &Catalog, risk: DataAtRisk) -> DataAtRisk {
+    let Some(safe) = risk.safe_point.as_ref().filter(|_| catalog.bucket.is_some()) else { return risk };
+    let corrected = DataAtRisk { uploads: risk.uploads, checked_seconds_ago: Some(0), ..DataAtRisk::default() };
+    match catalog.newest_in_bucket(&catalog.graph.history(&safe.timeline)).map(|newest| newest.point) {
+        Some(found) if found.timeline == safe.timeline && found.revision >= safe.revision => risk,
+        Some(_) => DataAtRisk { reason: Some("the bucket has just lost its newest backups".to_owned()), ..corrected },
+        None => DataAtRisk { extent: RiskExtent::Everything, ..corrected },
+    }
 }
 
 /// Returns the timeline that takes the place of `timeline`, which is part of `history`.

@@ -133,6 +133,19 @@ fn clean_stop_directly_after_the_first_start_uploads_everything() {
 }
 
 #[test]
+fn backups_command_does_not_repeat_a_check_from_before_a_deletion() {
+    let store = Store::start();
+    let mut node = with_bucket(&store, "");
+    start_archiving(&mut node);
+    wait_at_risk(&node, "nothing");
+    store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |seen| seen.method == "PUT");
+    delete_dir(store.path("prod"));
+    let listed: Value = serde_json::from_str(node.quorate(&["backups", "-ojson"]).succeeds()).unwrap();
+    assert_eq!(listed["at_risk"]["extent"], "everything");
+    node.kill_launcher();
+}
+
+#[test]
 fn stop_reports_the_writes_that_could_not_be_recorded() {
     let store = Store::start();
     let mut node = with_bucket(&store, "");
@@ -161,6 +174,8 @@ fn deleted_base_with_the_newest_users_is_uploaded_again() {
     std::fs::remove_file(store.path("prod/.changes/bases").join(bases.iter().max().unwrap())).unwrap();
     eventually("a second upload", || (node.count_events("archive-users-uploaded") == 2).then_some(()));
     wait_at_risk(&node, "nothing");
+    delete_dir(store.path("prod"));
+    node.wait_event("bucket-lost-backups", &[]);
     node.stop();
 }
 

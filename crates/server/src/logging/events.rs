@@ -263,6 +263,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ),
     ("archive-uploader-changed", "This server has started or stopped uploading the archive, as `is_uploading` shows."),
     ("archive-upload-incomplete", "The server is stopping, and the bucket may lack its newest changes."),
+    ("bucket-lost-backups", "A check has found that the bucket can restore less than before."),
     (
         "archive-drill-passed",
         "A drill has restored `@latest`. If the archive spans two snapshots, `reproduced` names the snapshot whose hash a replay has matched.",

@@ -119,6 +119,19 @@ async fn keep_filled(service: &Arc<SnapshotService>, view: &ViewService) {
     }
 }
 
+/// Warns if the bucket can restore less than before. The refill would otherwise hide that older backups are gone.
+fn warn_of_loss(previous: &BucketCheck, check: &BucketCheck) {
+    let revision = |check: &BucketCheck| check.current_copy().map(|safe| safe.point.revision);
+    if previous.timeline == check.timeline && !check.is_replaced && revision(check) < revision(previous) {
+        tracing::warn!(
+            event = "bucket-lost-backups",
+            next = "check the bucket's lifecycle rules, and who else can delete its objects",
+            "the newest backups in {} have been deleted or damaged",
+            check.place
+        );
+    }
+}
+
 /// Lists the bucket, and keeps its connection for the next listing.
 #[derive(Default)]
 struct BucketChecker {
@@ -145,8 +158,10 @@ impl BucketChecker {
         service.bucket.state.send_modify(|state| {
             let uploaded = state.uploaded_meanwhile.take().unwrap_or_default();
             state.failure = failure;
+            let previous = state.check.take();
             state.check = listed.ok().map(|mut check| {
                 uploaded.iter().for_each(|segment| check.extend(segment));
+                previous.iter().for_each(|(previous, _)| warn_of_loss(previous, &check));
                 (check, began)
             });
         });
