@@ -183,11 +183,12 @@ fn import_is_not_repeated_once_the_cluster_has_backups() {
     source.stop();
 
     let store = Store::start();
-    let mut node = uploading(Node::new(&Etcd::usual()), &store).arg(&format!("--token={}", token.trim()));
+    let mut node = uploading(Node::new(&Etcd::usual()), &store).arg(&format!("--token={TOKEN}"));
     // The empty backup of an earlier start does not count.
     node.start_ready();
     wait_uploaded(&node);
     lose_disk(&mut node);
+    set(&mut node, "token", token.trim());
     node = node.arg(&format!("--restore-if-new={file}")).arg("--wait-on-refusal").env("QUORATE_TEST_REFUSAL_MS", "300");
     node.start();
     node.wait_event("refusal-waiting", &["restore-if-new"]);
