@@ -88,13 +88,14 @@ mod tests {
 
     use quorate_base::error::{ErrorCode, ErrorReport};
     use quorate_base::host::disk::{DiskUsage, MountedFileSystem};
+    use quorate_plan::archive::space::ArchiveDisk;
     use quorate_plan::client_access::{ClientAccess, ClientRefusal};
     use quorate_plan::cluster_health::{ClockDifference, LauncherReachability, ObservedServer, RecentRequests};
     use quorate_plan::command::CliInvocation;
     use quorate_plan::disk_space::{DiskContents, SnapshotGroup};
     use quorate_plan::fixtures::{running, servers};
     use quorate_plan::health::{
-        ArchiveDelay, FailingClientCert, FilePresence, RescueSnapshot, ServerFacts, WatchedDisk, assess,
+        ArchiveDelay, FailedDrill, FailingClientCert, FilePresence, RescueSnapshot, ServerFacts, WatchedDisk, assess,
     };
     use quorate_plan::rejoin::DivergedCluster;
 
@@ -150,6 +151,7 @@ mod tests {
         |o| o.archive.local = Some(ArchiveDelay { seconds: 600, failure: None }),
         |o| o.archive.base = Some(ArchiveDelay { seconds: 600, failure: None }),
         |o| o.archive.bucket = Some(ArchiveDelay { seconds: 600, failure: None }),
+        |o| o.archive.low_disk = Some(("/d".into(), ArchiveDisk { free: 1, reserve: 2, has_refused_write: false })),
         |o| o.archive.local_prune_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| o.archive.bucket_prune_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| (o.storage.database, o.storage.log) = (FilePresence::Missing, FilePresence::Missing),
@@ -200,6 +202,8 @@ mod tests {
         |o| o.recent_exits = 2,
         |o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20),
         |o| o.snapshot_failures = 3,
+        |o| o.failed_drill = Some(FailedDrill::default()),
+        |o| o.at_risk.is_overdue = true,
         |o| (o.upload_failures, o.upload_failure) = (8, Some("no route".into())),
         |o| o.abandoned_upload = Some("the name is taken".into()),
         |o| o.failed_s3_check = Some("access denied".into()),
