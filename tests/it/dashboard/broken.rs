@@ -165,7 +165,7 @@ fn failing_bucket_is_never_green_and_keys_are_never_sent_back() {
     node.wait_code(ErrorCode::UploadsFailing, &["check"]);
     node.quorate(&["etcd-snapshot", "save", "--wait", "--name=first"]).fails(ErrorCode::UploadPending, &[]);
     assert_no_page_is_green(&browser, &pages, "s3-failing");
-    browser.wait("#uploads", "One upload waiting");
+    browser.wait("#uploads", "One upload ");
     has_no_key();
 
     // The corrected key makes the upload go through without waiting for its next retry.

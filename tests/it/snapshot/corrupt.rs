@@ -158,6 +158,12 @@ fn an_upload_records_a_snapshot_that_was_damaged_while_it_waited() {
     node.quorate(&["etcd-snapshot", "save"]).fails(ErrorCode::UploadPending, &[]);
     let saved = list(&node, &["--local"]).remove(0);
     damage(&path_of(&saved));
+    // An attempt that has already read the file would upload it intact.
+    let count_attempts = || store.seen().into_iter().filter(is_upload).count();
+    let before = count_attempts();
+    eventually("the next attempt", || {
+        (count_attempts() > before + 1 || node.has_event("snapshot-marked-corrupt")).then_some(())
+    });
     store.heal();
     node.wait_event("snapshot-marked-corrupt", &[&name_of(&saved)]);
     assert_eq!(status_of(&node, "--local", &name_of(&saved)), "corrupt");
