@@ -106,12 +106,11 @@ pub(super) fn assemble(
     let (certificates, certificates_seen) = watch::channel(prepared.expiries);
     let (maintenance_settings, maintenance_seen) = watch::channel(config.maintenance.clone());
     let defragmentation = Arc::<MonitorSignals>::default();
-    let name = &prepared.identity.name;
+    let (name, remembered) = (&prepared.identity.name, prepared.remembered.as_ref());
     let (monitor, health) =
         HealthMonitor::new(&config, &data, name, handle.clone(), certificates_seen.clone(), defragmentation.clone());
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
-    let (snapshot_settings, snapshot_seen) =
-        watch::channel(first_settings(&config, &data, prepared.remembered.as_ref()));
+    let (snapshot_settings, snapshot_seen) = watch::channel(first_settings(&config, &data, remembered));
     let (storage_watch, storage) = StorageMonitor::new(&data, prepared.lock, snapshot_seen.clone(), handle.watch());
     let ((seal, seal_seen), (rescued, rescued_seen)) = (watch::channel(None), watch::channel(None));
     let ((commands, commands_seen), (stopping, stopping_seen)) = (mpsc::channel(1), watch::channel(false));
@@ -125,7 +124,7 @@ pub(super) fn assemble(
         defragmentation: defragmentation.clone(),
         member_name: prepared.identity.name.clone(),
         epoch: prepared.epoch,
-        directory: ServerDirectory::from_record(prepared.remembered.as_ref().or(prepared.intended.as_ref())),
+        directory: ServerDirectory::from_record(remembered.or(prepared.intended.as_ref())),
         token: prepared.token,
         seal: seal_seen,
         uploads_by_default: watch::Sender::new(None),
@@ -146,7 +145,7 @@ pub(super) fn assemble(
     });
     let services = ServiceInputs {
         context,
-        remembered: prepared.remembered.as_ref(),
+        remembered,
         is_listening: prepared.remote.is_some(),
         is_undecided: prepared.undecided.is_some(),
         defragmentation,
@@ -165,9 +164,7 @@ pub(super) fn assemble(
     let mut tasks = start_watchers(supervisor, monitor, storage_watch);
     tasks.spawn("control", http::serve(listeners, state.clone()));
     tasks.spawn_finite("on-event", on_event::run(event_runner));
-    tasks.spawn("rescue", rescue::save_vanished(state.clone(), rescued));
-    tasks.spawn("timing", timing::run(timing));
-    tasks.spawn("upload-default", upload_default::run(state.context.clone(), snapshot_settings.clone()));
+    start_member_tasks(&mut tasks, &state, rescued, timing, snapshot_settings.clone());
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
     start_services(&mut tasks, &state, relay);
     start_peer_tasks(&mut tasks, &state, prepared.remote, prepared.opens_remote_later, prepared.copy);
@@ -207,6 +204,19 @@ pub(super) fn assemble(
 fn first_settings(config: &Config, data: &DataDir, remembered: Option<&ClusterRecord>) -> SnapshotConfig {
     let cluster_id = remembered.map(|record| record.cluster_id.as_str());
     config.snapshot.with_cluster_default(served::load(data).uploads_by_default(cluster_id))
+}
+
+/// Spawns the tasks that rescue this member's data and keep its settings in line with the cluster.
+fn start_member_tasks(
+    tasks: &mut BackgroundTasks,
+    state: &Arc<ServerState>,
+    rescued: watch::Sender<Option<RescueSnapshot>>,
+    timing: TimingRestart,
+    snapshot_settings: watch::Sender<SnapshotConfig>,
+) {
+    tasks.spawn("rescue", rescue::save_vanished(state.clone(), rescued));
+    tasks.spawn("timing", timing::run(timing));
+    tasks.spawn("upload-default", upload_default::run(state.context.clone(), snapshot_settings));
 }
 
 /// Creates the relay for clients without a certificate, if any URL is configured for them.

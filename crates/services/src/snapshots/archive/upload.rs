@@ -171,7 +171,7 @@ async fn connect<'a>(
         match slot {
             Some(uploader) => uploader.bucket = bucket,
             None => {
-                *slot = Some(Uploader::connect(service, bucket, &position.timeline, config.encryption.clone()).await?)
+                *slot = Some(Uploader::connect(service, bucket, &position.timeline, config.encryption.clone()).await?);
             }
         }
     }

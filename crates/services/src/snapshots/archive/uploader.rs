@@ -488,7 +488,9 @@ impl Uploader {
         let uploads: Vec<_> = segments.into_iter().map(|segment| upload_segment(service, &bucket, segment)).collect();
         let mut uploads = stream::iter(uploads).buffered(concurrency);
         while let Some(stored) = uploads.try_next().await? {
-            stored.iter().for_each(|stored| service.bucket.note_upload(&place, &stored.name));
+            if let Some(stored) = &stored {
+                service.bucket.note_upload(&place, &stored.name);
+            }
             self.index.segments.extend(stored);
         }
         Ok(())

@@ -160,8 +160,12 @@ impl BucketChecker {
             state.failure = failure;
             let previous = state.check.take();
             state.check = listed.ok().map(|mut check| {
-                uploaded.iter().for_each(|segment| check.extend(segment));
-                previous.iter().for_each(|(previous, _)| warn_of_loss(previous, &check));
+                for segment in &uploaded {
+                    check.extend(segment);
+                }
+                if let Some((previous, _)) = &previous {
+                    warn_of_loss(previous, &check);
+                }
                 (check, began)
             });
         });

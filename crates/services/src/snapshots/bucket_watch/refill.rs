@@ -67,7 +67,7 @@ pub(super) async fn refill(
         Ok(false) => return Some(now + POSTPONED_INTERVAL),
         Ok(true) => {}
         Err(failure) => {
-            log_failure!(warn, failure.to_report(), "cannot take a snapshot for the empty bucket; retrying")
+            log_failure!(warn, failure.to_report(), "cannot take a snapshot for the empty bucket; retrying");
         }
     }
     missing.next_attempt = Instant::now() + missing.backoff.next_delay();
