@@ -10,6 +10,7 @@ use quorate_api::client::socket::{self, LocalSocket};
 use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
+use quorate_base::host::files::{FileId, file_id};
 use quorate_base::job::JobControl;
 use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
@@ -34,34 +35,52 @@ pub(crate) struct RecoveryListener {
     service: Arc<RecoveryService>,
     data: DataDir,
     serving: Mutex<JoinSet<()>>,
+    /// The socket file that this process has created.
+    file: Mutex<Option<FileId>>,
 }
 
 impl RecoveryListener {
     /// Returns the listener, which is not bound yet, and the requests that it accepts.
     pub(super) fn new(given: &RawOptions, config: &Config) -> (Self, mpsc::Receiver<PendingRecovery>) {
         let (service, pending) = RecoveryService::new(given.clone(), config.clone());
-        (Self { service: Arc::new(service), data: config.data(), serving: Mutex::default() }, pending)
+        (
+            Self { service: Arc::new(service), data: config.data(), serving: Mutex::default(), file: Mutex::default() },
+            pending,
+        )
     }
 
     /// Binds the socket unless it is bound already. The caller must hold the lock on the data directory.
     pub(crate) fn listen(&self, config: &Config) {
         self.service.last_config.lock().clone_from(config);
         let mut serving = self.serving.lock();
-        if !serving.is_empty() && LocalSocket::Recovery.path(&self.data).exists() {
+        if self.owns_file() {
             return;
         }
         // The server can run without the socket. A recovery then requires stopping it.
         match socket::bind_socket(&self.data, LocalSocket::Recovery) {
-            Ok(listener) => drop(serving.spawn(http::serve_recovery(listener, self.service.clone()))),
+            Ok(listener) => {
+                *self.file.lock() = self.current_file();
+                serving.spawn(http::serve_recovery(listener, self.service.clone()));
+            }
             Err(error) => log_failure!(warn, ErrorReport::of(&error), "cannot accept recovery requests"),
         }
+    }
+
+    fn current_file(&self) -> Option<FileId> {
+        file_id(&LocalSocket::Recovery.path(&self.data)).ok()
+    }
+
+    /// Checks whether the socket file is still ours. The lock on the data directory cannot tell, because a blocking
+    /// thread of this process may hold it until the process exits.
+    fn owns_file(&self) -> bool {
+        self.current_file().is_some_and(|found| *self.file.lock() == Some(found))
     }
 }
 
 impl Drop for RecoveryListener {
     fn drop(&mut self) {
         // Another launcher may already have taken the directory, and bound its own socket.
-        if !self.serving.lock().is_empty() && !lock::is_taken(&self.data) {
+        if self.owns_file() {
             // A socket that is left behind is harmless, because the next server replaces it.
             let _ = durable::remove_file(&LocalSocket::Recovery.path(&self.data));
         }
