@@ -247,7 +247,8 @@ fn retired_dir(dir: &DirHandle, name: &OsStr) -> Option<(u64, DirHandle)> {
 /// Returns the last revision in the etcd database of a `member` directory, if it can be read.
 #[must_use]
 pub fn last_revision(member: &DirHandle) -> Option<i64> {
-    build::last_revision(&datadir::database_name(member).ok()??).ok()
+    let in_bolt = || build::last_revision(&datadir::database_name(member).ok()??).ok();
+    in_bolt().or_else(|| datastore::sqlite_revision(member))
 }
 
 fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
@@ -264,7 +265,7 @@ fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
             missing: missing_writes(&held),
             reason,
             operation,
-            revision: revision.or_else(|| datastore::sqlite_revision(member.as_ref()?)),
+            revision,
             undo: String::new(),
         })
     };

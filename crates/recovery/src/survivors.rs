@@ -83,7 +83,7 @@ impl SurveyResult {
     }
 }
 
-/// Asks the servers at `urls` with this server's CAs, and with the backup's CAs.
+/// Asks the servers at `urls` and the former servers in `record`, with this server's CAs and with the backup's CAs.
 async fn ask(
     data: &DataDir,
     record: &ClusterRecord,
@@ -91,7 +91,10 @@ async fn ask(
     urls: &[ServerUrl],
 ) -> Result<SurveyResult, AppError> {
     let mut result = SurveyResult::default();
-    if urls.is_empty() {
+    // Right after a reset or restore, a server that has followed it may only be recorded as a former server.
+    let mut former = survey::former_servers(record);
+    former.retain(|url| !urls.contains(url));
+    if urls.is_empty() && former.is_empty() {
         return Ok(result);
     }
     let cluster_id = backup.position.cluster_id.unwrap_or(&record.cluster_id);
@@ -107,11 +110,12 @@ async fn ask(
     result.has_credentials = backup_tls.is_some() || (own_tls.is_some() && !is_foreign);
     for tls in own_tls.into_iter().chain(backup_tls) {
         let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::default());
-        survey.query_with(&credentials, urls, &[], &request, |_| false).await;
+        survey.query_with(&credentials, urls, &former, &request, |_| false).await;
         if survey.is_incomplete {
-            survey.query_with(&credentials, urls, &[], &request, |_| false).await;
+            survey.query_with(&credentials, urls, &former, &request, |_| false).await;
         }
-        result.answers.extend(urls.iter().filter_map(|url| Some((url.to_string(), survey.answer_at(url)?.clone()))));
+        let answer_at = |url: &ServerUrl| Some((url.to_string(), survey.answer_at(url)?.clone()));
+        result.answers.extend(urls.iter().chain(&former).filter_map(answer_at));
         if let Some(RemoteError::CasReplaced { url }) = survey.newer_cas {
             result.rejected_by = Some(url);
         }

@@ -187,9 +187,15 @@ fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
     eventually("both servers in the member list", || (first.members()?.len() == 2).then_some(()));
     assert_eq!(restored(&first, &["--to", &good], "online")["servers"].as_array().unwrap().len(), 2);
     assert_eq!(value(&second, "key"), "good");
-    eventually("n2's address", || cluster_record(&first).to_string().contains(&second.control_url()).then_some(()));
     first.quorate(&["backup"]).succeeds();
     first.stop();
+    // Imitate a stop before n2 has published its address in the restored cluster.
+    let mut record = cluster_record(&first);
+    for server in record["servers"].as_array_mut().unwrap() {
+        server["control_url"].take();
+    }
+    record["former_servers"] = vec![second.control_url()].into();
+    std::fs::write(first.server_dir().join("cluster.json"), record.to_string()).unwrap();
     put(&second, "key", "newest");
     restore(&first, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["database"]);
 

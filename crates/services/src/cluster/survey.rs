@@ -42,6 +42,8 @@ impl StartingServer {
     /// Answers a survey from the cluster record and the WAL. The answer never reports a quorum.
     pub async fn answer(&self, request: &SurveyRequest) -> Result<SurveyAnswer, AppError> {
         let known = self.record.servers.iter().find(|server| server.member_id == request.member_id);
+        // After a crash, etcd's database lacks the last writes until etcd has applied the WAL. SQLite's is complete.
+        let is_sql = self.data.datastore().is_some_and(|found| !found.is_etcd());
         Ok(SurveyAnswer {
             node: self.node.clone(),
             member_name: self.record.member_name.clone(),
@@ -57,8 +59,7 @@ impl StartingServer {
             applied: known.and_then(|server| server.applied).map(|applied| applied.index),
             committed: None,
             last_entry: last_entry(&self.data, request).await?,
-            // After a crash, the database lacks the last writes until etcd has applied the WAL.
-            revision: None,
+            revision: if is_sql { revision(&self.data, request).await? } else { None },
             free: host::free_bytes(&self.data.storage()),
             maintenance_until: None,
             clock: Some(clock::unix_seconds(clock::now())),
