@@ -29,9 +29,16 @@ impl World {
     /// Starts a server unless it is running, as systemd would.
     fn ensure_started(&mut self, node: usize) {
         self.cluster[node].has_ended();
-        if !self.cluster[node].is_started() {
-            self.cluster[node].start();
+        if self.cluster[node].is_started() {
+            return;
         }
+        // A CA rotation changes the hash in the token, and the error tells the operator to copy the token again.
+        if self.cluster[node].log_since_start().contains(ErrorCode::WrongCaHash.name())
+            && let Some(serving) = self.cluster.nodes().iter().position(|one| one.is_started() && one.is_serving())
+        {
+            self.configure_replacement(node, serving);
+        }
+        self.cluster[node].start();
     }
 
     pub fn start_all(&mut self, nodes: &[usize]) {
