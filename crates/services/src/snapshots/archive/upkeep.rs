@@ -20,6 +20,8 @@ use quorate_plan::archive::trust;
 use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::store::LocalArchive;
+use quorate_snapshot::store::SnapshotStore as _;
+use quorate_snapshot::store::local::LocalStore;
 use tokio::time::{Instant, sleep};
 
 use crate::snapshots::archive::writer::{check_space, reserved_bytes};
@@ -271,7 +273,8 @@ impl Upkeep {
     }
 }
 
-/// Saves a base and returns its revision. Returns `None` if the database is busy, or if `cancelled` completes first.
+/// Saves a base and returns its revision. Returns `None` if the database is busy, if nothing is being recorded, or if
+/// `cancelled` completes first.
 pub(super) async fn save_base(
     service: &SnapshotService,
     local: &LocalArchive,
@@ -284,7 +287,12 @@ pub(super) async fn save_base(
         Ok::<_, AppError>(durable::create_dir(&here.root(), PRIVATE_DIR_MODE)?)
     })
     .await??;
-    Ok(save_archive_base(service, local.bases_dir(), cancelled).await?.map(|manifest| manifest.revision))
+    let Some(manifest) = save_archive_base(service, local.bases_dir(), cancelled).await? else { return Ok(None) };
+    if manifest.timeline.is_some() {
+        return Ok(Some(manifest.revision));
+    }
+    // The recorder was restarting. Without a timeline, the snapshot is no base, and must not delay the next attempt.
+    LocalStore(local.bases_dir()).remove(&[manifest.name]).await?.failed.map_or(Ok(None), Err)
 }
 
 /// Returns the local files of the timelines that this server may prune, and the timeline that is being written.
