@@ -14,12 +14,13 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 use quorate_base::compression::{Compression, FORMAT_DETECTION_BYTES, ForeignFormat, UnpackCommand};
-use quorate_base::error::diagnostic;
+use quorate_base::error::{OUT_OF_MEMORY_ADVICE, diagnostic, is_machine_failure, is_out_of_memory};
 use quorate_base::text::format_bytes;
 use quorate_base::{durable, host, shell};
 use quorate_boltdb::database;
 use quorate_boltdb::page::MetaPage;
 use quorate_pki::backup::stream;
+use zip::result::ZipError;
 
 use crate::encrypted_file::EncryptedFileError;
 use crate::list::{ListedSnapshot, SnapshotStatus};
@@ -130,6 +131,7 @@ diagnostic! { OpenError [KeyMissing] {
     Self::Read { source, .. } if source.kind() == ErrorKind::PermissionDenied => PermissionDenied(
         "run this command as root, or as the user that owns the file"
     ),
+    Self::Read { source, .. } if is_out_of_memory(source) => OutOfMemory(OUT_OF_MEMORY_ADVICE),
     Self::Read { source, .. } if source.kind() == ErrorKind::InvalidInput => ReadFailed("specify a regular file"),
     Self::Read { .. } => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self::Foreign { unpack: Some(command), .. } => ArchiveInvalid(
@@ -330,6 +332,19 @@ impl<'a> ArchiveReader<'a> {
         OpenError::Archive { path: self.path.to_path_buf(), why: why.into() }
     }
 
+    /// Explains why a decoder has failed. `what` precedes the cause if the file is at fault.
+    fn decoder_error(&self, what: &str, source: io::Error) -> OpenError {
+        if is_machine_failure(&source) {
+            return OpenError::Read { path: self.path.to_path_buf(), source };
+        }
+        self.corruption_error(format!("{what}: {source}"))
+    }
+
+    fn zip_error(&self, error: ZipError) -> OpenError {
+        let source = if let ZipError::Io(source) = error { source } else { io::Error::other(error) };
+        self.decoder_error("cannot read the archive", source)
+    }
+
     fn no_space_error(&self, needed: u64) -> OpenError {
         OpenError::Space { path: self.path.to_path_buf(), needed, free: self.room, dir: self.dir.clone() }
     }
@@ -341,15 +356,12 @@ impl<'a> ArchiveReader<'a> {
             if count.is_some_and(|count| count > MAX_ENTRIES) {
                 return Err(self.corruption_error("the archive has too many entries for a snapshot"));
             }
-            let mut archive = zip::ZipArchive::new(stored)
-                .map_err(|error| self.corruption_error(format!("cannot read the archive: {error}")))?;
+            let mut archive = zip::ZipArchive::new(stored).map_err(|error| self.zip_error(error))?;
             if count != Some(archive.len() as u64) {
                 return Err(self.corruption_error("the archive has two entries with the same name"));
             }
             let index = self.find_database_entry(&mut archive)?;
-            let entry = archive
-                .by_index(index)
-                .map_err(|error| self.corruption_error(format!("cannot read the archive: {error}")))?;
+            let entry = archive.by_index(index).map_err(|error| self.zip_error(error))?;
             let declared = entry.size();
             return self.copy_with_limits(entry, packing, Some(declared));
         }
@@ -366,9 +378,9 @@ impl<'a> ArchiveReader<'a> {
             return self.copy_with_limits(MultiGzDecoder::new(stored), packing, None);
         }
         let mut decoder =
-            zstd::stream::Decoder::new(stored).map_err(|error| self.corruption_error(error.to_string()))?;
+            zstd::stream::Decoder::new(stored).map_err(|error| self.decoder_error("cannot read the archive", error))?;
         // The window is held in memory while unpacking. The zstd tools use the same limit.
-        decoder.window_log_max(MAX_WINDOW_LOG).map_err(|error| self.corruption_error(error.to_string()))?;
+        decoder.window_log_max(MAX_WINDOW_LOG).map_err(|error| self.decoder_error("cannot read the archive", error))?;
         self.copy_with_limits(decoder, packing, None)
     }
 
@@ -377,9 +389,7 @@ impl<'a> ArchiveReader<'a> {
         let mut found = Vec::new();
         let mut begins_at = u64::MAX;
         for index in 0..archive.len() {
-            let entry = archive
-                .by_index_raw(index)
-                .map_err(|error| self.corruption_error(format!("cannot read the archive: {error}")))?;
+            let entry = archive.by_index_raw(index).map_err(|error| self.zip_error(error))?;
             begins_at = begins_at.min(entry.header_start());
             let is_state = entry.name_raw().ends_with(b".rkestate");
             if entry.is_file() && !is_state {
@@ -419,7 +429,7 @@ impl<'a> ArchiveReader<'a> {
                 Ok(count) => count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => {
-                    return Err(self.corruption_error(format!("unpacking failed after {total} bytes: {error}")));
+                    return Err(self.decoder_error(&format!("unpacking failed after {total} bytes"), error));
                 }
             };
             if begun.len() < FORMAT_DETECTION_BYTES {

@@ -10,6 +10,7 @@ use quorate_base::clock;
 use quorate_base::compression::{Compression, FORMAT_DETECTION_BYTES, ForeignFormat};
 use quorate_base::durable::WriteError;
 use quorate_boltdb::database::BoltDatabase;
+use quorate_boltdb::page::ReadError;
 use quorate_boltdb::{database, keyspace};
 use quorate_plan::snapshot_name;
 use quorate_plan::snapshot_owner::SnapshotOrigin;
@@ -198,8 +199,12 @@ fn is_partial(path: &Path) -> bool {
     if foreign.is_some_and(|foreign| foreign.unpack.is_some()) {
         return false;
     }
-    let length = file.metadata().map_or(0, |found| found.len());
-    database::newest_meta_page(&file).map_or(true, |head| head.length().is_none_or(|needed| needed > length))
+    match (database::newest_meta_page(&file), file.metadata()) {
+        // A file that cannot be read may be intact, and a partial base would be deleted.
+        (Err(ReadError::Io { .. }), _) | (_, Err(_)) => false,
+        (Err(_), _) => true,
+        (Ok(head), Ok(found)) => head.length().is_none_or(|needed| needed > found.len()),
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use aws_lc_rs::digest::{self, Context, Digest};
 use quorate_base::compression::Compression;
-use quorate_base::error::diagnostic;
+use quorate_base::error::{OUT_OF_MEMORY_ADVICE, diagnostic, is_out_of_memory};
 use quorate_boltdb::database::LengthCheck;
 use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 
@@ -95,6 +95,7 @@ diagnostic! { VerifyError [Open] {
     Self::NoHash(_) => SnapshotUnhashed(
         "if the file is a raw copy of member/snap/db, add --skip-hash-check to run all other checks"
     ),
+    Self::Read { source, .. } if is_out_of_memory(source) => OutOfMemory(OUT_OF_MEMORY_ADVICE),
     Self::Read { .. } => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self::Cancelled => Cancelled("run the same command again"),
 }}

@@ -22,6 +22,7 @@ pub enum ImportError {
 }
 
 diagnostic! { ImportError [Store] {
+    Self::Read(ReadError::Io { .. }) => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self::Read(_) => DatabaseDamaged("use another snapshot: quorate etcd-snapshot ls"),
 }}
 

@@ -110,6 +110,9 @@ codes! {
     ReadFailed "read-failed" Failed
         "A file cannot be read.",
         "Fix the cause that the message reports. If it is an I/O error, check `dmesg` for disk errors.";
+    OutOfMemory "out-of-memory" Failed
+        "The command ran out of memory. This says nothing about the file that it was reading.",
+        "Free some memory, raise the limit (`ulimit -v`, or the container's limit), or use another machine.";
     WriteFailed "write-failed" Failed
         "A file or directory cannot be created, written, renamed, removed or synced.",
         "Fix the cause that the message reports. If it is an I/O error, check `dmesg` for disk errors.";
@@ -729,8 +732,13 @@ codes! {
         "Choose a `--name` that contains only letters, digits and the characters `. _ : + -`, and does not start with \
         a dot. The message gives the maximum length.";
     KeyNotFound "key-not-found" NotFound
-        "The snapshot does not contain this key at the requested revision.",
-        "Run `quorate etcd-snapshot ls NAME` to list the keys in the snapshot.";
+        "The snapshot does not contain this key at the requested revision, or the archive has no such change.",
+        "Run `quorate etcd-snapshot ls NAME` to list the keys in the snapshot, or `quorate etcd-snapshot changes` to \
+         list the changes.";
+    KeysChanged "keys-changed" Failed
+        "A client changed some keys after `quorate revert` had shown its plan. Those keys were left as they are, and \
+         all other keys were reverted.",
+        "Stop the client if its writes are wrong, and run the command again.";
     NamespaceTerminating "namespace-terminating" Refused
         "The namespace cannot be copied back, because it is being deleted, either in the live cluster or in the \
         snapshot. Kubernetes would delete its objects again.",
@@ -747,9 +755,10 @@ codes! {
         "A moment such as `@-15m` was requested, but no archive of this cluster's changes was found.",
         "Check that `etcd-archive` is on. On a new machine, configure the bucket and the token.";
     ArchiveGap "archive-gap" NotFound
-        "The moment cannot be restored exactly, because it is outside the archive, in a gap, or after a damaged segment. \
-         In `quorate status`, it means that there is no snapshot to replay the newest changes onto.",
-        "Use one of the nearest moments in the message. If `quorate status` reports this problem, take a snapshot.";
+        "The archive lacks changes that the command needs. A moment may be outside the archive, in a gap, or after a \
+         damaged segment. In `quorate status`, it means that there is no snapshot to replay the newest changes onto.",
+        "Run the command on the server that the message names, or use one of the nearest moments. If `quorate status` \
+         reports this problem, take a snapshot.";
     ArchiveBehind "archive-behind" Failed
         "Recent changes have not been written to the archive on disk or in S3, so they cannot be restored.",
         "Fix the cause that the message reports. The server keeps retrying.";
@@ -797,7 +806,7 @@ codes! {
         "`quorate restore` without an argument recovers the newest state, and the cluster already has that state. This \
         code also means that `--new-cluster --yes` was sent to a server that has data.",
         "Start the server if it is stopped. To go back in time, run `quorate restore --to TIME`. To bring back deleted \
-        keys, run `quorate undelete PREFIX`.";
+        keys, run `quorate undelete PREFIX`, and to undo a bad write, run `quorate revert PREFIX`.";
     NoEarlierData "no-earlier-data" NotFound
         "The reset or restore cannot be undone, because the previous data is not available.",
         "Restore a snapshot instead. Run `quorate etcd-snapshot ls` to list the snapshots.";

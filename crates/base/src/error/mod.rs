@@ -310,6 +310,23 @@ impl Diagnostic for SystemError {
     }
 }
 
+/// The next step for [`ErrorCode::OutOfMemory`].
+pub const OUT_OF_MEMORY_ADVICE: &str = "the file may well be intact. Free some memory, or raise this command's limit \
+                                        (ulimit -v, or the container's limit), and try again";
+
+/// Checks whether an allocation has failed. zstd only reports that in the text of its error.
+#[must_use]
+pub fn is_out_of_memory(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::OutOfMemory || error.to_string().starts_with("Allocation error")
+}
+
+/// Checks whether a decoder has failed because of the machine, so that its input may be intact. The kernel rejects the
+/// offsets in a damaged file as invalid arguments.
+#[must_use]
+pub fn is_machine_failure(error: &io::Error) -> bool {
+    is_out_of_memory(error) || (error.raw_os_error().is_some() && error.kind() != io::ErrorKind::InvalidInput)
+}
+
 /// Returns a function for `map_err` that wraps an I/O error in a [`SystemError`]. `act` is a verb with its object, and
 /// completes the message "cannot …".
 pub fn system_error(act: &'static str) -> impl Fn(io::Error) -> SystemError {

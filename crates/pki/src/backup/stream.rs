@@ -190,7 +190,12 @@ impl AgeHeader {
     pub fn decrypt<R: Read>(&self, key: &FileKey, rest: R) -> Result<impl Read + use<R>, DecryptError> {
         let decryptor = age::Decryptor::new(io::Cursor::new(self.0.clone()).chain(rest));
         let reader = decryptor.and_then(|decryptor| decryptor.decrypt(std::iter::once(key as _)));
-        reader.map(DecryptingReader).map_err(|_| DecryptError::Damaged)
+        reader.map(DecryptingReader).map_err(|error| match error {
+            age::DecryptError::Io(source) if quorate_base::error::is_machine_failure(&source) => {
+                DecryptError::Read(source)
+            }
+            _ => DecryptError::Damaged,
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::random::random_hex;
+use quorate_boltdb::page::ReadError;
 use quorate_plan::archive::moment::{ParseMomentError, is_moment};
 use quorate_plan::snapshot_select::LATEST;
 use quorate_snapshot::browse::BrowseError;
@@ -55,6 +56,7 @@ pub(super) struct OpenSnapshot {
 pub(super) struct KeysUnreadable(#[source] pub(super) BrowseError);
 
 diagnostic! { KeysUnreadable {
+    Self(BrowseError::Read(ReadError::Io { .. })) => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self(BrowseError::Read(_)) => SnapshotCorrupt("check the snapshot for details: quorate etcd-snapshot verify NAME"),
     Self(_) => RevisionUnavailable("choose another revision or snapshot"),
 }}

@@ -56,6 +56,7 @@ enum ContentsError {
 
 diagnostic! { ContentsError {
     Self::NotAName(_) => RequestRefused("use a name from the snapshot list: quorate etcd-snapshot ls"),
+    Self::Damaged(ReadError::Io { .. }) | Self::Keys(BrowseError::Read(ReadError::Io { .. })) => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self::Damaged(_) | Self::Keys(_) => SnapshotCorrupt(
         "check the snapshot for details: quorate etcd-snapshot verify NAME"
     ),

@@ -47,6 +47,7 @@ pub enum CopyError {
 }
 
 diagnostic! { CopyError [Database, Write] {
+    Self::Damaged(ReadError::Io { .. }) => ReadFailed("check the kernel log (dmesg) for disk errors"),
     Self::Damaged(_) => DatabaseDamaged,
     Self::EtcdRestarted => DatabaseChanged,
     Self::WorkerPanicked => InternalError,

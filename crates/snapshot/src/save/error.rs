@@ -29,8 +29,8 @@ pub enum SaveError {
     /// The saved database failed verification.
     #[error("the snapshot was discarded, because the database from etcd is corrupt")]
     Invalid(#[source] VerifyError),
-    /// The compressed file does not decompress to the original data.
-    #[error("the compressed snapshot does not match its source")]
+    /// The file cannot be read, or does not decompress to the original data.
+    #[error("the saved snapshot cannot be read back")]
     NotReadBack(#[source] io::Error),
     /// The snapshot directory cannot be used.
     #[error("cannot store snapshots in {}: {why}", dir.display())]

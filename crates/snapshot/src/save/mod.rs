@@ -266,8 +266,12 @@ fn sync_and_inspect(
 }
 
 fn inspect_written(file: &File, size: u64, path: &Path) -> Result<DatabaseSummary, SaveError> {
-    inspect::inspect(file, size, LengthCheck::Exact, &mut |_, _| quorate_boltdb::walk::CONTINUE)
-        .map_err(|error| SaveError::Invalid(VerifyError::of(error, path, Some(true))))
+    inspect::inspect(file, size, LengthCheck::Exact, &mut |_, _| quorate_boltdb::walk::CONTINUE).map_err(|error| {
+        match VerifyError::of(error, path, Some(true)) {
+            VerifyError::Read { source, .. } => SaveError::NotReadBack(source),
+            error => SaveError::Invalid(error),
+        }
+    })
 }
 
 async fn at_low_priority<T: Send + 'static>(
