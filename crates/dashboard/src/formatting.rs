@@ -65,7 +65,7 @@ pub fn format_time(seconds: u64, now: u64) -> String {
     let format = match at.date_naive() {
         day if day == now.date_naive() => "%H:%M",
         day if day.year() == now.year() => "%-d %B, %H:%M",
-        _ => "%-d %B %Y, %H:%M",
+        _ => "%-d %B %Y, %H:%M UTC",
     };
     at.format(format).to_string()
 }
@@ -111,7 +111,7 @@ mod tests {
         let now = 1_781_706_667;
         assert_eq!((format_time_of_day(now), format_time(now, now)), ("14:31:07".into(), "14:31".into()));
         assert_eq!(format_time(now - 86_400, now), "16 June, 14:31");
-        assert_eq!(format_time(now - 400 * 86_400, now), "13 May 2025, 14:31");
+        assert_eq!(format_time(now - 400 * 86_400, now), "13 May 2025, 14:31 UTC");
         assert_eq!(
             ["the disk is full", "etcd has ended", "node3 is not reachable"].map(capitalize),
             ["The disk is full", "etcd has ended", "node3 is not reachable"]

@@ -28,14 +28,15 @@ pub fn window_before(windows: &[ArchiveWindow], index: usize) -> Option<&Archive
     windows[..index].iter().rfind(|before| before.timeline == window.timeline)
 }
 
-/// Formats Unix milliseconds in UTC, in a form that the field for a moment accepts.
+/// Formats Unix milliseconds in UTC, in a form that the field for a moment and `--to` accept.
 pub fn format_exact_time(ms: u64) -> String {
-    to_utc(ms).format("%Y-%m-%d %H:%M:%S%.3f").to_string()
+    to_utc(ms).format("%Y-%m-%d %H:%M:%S%.3f UTC").to_string()
 }
 
 /// Formats Unix milliseconds for a sentence, as in `14:03:07` or `17 June, 14:03:07`.
 fn format_second(ms: u64, now_ms: u64) -> String {
-    format!("{}:{:02}", format_time(ms / 1000, now_ms / 1000), ms / 1000 % 60)
+    let minute = format_time(ms / 1000, now_ms / 1000);
+    if minute.ends_with("UTC") { minute } else { format!("{minute}:{:02}", ms / 1000 % 60) }
 }
 
 /// Returns the CSS class and the sentence for the heading. `windows` are the windows of the current timeline.
@@ -135,7 +136,7 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
 /// Renders the table of windows and gaps, newest first. It is also the text alternative to the band.
 pub fn render_windows(status: &ServerStatus, found: &ArchiveSearchResponse) -> Markup {
     let (windows, current) = (&found.windows, current_timeline(status, &found.windows));
-    let time = |ms| html! { td.nowrap { (to_utc(ms).format("%Y-%m-%d %H:%M:%S").to_string()) } };
+    let time = |ms| html! { td.nowrap { (to_utc(ms).format("%Y-%m-%d %H:%M:%S UTC").to_string()) } };
     html! {
         section id="windows" {
             div.head { h2 { "Restorable periods" } span.note { "A restore or a reset starts a new timeline." } }

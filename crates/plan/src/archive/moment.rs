@@ -4,7 +4,9 @@
 
 use std::fmt;
 
-use chrono::{DateTime, FixedOffset, MappedLocalTime, NaiveDate, NaiveTime, SecondsFormat, TimeZone, Utc};
+use chrono::{
+    DateTime, Datelike as _, FixedOffset, MappedLocalTime, Month, NaiveDate, NaiveTime, SecondsFormat, TimeZone, Utc,
+};
 use quorate_base::error::diagnostic;
 use quorate_base::text::{duration, escape_control};
 
@@ -44,6 +46,8 @@ pub enum ParseMomentError {
     Ambiguous { text: String, earlier: String, later: String },
     #[error("`{0}` does not exist in the local time zone, because the clocks go forward at that time")]
     Skipped(String),
+    #[error("the time zone in `{text}` is ambiguous, because zones in different places share their abbreviations")]
+    ZoneName { text: String, local: String },
     #[error("`{text}` is in the future; it is now {now}")]
     Future { text: String, now: String },
 }
@@ -55,6 +59,9 @@ diagnostic! { ParseMomentError {
         text.parse().ok().and_then(unix_time_hint).map(|hint| format!("{hint}. Otherwise, ")).unwrap_or_default()
     ),
     Self::Ambiguous { .. } => Usage("use one of these two times"),
+    Self::ZoneName { local, .. } => Usage(
+        "if it is this machine's time zone, omit it: '{local}'. Otherwise, replace it with its offset, as in '{local} +01:00'"
+    ),
     Self::Skipped(_) => Usage("add the offset from UTC, as in 2026-03-29T02:30:00+01:00"),
     Self::Future { .. } => Usage("check the time zone, or add the day, as in 'yesterday 23:58'. For the newest archived change, use @latest"),
 }}
@@ -146,7 +153,7 @@ pub fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, Par
         Some(seconds) => now.timestamp_millis().saturating_sub(seconds.saturating_mul(1000)),
         None => match parse_from_tool(&lower)
             .or_else(|| parse_date_time(&lower, now))
-            .ok_or_else(|| ParseMomentError::NotATime(shown()))?
+            .ok_or_else(|| explain_failure(text, now))?
         {
             MappedLocalTime::Single(time) => time.timestamp_millis(),
             MappedLocalTime::Ambiguous(one, other) => {
@@ -161,6 +168,16 @@ pub fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, Par
         return Err(ParseMomentError::Future { text: shown(), now });
     }
     Ok(u64::try_from(ms).unwrap_or(0))
+}
+
+/// Returns the error for a text that is not a time, which may only be due to the abbreviation of its zone.
+fn explain_failure<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> ParseMomentError {
+    let is_zone = |word: &str| (3..=5).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_uppercase());
+    let (text, local) = (escape_control(text.trim()), text.trim().rsplit_once(' '));
+    match local.filter(|(local, zone)| is_zone(zone) && parse_date_time(&local.to_lowercase(), now).is_some()) {
+        Some((local, _)) => ParseMomentError::ZoneName { text, local: escape_control(local) },
+        None => ParseMomentError::NotATime(text),
+    }
 }
 
 /// Parses `now`, `-15m`, `15m` or `15 minutes ago`, and returns the number of seconds.
@@ -179,7 +196,7 @@ fn parse_age(text: &str) -> Option<i64> {
 
 /// Parses a time with an offset as Go, `date` and S3 print it. `text` is in lower case, with single spaces.
 fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>> {
-    const FORMATS: [&str; 8] = [
+    const FORMATS: [&str; 9] = [
         "%Y-%m-%d %H:%M:%S%.f %z",
         "%Y-%m-%dt%H:%M:%S%.f%:z",
         "%Y%m%dt%H%M%S%z",
@@ -188,6 +205,7 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
         "%a %b %d %H:%M:%S %z %Y",
         "%a %b %d %I:%M:%S %p %z %Y",
         "%d %b %Y %H:%M:%S %z",
+        "%d %B %Y %H:%M %z",
     ];
     // Go repeats the offset as the name of the zone, and may add a reading of its monotonic clock.
     let mut words: Vec<&str> = text.split(' ').filter(|word| !word.starts_with("m=")).collect();
@@ -206,17 +224,35 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
     let text = words.iter().map(word).collect::<Vec<_>>().join(" ");
     let parsed = FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok());
     // A year with fewer digits could also be a day or a month.
-    parsed.filter(|time| chrono::Datelike::year(time) >= 1000).map(MappedLocalTime::Single)
+    parsed.filter(|time| time.year() >= 1000).map(MappedLocalTime::Single)
+}
+
+/// Parses a date as systemctl prints it (`wed 2026-12-30`), or as journalctl does (`dec 30`). Returns the rest of the
+/// text too. `text` is in lower case.
+fn parse_systemd_date(text: &str, today: NaiveDate) -> Option<(NaiveDate, &str)> {
+    if let Ok(parsed) = NaiveDate::parse_and_remainder(text, "%a %Y-%m-%d") {
+        return Some(parsed).filter(|(date, _)| date.year() >= 1000);
+    }
+    let (month, rest) = text.split_once(' ')?;
+    let (day, rest) = rest.split_once(' ')?;
+    let (month, day) = (month.parse::<Month>().ok()?.number_from_month(), day.parse().ok()?);
+    // Tomorrow's date is from another zone, and not from last year.
+    let dates = [today.year(), today.year() - 1].map(|year| NaiveDate::from_ymd_opt(year, month, day));
+    Some((dates.into_iter().flatten().find(|date| Some(*date) <= today.succ_opt())?, rest))
 }
 
 /// Parses an optional date, an optional time of day and an optional zone. `text` is in lower case.
 fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedLocalTime<DateTime<FixedOffset>>> {
     let today = now.date_naive();
+    // Python's logging, which Patroni uses, puts a comma before the milliseconds.
+    let text = &*text.replace(',', ".");
     let with_dashes = text.replace('/', "-");
     let (date, rest) = if let Some(rest) = text.strip_prefix("yesterday") {
         (Some(today.pred_opt()?), rest)
     } else if let Some(rest) = text.strip_prefix("today") {
         (Some(today), rest)
+    } else if let Some((date, rest)) = parse_systemd_date(text, today) {
+        (Some(date), rest)
     } else {
         // A year with fewer digits could also be a day or a month.
         let has_year = text.bytes().take_while(u8::is_ascii_digit).count() == 4;
@@ -277,10 +313,19 @@ mod tests {
                     "14:03",
                     "Today 14:03",
                     "13:03z",
+                    "Nov 02 14:03:00",
+                    "Nov  2 14:03:00.000000",
+                    "Mon 2026-11-02 13:03:00 UTC",
+                    "Mon 2026-11-02 16:03:00 +03",
+                    "Mon 2026-11-02 14:03:00",
+                    "2026-11-02T14:03:00+0100",
+                    "2026-11-02 14:03:00.000 +01:00",
+                    "2 November 2026, 13:03 UTC",
                 ],
                 "@2026-11-02T13:03:00.000Z",
             ),
-            (&["2026-11-02 14:03:07.412"], "@2026-11-02T13:03:07.412Z"),
+            (&["2026-11-02 14:03:07.412", "2026-11-02 14:03:07,412"], "@2026-11-02T13:03:07.412Z"),
+            (&["Dec 31 23:00:00"], "@2025-12-31T22:00:00.000Z"),
             (&["yesterday", "2026-11-01"], "@2026-10-31T23:00:00.000Z"),
         ] {
             for text in texts {
@@ -291,11 +336,25 @@ mod tests {
 
     #[test]
     fn unclear_times_are_rejected() {
-        for text in ["@", "@0", "-5", "monday", "02/11/26", "11/02/2026", "14:03 CET", "2:03 pm", "25:00", "2026-02-30"]
-        {
+        for text in [
+            "@",
+            "@0",
+            "-5",
+            "monday",
+            "02/11/26",
+            "11/02/2026",
+            "Tue 2026-11-02 9:00",
+            "2:03 pm",
+            "25:00",
+            "2026-02-30",
+        ] {
             assert!(matches!(parse(text), Err(ParseMomentError::Form(_))), "{text}");
         }
-        assert!(matches!(parse("15:01"), Err(ParseMomentError::Future { .. })));
+        for text in ["15:01", "Nov 03 01:00:00"] {
+            assert!(matches!(parse(text), Err(ParseMomentError::Future { .. })), "{text}");
+        }
+        let Err(ParseMomentError::ZoneName { local, .. }) = parse("Mon 2026-11-02 14:03:00 CET") else { panic!() };
+        assert_eq!(parse(&local).unwrap(), "@2026-11-02T13:03:00.000Z");
         assert!(matches!(parse("2026-03-29 02:30"), Err(ParseMomentError::Skipped(_))));
         let Err(ParseMomentError::Ambiguous { earlier, later, .. }) = parse("2026-10-25 02:30") else { panic!() };
         assert_eq!([earlier, later], ["2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+01:00"]);
