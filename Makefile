@@ -131,7 +131,8 @@ soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose 
 	$(SEEDED_TEST) --test it --show-output nothing_acknowledged
 	$(SEEDED_TEST) --test it --ignored --show-output absent_at_any_step
 
-soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of diverged databases and of Kubernetes restores
+soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
+	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::
 	$(SEEDED_TEST) --test it --ignored --skip ::v3_ archive:: kit::database:: datastore::branches:: restore::kubernetes::
 
 soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore

@@ -1,7 +1,8 @@
 //! Measures the archive of changes. `replay` compares a point-in-time restore with Gardener's method, which restores a
 //! snapshot and then sends each revision as a client transaction. `writes` compares etcd with the archive on and off,
 //! `catch-up` measures the memory for a backlog of large values, `year` compares lookups in a year and in a week of
-//! segments, `idle` counts what an idle server writes and uploads, and `loss` measures how far the bucket falls behind.
+//! segments, `idle` counts what an idle server writes and uploads, `loss` measures how far the bucket falls behind, and
+//! `undelete` brings back a million keys.
 //!
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database, and `QUORATE_BENCH_CHANGES` the number
 //! of changes. It prints medians and ratios, and sets no pass or fail limits.
@@ -15,6 +16,8 @@ mod kit;
 mod loss;
 #[path = "measure/mod.rs"]
 mod measure;
+#[path = "archive/undelete.rs"]
+mod undelete;
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -52,6 +55,9 @@ fn main() {
     }
     if is_wanted("loss") {
         loss::run(&etcd);
+    }
+    if is_wanted("undelete") {
+        undelete::run(&etcd);
     }
 }
 

@@ -285,7 +285,7 @@ mod tests {
             // Some subcommands require a name or a target unless another option is given.
             let target = match command.get_name() {
                 "migrate" => "to",
-                "undelete" => "prefix",
+                "undelete" | "revert" => "prefix",
                 _ => "name",
             };
             let is_needed = |argument: &&Arg| {

@@ -28,7 +28,7 @@ pub(super) fn arrange(command: Command) -> Command {
 
 /// Lists the top-level commands in sections, which clap cannot do by itself.
 fn with_command_sections(command: Command) -> Command {
-    const RECOVERY: [&str; 4] = ["backup", "backups", "restore", "undelete"];
+    const RECOVERY: [&str; 5] = ["backup", "backups", "undelete", "revert", "restore"];
     const TOOLS: [&str; 2] = ["etcd-snapshot", "etcd"];
     let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
     let section = |heading: &str, has: &dyn Fn(&str) -> bool| {

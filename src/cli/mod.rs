@@ -37,6 +37,7 @@ mod mask;
 mod member;
 mod moment;
 mod options;
+mod other_archives;
 mod output;
 mod process;
 mod progress;
@@ -60,7 +61,7 @@ use std::process::ExitCode;
 
 use arguments::UsageError;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use etcd_snapshot::copy_back::undelete;
+use etcd_snapshot::copy_back::{revert, undelete};
 use options::GlobalOptions;
 use quorate_base::datadir::SQL_SERVER_ARGS;
 use quorate_base::error::{AppExitCode, ErrorCode};
@@ -89,7 +90,10 @@ Examples:
   # Bring back deleted keys
   quorate undelete /users/
 
-  # Return the cluster to its state five minutes ago
+  # Undo a bad write
+  quorate revert /config/db
+
+  # Return the whole cluster to its state five minutes ago
   quorate restore --to -5m
 
   # Recover after most servers were lost
@@ -111,8 +115,9 @@ The exit code is 0 if the server is healthy, 1 if it is degraded or unhealthy, a
 enum Verb {
     Backup(Box<etcd_snapshot::backup::BackupArgs>),
     Backups(Box<etcd_snapshot::backups::BackupsArgs>),
-    Restore(Box<restore::RestoreArgs>),
     Undelete(Box<undelete::UndeleteArgs>),
+    Revert(Box<revert::RevertArgs>),
+    Restore(Box<restore::RestoreArgs>),
     Server(server::ServerArgs),
     /// Show the health of this server and its cluster
     #[command(long_about = STATUS_DESCRIPTION)]
@@ -187,6 +192,7 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         Verb::Backup(args) => etcd_snapshot::backup::run(&global, *args),
         Verb::Restore(args) => restore::run(&global, &args),
         Verb::Undelete(args) => undelete::run(&global, &args),
+        Verb::Revert(args) => revert::run(&global, &args),
         Verb::Backups(args) => etcd_snapshot::backups::run(&global, &args),
         Verb::Space(args) => space::run(&global, &args),
         Verb::Defrag(args) => defrag::run(&global, &args),

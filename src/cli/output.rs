@@ -293,7 +293,14 @@ pub(super) fn plural(count: usize, word: &str) -> String {
 /// Prints `value` as JSON or YAML and returns true. For the table format it prints nothing and returns false, so that
 /// the command can print its own table.
 pub(super) fn print_structured(value: &impl Serialize, format: OutputFormat) -> Result<bool, OutputError> {
-    let json = || escape_json(&serde_json::to_string_pretty(value).unwrap_or_default()) + "\n";
+    let json = || {
+        let mut text = serde_json::to_string_pretty(value).unwrap_or_default();
+        // Avoid copying a list of a million keys.
+        if text.chars().any(|c| c != '\n' && is_control(c)) {
+            text = escape_json(&text);
+        }
+        text + "\n"
+    };
     match format {
         OutputFormat::Table => return Ok(false),
         OutputFormat::Json => print_stdout(&json())?,

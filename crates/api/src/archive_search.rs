@@ -45,6 +45,8 @@ pub struct ArchiveSearchResponse {
     pub hours: Vec<HourlyRevisions>,
     /// The revision that the requested moment refers to.
     pub moment: Option<RestorableMoment>,
+    /// True if later revisions may also have been written before the requested time. `notes` says why.
+    pub is_moment_uncertain: bool,
     /// The reason why the requested moment cannot be restored, or why no key opens the changes. No changes are
     /// listed in either case.
     pub moment_failure: Option<ErrorReport>,

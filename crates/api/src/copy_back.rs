@@ -27,6 +27,12 @@ pub struct CopyBackSummary {
     pub overwritten: usize,
     /// Keys that already existed and were left unchanged.
     pub existing: usize,
+    /// The keys among `existing` that a client wrote after they had been compared.
+    #[serde(skip)]
+    pub changed: Vec<Vec<u8>>,
+    /// Keys that a revert has deleted.
+    #[serde(skip)]
+    pub deleted: usize,
     /// Keys that may or may not have been written, because etcd did not respond.
     pub unknown: usize,
     /// Keys that exceed etcd's maximum request size.
@@ -38,9 +44,9 @@ pub struct CopyBackSummary {
 }
 
 impl CopyBackSummary {
-    /// Returns the number of selected keys that are known to exist in etcd.
+    /// Returns the number of selected keys that need no further write.
     pub const fn finished_keys(&self) -> usize {
-        self.copied + self.overwritten + self.existing
+        self.copied + self.overwritten + self.deleted + self.existing
     }
 
     /// Describes the counts in one line.
@@ -52,10 +58,13 @@ impl CopyBackSummary {
         if self.overwritten > 0 {
             let _ = write!(text, ", overwriting {}", count_of(self.overwritten, "existing key"));
         }
+        if self.deleted > 0 {
+            let _ = write!(text, "; deleted {}", count_of(self.deleted, "key"));
+        }
         if self.existing > 0 {
             let _ = write!(text, "; {skip} {}", count_of(self.existing, "existing key"));
         }
-        let ended = written + self.existing + self.unknown + self.too_large.len();
+        let ended = self.finished_keys() + self.unknown + self.too_large.len();
         for (what, count) in [
             ("unconfirmed because etcd did not respond", self.unknown),
             ("not written", self.keys.saturating_sub(ended)),

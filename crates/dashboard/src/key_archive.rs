@@ -8,8 +8,8 @@ use maud::{Markup, html};
 use quorate_api::archive_search::{ArchiveSearchRequest, ChangeQuery, ListedRevision};
 use quorate_api::endpoints;
 use quorate_api::keys::KeySource;
+use quorate_plan::archive::deletions::MAX_PAUSE_MS;
 use quorate_plan::archive::moment::Moment;
-use quorate_snapshot::archive::undo::BURST_GAP_MS;
 
 use super::context::DashboardContext;
 use super::formatting::with_thousands_separators;
@@ -44,7 +44,7 @@ pub async fn render_last_deletion(dashboard: &DashboardContext, prefix: &str) ->
             is_complete = !has_more;
             for change in changes {
                 let is_close = |newer: &ListedRevision| {
-                    newer.timeline == change.timeline && change.time_ms + BURST_GAP_MS >= newer.time_ms
+                    newer.timeline == change.timeline && change.time_ms + MAX_PAUSE_MS >= newer.time_ms
                 };
                 if !burst.last().is_none_or(is_close) {
                     is_complete = true;

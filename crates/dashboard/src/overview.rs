@@ -53,7 +53,7 @@ pub async fn page(
             (layout::page_heading(class, &title))
             p { (status_summary(&status, now)) }
             @if status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum) && !session.is_read_only() && status.external.is_none() {
-                p { "If the other servers are lost, you can also " a href="snapshots#all" { "restore a snapshot without them" } "." }
+                p { "If the other servers are lost, run " code { "quorate restore" } " on this server, which keeps all of its writes. To go back to older data instead, " a href="snapshots#all" { "restore a snapshot without them" } "." }
             }
         }
         (layout::render_issues(&issues))

@@ -139,7 +139,7 @@ impl RestoreConfirmation<'_> {
                         li { "Watches end with the error " code { "compacted" } ", so clients list their keys again." }
                         li { "The current data is kept, so you can undo this." }
                         @if let RestoreSubject::Snapshot(name) | RestoreSubject::Moment { name, .. } = &self.inputs.subject {
-                            li { "If only some keys were lost, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
+                            li { "If only some keys were deleted or overwritten, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
                         }
                         @for note in plan.notes.iter().filter(|note| !plan.kubernetes || *note != STOP_CONTROLLERS) { li { (capitalize(note.trim_end_matches('.'))) "." } }
                     }

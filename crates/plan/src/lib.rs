@@ -70,6 +70,7 @@ pub mod restore;
 pub mod restore_choice;
 pub mod restore_vote;
 pub mod retention;
+pub mod revert;
 pub mod revision;
 pub mod rolling;
 pub mod roster;

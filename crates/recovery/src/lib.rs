@@ -32,6 +32,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
+pub mod archive_tail;
 pub mod authentication;
 pub mod build;
 mod bump;

@@ -260,6 +260,9 @@ impl RecoveryOperation<'_> {
     /// Commits the operation and records its results. If this fails, the next start finishes it.
     pub(crate) async fn commit(&self, VerifiedData(mut prepared): VerifiedData) -> Result<RecoveryReport, AppError> {
         swap::commit(self.data, &mut prepared.journal)?;
+        if matches!(prepared.journal.kind, OperationKind::Reset | OperationKind::Migration) {
+            crate::archive_tail::after_reset(self.config, self.data).await;
+        }
         if prepared.report.pre_restore_snapshot.is_some() {
             offline_snapshot::prune(DataChange::Restore, self.config, self.data).await;
         }

@@ -233,7 +233,8 @@ impl RecoveryOperation<'_> {
         let servers = published_servers(snapshot).await?;
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
         let backup = RestoredData {
-            is_newest: self.options.is_newest,
+            // A time after the end of the archive asks for the newest state too.
+            is_newest: self.options.is_newest || self.provenance.is_past_end,
             position: BackupPosition { cluster_id, revision },
             cas: cas.of_snapshot.as_ref(),
             servers: &servers,

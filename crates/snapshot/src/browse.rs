@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::path::Path;
 
 use aws_lc_rs::digest;
 use quorate_boltdb::client_writes::WRITE_PROBE_PREFIX;
@@ -188,6 +189,48 @@ pub fn each_value(
             change.record.is_put() && keys.get(key).is_some_and(|value| value.mod_revision == revision.main);
         if is_listed { see(key, change.value) } else { CONTINUE }
     })
+}
+
+/// A file that has the values of listed keys.
+pub trait ValueSource {
+    /// Returns the path to name in errors.
+    fn path(&self) -> &Path;
+
+    /// Works like [`each_value`].
+    fn each_value(
+        &self,
+        keys: &BTreeMap<Vec<u8>, SnapshotValue>,
+        see: &mut dyn FnMut(&[u8], &[u8]) -> WalkFlow,
+    ) -> Result<(), BrowseError>;
+}
+
+impl ValueSource for SnapshotFile {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn each_value(
+        &self,
+        keys: &BTreeMap<Vec<u8>, SnapshotValue>,
+        see: &mut dyn FnMut(&[u8], &[u8]) -> WalkFlow,
+    ) -> Result<(), BrowseError> {
+        each_value(self, keys, see)
+    }
+}
+
+/// Checks whether `revision` is the record with which a restore has bumped the revision.
+pub(crate) fn is_revision_bump(snapshot: &SnapshotFile, revision: i64) -> Result<bool, BrowseError> {
+    struct FirstRecord([u8; 17], bool);
+    impl BucketVisitor for FirstRecord {
+        fn pair(&mut self, key: &[u8], value: &[u8], _: u64) -> Result<WalkFlow, DatabaseCorruption> {
+            self.1 = key == self.0 && keyspace::record(key, value).is_ok_and(|record| record.is_revision_bump());
+            Ok(if key < self.0.as_slice() { CONTINUE } else { WalkFlow::Break(()) })
+        }
+    }
+    let from = keyspace::revision_key(revision);
+    let mut first = FirstRecord(from, false);
+    open_database(snapshot)?.walk_bucket_from(b"key", &from, &mut first)?;
+    Ok(first.1)
 }
 
 /// Returns the value of `key` as of `revision`, or `None` if the key did not exist then. The default is the newest

@@ -126,6 +126,10 @@ pub struct Provenance {
     pub later: LaterSeals,
     /// Set if `latest` has selected a snapshot whose data a restore has discarded.
     pub discarded: Option<ErrorReport>,
+    /// Set if later revisions may also have been written before the time that the operator has named.
+    pub uncertain: Option<ErrorReport>,
+    /// True if that time is after the end of the archive, so that a server may have later revisions from before it.
+    pub is_past_end: bool,
     /// Names the timeline, its servers, and who began it.
     pub timeline: Option<String>,
     /// Names the timeline and its servers, and any newer data that `latest` has passed over.
@@ -149,6 +153,9 @@ pub struct BackupOrigin {
     pub cluster_id: Option<String>,
     /// Names the timeline, its servers, and who began it.
     pub timeline: Option<String>,
+    /// True if the requested time is after the end of the archive.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_past_end: bool,
 }
 
 impl BackupOrigin {
@@ -169,6 +176,7 @@ impl BackupOrigin {
             time: manifest.map(|manifest| manifest.created.clone()),
             cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
             timeline: provenance.timeline.clone(),
+            is_past_end: provenance.is_past_end,
         }
     }
 
@@ -227,8 +235,15 @@ impl Provenance {
         Self::of_point(catalog, point, snapshot_select::is_latest(named))
     }
 
-    /// Fails if `latest` has selected data that a restore has discarded. `name` is the full name of that snapshot.
-    pub fn refuse_discarded(&self, name: &str) -> Result<(), AppError> {
+    /// Fails if a time may have selected outdated data.
+    pub fn refuse_uncertain(&self) -> Result<(), AppError> {
+        self.uncertain.clone().map_or(Ok(()), |report| Err(report.into()))
+    }
+
+    /// Fails if a time may have selected outdated data, or if `latest` has selected data that a restore has discarded.
+    /// `name` is the full name of that snapshot.
+    pub fn refuse_unintended(&self, name: &str) -> Result<(), AppError> {
+        self.refuse_uncertain()?;
         let Some(discarded) = self.discarded.clone() else { return Ok(()) };
         let next = format!(
             "to find the newest state, run: quorate backups. To restore the discarded data anyway, replace `{LATEST}` \
@@ -340,7 +355,11 @@ impl ResolvedBackup {
     pub async fn provenance(&self, locator: &SnapshotLocator) -> Provenance {
         let (located, manifest) = match &self.data {
             ResolvedData::Moment { reader, point } => {
-                return Provenance::of_point(&reader.catalog, point.clone(), false);
+                return Provenance {
+                    uncertain: reader.uncertainty(point, &self.named).map(|error| ErrorReport::of(&error)),
+                    is_past_end: reader.is_past_end,
+                    ..Provenance::of_point(&reader.catalog, point.clone(), false)
+                };
             }
             ResolvedData::Snapshot { manifest: None, .. } => return Provenance::default(),
             ResolvedData::Snapshot { catalog: Some(catalog), .. } => {

@@ -112,6 +112,7 @@ diagnostic! { AbandonError {
 pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppExitCode, AppError> {
     let mut given = args.keys.merged_over(&args.s3.merged_over(given));
     if let Some(url) = &args.url {
+        crate::cli::restore::check_scheme(url)?;
         given = crate::cli::restore::with_bucket_url(&given, url).ok_or(NotABucketUrl)?;
     }
     let config = load_config(&given, if args.verb.is_some() { CommandAccess::Write } else { CommandAccess::Read })?;
@@ -135,6 +136,11 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
             let windows = block_on(catalog.outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
+            if catalog.graph.histories().is_empty()
+                && let Some(folders) = block_on(catalog.describe_backup_folders())?
+            {
+                output::print_note(&format!("quorate: {folders}\n"));
+            }
         }
     }
     catalog.require_all_stores().map(|()| AppExitCode::Done)

@@ -205,7 +205,7 @@ pub(super) fn print(
             labelled_row("at risk", &escape_control(&risk.to_string()))
         ))?;
     }
-    if histories.is_empty() {
+    if histories.is_empty() && catalog.bucket_failure.is_none() {
         output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
     } else if catalog.choice.candidates().len() > 1 {
         output::print_note(

@@ -1,22 +1,24 @@
 //! Implements `quorate etcd-snapshot changes`, which lists the changes in the archive, or what it can restore.
 
 use std::fmt::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_base::error::{AppError, AppExitCode, with_given_flags};
 use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
+use quorate_plan::archive::deletions::Deletion;
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, to_utc, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, ChangedKeys, RevisionChanges};
-use quorate_snapshot::archive::describe::local_time;
-use quorate_snapshot::archive::error::ArchiveError;
+use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
-use quorate_snapshot::archive::undo::{DeletionUndo, UndoSelection};
+use quorate_snapshot::archive::undo::UndoSelection;
 use quorate_snapshot::display::escape_key;
 use serde_json::{Value, json};
 
+use crate::cli::etcd_snapshot::change_gaps;
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
 use crate::cli::key_argument::{KeyArgument, key_item, shortened_key};
 use crate::cli::output::{self, OutputFormat};
@@ -95,6 +97,10 @@ impl PeriodFlags {
         self.since.is_some() || self.until.is_some()
     }
 
+    pub(super) const fn has_start(&self) -> bool {
+        self.since.is_some()
+    }
+
     pub(super) fn apply(&self, filter: &mut ChangeFilter) -> Result<(), AppError> {
         let parse = |text: &Option<String>| text.as_deref().map(local_moment::parse).transpose();
         for (moment, is_start) in [(parse(&self.since)?, true), (parse(&self.until)?, false)] {
@@ -156,9 +162,20 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
         }
         let list = reader.changes(&filter).await?;
         let undo = undo_command(context, &mut reader, &filter, &list, args.output).await;
-        print_changes(&list, undo, args.output)?;
-        warn_about_missing_changes(&reader, &filter, &list);
-        if list.damage.is_empty() { Ok(AppExitCode::Done) } else { Err(ArchiveError::Damaged(list.damage).into()) }
+        if args.output == OutputFormat::Table {
+            print_changes(&list, undo.as_deref())?;
+        }
+        if list.revisions.is_empty() && filter.prefix.ends_with(b"*") {
+            output::print_note("quorate: `*` is not a wildcard, and a prefix needs none\n");
+        }
+        let is_recording = freshness == ArchiveFreshness::Current;
+        let gaps = change_gaps::warn(&context.stores.data, &reader, &filter, &list, is_recording).await;
+        if args.output != OutputFormat::Table {
+            let items: Vec<Value> = list.revisions.iter().map(change_item).collect();
+            let result = json!({ "changes": items, "has_more": list.has_more, "undo": undo, "gaps": gaps });
+            output::print_structured(&result, args.output)?;
+        }
+        reader.unusable_files().map_or(Ok(AppExitCode::Done), |error| Err(error.into()))
     })?
 }
 
@@ -187,8 +204,9 @@ fn print_windows(
     if output::print_structured(&json!({ "windows": windows.iter().map(item).collect::<Vec<_>>() }), format)? {
         return Ok(AppExitCode::Done);
     }
-    let mut text = format!("{:<19} {:<19}  {:<19}  REVISIONS\n", "TIMELINE", "FROM", "TO");
-    let seconds = |ms| local_time(ms).split('.').next().unwrap_or_default().to_owned();
+    let seconds = |ms| output::local_time(UNIX_EPOCH + Duration::from_secs(ms / 1000));
+    let width = windows.first().map_or(0, |window| seconds(window.from_ms).len());
+    let mut text = format!("{:<19} {:<width$}  {:<width$}  REVISIONS\n", "TIMELINE", "FROM", "TO");
     for (at, window) in windows.iter().enumerate() {
         let (timeline, from, to) = (window.timeline.to_string(), seconds(window.from_ms), seconds(window.to_ms));
         if let Some(before) = windows[..at].iter().rfind(|before| before.timeline == window.timeline) {
@@ -212,6 +230,7 @@ fn change_item(one: &RevisionChanges) -> Value {
         "revision": one.point.revision,
         "time": rfc3339(one.time.ms),
         "is_late": one.time.is_late,
+        "is_discarded": one.is_discarded,
     });
     for (kind, ChangedKeys { count, keys, .. }) in &one.changes {
         item[kind.word()] = json!({ "count": count, "keys": keys.iter().map(|key| key_item(key)).collect::<Vec<_>>() });
@@ -230,7 +249,7 @@ pub(super) fn selection_arguments(prefix: &[u8], namespace: Option<&str>) -> Str
 }
 
 /// Returns the flags that select exactly `deletion`, each with a leading space.
-pub(super) fn exact_limits(timeline: &Timeline, deletion: &DeletionUndo) -> String {
+pub(super) fn exact_limits(timeline: &Timeline, deletion: &Deletion) -> String {
     format!(" --since={} --until={}:{timeline}", deletion.first_revision, deletion.last_revision)
 }
 
@@ -243,17 +262,21 @@ async fn undo_command(
     format: OutputFormat,
 ) -> Option<String> {
     let (timeline, undo) = list.undo.as_ref()?;
-    let revision = undo.first_revision - 1;
+    let revision = undo.deletion.first_revision - 1;
     reader.timelines_with(&reader.select(Some(timeline), SHOWN).ok()?, revision).await.ok()?.first()?;
     let keys = match &undo.keys {
-        UndoSelection::Keys(_) if filter.namespace.is_some() => selection_arguments(&[], filter.namespace.as_deref()),
-        UndoSelection::Keys(deleted) => selection_arguments(&deleted.prefix, None),
+        UndoSelection::Prefix(_) if filter.namespace.is_some() => selection_arguments(&[], filter.namespace.as_deref()),
+        UndoSelection::Prefix(prefix) => selection_arguments(prefix, None),
         UndoSelection::Namespace(name) => selection_arguments(&[], Some(name)),
     };
     // A script that runs the command without `--dry-run` has no terminal to answer on.
     let yes = if format == OutputFormat::Table { "" } else { " --yes" };
-    let command =
-        format!("{}{}{}{yes}", with_given_flags("quorate undelete"), context.store_flags, exact_limits(timeline, undo));
+    let command = format!(
+        "{}{}{}{yes}",
+        with_given_flags("quorate undelete"),
+        context.store_flags,
+        exact_limits(timeline, &undo.deletion)
+    );
     Some(if keys.starts_with("-- ") {
         format!("{command} --dry-run {keys}")
     } else {
@@ -261,74 +284,34 @@ async fn undo_command(
     })
 }
 
-fn print_changes(list: &ChangeList, undo: Option<String>, format: OutputFormat) -> Result<(), AppError> {
-    let items: Vec<Value> = list.revisions.iter().map(change_item).collect();
-    if !output::print_structured(&json!({ "changes": items, "has_more": list.has_more, "undo": undo }), format)? {
-        let mut text = format!("{:<23}  {:>10}  CHANGE\n", "TIME", "REVISION");
-        for one in &list.revisions {
-            let (time, mark) = (local_time(one.time.ms), if one.time.is_late { '*' } else { ' ' });
-            for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
-                let keys = match count {
-                    1 => shortened_key(first),
-                    _ => format!("{count} keys, from {} to {}", shortened_key(first), shortened_key(last)),
-                };
-                let _ = writeln!(text, "{time}{mark} {:>10}  {} {keys}", one.point.revision, kind.word());
-            }
+fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> {
+    let mut text = format!("{:<30}  {:>10}  CHANGE\n", "TIME", "REVISION");
+    for one in &list.revisions {
+        let (time, mark) = (zoned_time(one.time.ms), if one.time.is_late { '*' } else { ' ' });
+        let discarded = if one.is_discarded { " (discarded by a restore)" } else { "" };
+        for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
+            let keys = match count {
+                1 => shortened_key(first),
+                _ => format!("{count} keys, from {} to {}", shortened_key(first), shortened_key(last)),
+            };
+            let _ = writeln!(text, "{time} {mark}{:>10}  {} {keys}{discarded}", one.point.revision, kind.word());
         }
-        output::print_stdout(&text)?;
-        if list.revisions.iter().any(|one| one.time.is_late) {
-            output::print_note("* This change was recorded late, so it was made at an unknown earlier time.\n");
-        }
-        if list.revisions.is_empty() {
-            output::print_note("quorate: no archived change matches\n");
-        }
-        if list.has_more {
-            output::print_note("quorate: older changes also match; to see them, use --until or a higher --limit\n");
-        }
-        if let Some((command, (_, undo))) = undo.zip(list.undo.as_ref()) {
-            let (first, last) = (undo.first_revision, undo.last_revision);
-            let which = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
-            let command = escape_control(&command);
-            output::print_note(&format!("To preview copying back the keys deleted in {which}, run:\n  {command}\n"));
-        }
+    }
+    output::print_stdout(&text)?;
+    if list.revisions.iter().any(|one| one.time.is_late) {
+        output::print_note("* This change was recorded late, so it was made at an unknown earlier time.\n");
+    }
+    if list.revisions.is_empty() {
+        output::print_note("quorate: no archived change matches\n");
+    }
+    if list.has_more {
+        output::print_note("quorate: older changes also match; to see them, use --until or a higher --limit\n");
+    }
+    if let Some((command, (_, undo))) = undo.zip(list.undo.as_ref()) {
+        let (first, last) = (undo.deletion.first_revision, undo.deletion.last_revision);
+        let which = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
+        let command = escape_control(command);
+        output::print_note(&format!("To preview copying back the keys deleted in {which}, run:\n  {command}\n"));
     }
     Ok(())
-}
-
-/// Warns if changes in the listed period were never recorded, so that an empty list is not taken as proof.
-fn warn_about_missing_changes(reader: &ArchiveReader, filter: &ChangeFilter, list: &ChangeList) {
-    let Ok(history) = reader.select(filter.timeline.as_ref(), SHOWN) else { return };
-    let mut index = reader.catalog.seen();
-    index.retain_timelines(|timeline| history.contains(timeline));
-    let listed_from = list.revisions.first().filter(|_| list.has_more).map(|oldest| oldest.time.ms);
-    let from_ms = listed_from.unwrap_or(*filter.times.start());
-    for timeline in index.timelines() {
-        for pair in index.runs(timeline).windows(2) {
-            let (first, last) = (pair[0].last + 1, pair[1].first - 1);
-            let resumed = index.segments_of(timeline).find(|segment| segment.name.first == pair[1].first);
-            let is_in_period =
-                pair[0].last_ms <= *filter.times.end() && resumed.is_some_and(|one| one.name.first_ms >= from_ms);
-            if is_in_period
-                && list.has_searched(timeline, first, last)
-                && first <= *filter.revisions.end()
-                && last >= *filter.revisions.start()
-            {
-                let after = local_time(pair[0].last_ms);
-                output::print_stderr(&format!(
-                    "quorate: warning: revisions {first} to {last} are missing, after {after}\n"
-                ));
-            }
-        }
-    }
-    let starts = index.segments.iter().map(|segment| segment.name.first_ms);
-    let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);
-    let has_period = filter.times.start() < filter.times.end();
-    if has_period
-        && !list.has_more
-        && list.is_at_start
-        && from_ms < start_ms
-        && (from_ms > 0 || list.revisions.is_empty())
-    {
-        output::print_note(&format!("quorate: the archive only goes back to {}\n", local_time(start_ms)));
-    }
 }

@@ -100,6 +100,8 @@ struct FetchRequest<'a> {
     shows_origin: bool,
     /// Whether to fail if `latest` selects data that a restore has discarded.
     refuses_discarded: bool,
+    /// Whether to fail if a time may select outdated data.
+    refuses_uncertain: bool,
 }
 
 impl DownloadedSnapshot {
@@ -294,6 +296,11 @@ impl SnapshotContext {
         self.fetch_as(named, &request)
     }
 
+    /// Like `fetch`, but fails if a time may select outdated data.
+    pub(in crate::cli) fn fetch_for_copy(&self, named: &str) -> Result<DownloadedSnapshot, AppError> {
+        self.fetch_as(named, &FetchRequest { refuses_uncertain: true, ..FetchRequest::default() })
+    }
+
     /// Like `fetch`, but searches only the stores that `which` selects.
     pub(in crate::cli) fn fetch_from(
         &self,
@@ -330,7 +337,10 @@ impl SnapshotContext {
             let resolved = locator.resolve(named, flush).await?;
             let origin = if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
             if request.refuses_discarded {
-                origin.refuse_discarded(&resolved.name())?;
+                origin.refuse_unintended(&resolved.name())?;
+            }
+            if request.refuses_uncertain && resolved.snapshot().is_none() {
+                resolved.provenance(&locator).await.refuse_uncertain()?;
             }
             let mut bar: Option<ProgressDisplay> = None;
             let progress = &mut |step: FetchStep, done, all| {

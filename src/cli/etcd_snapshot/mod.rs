@@ -6,6 +6,7 @@ pub(super) mod backup;
 pub(super) mod backups;
 mod backups_list;
 mod browse;
+mod change_gaps;
 mod changes;
 pub(super) mod context;
 pub(super) mod copy_back;

@@ -226,7 +226,14 @@ mod tests {
             ("cert check", &["quorate certificate check"]),
             ("certificate renew", &["quorate certificate check", "quorate certificate rotate --help"]),
             ("verify old", &["quorate etcd-snapshot verify old", "quorate etcd-snapshot verify --all"]),
-            ("rollback", &["quorate undelete PREFIX --dry-run", "quorate restore --undo --dry-run"]),
+            (
+                "rollback",
+                &[
+                    "quorate undelete PREFIX --dry-run",
+                    "quorate revert PREFIX --dry-run",
+                    "quorate restore --undo --dry-run",
+                ],
+            ),
             ("get foo", &["quorate etcdctl get foo"]),
             (
                 "member add node4",

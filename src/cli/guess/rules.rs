@@ -64,6 +64,7 @@ pub(super) const RESTORE_WITHOUT_DIRECTORY: &[Hint] = &[
 ];
 const UNDO: &[Hint] = &[
     hint("to preview bringing back deleted keys", "quorate undelete {PREFIX} --dry-run"),
+    hint("to preview undoing a bad write", "quorate revert {PREFIX} --dry-run"),
     hint("to preview undoing the last restore or reset", "quorate restore --undo --dry-run"),
 ];
 

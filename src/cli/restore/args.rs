@@ -12,6 +12,8 @@ use crate::cli::output::OutputFormat;
 /// from the backups. With SOURCE or --to, it returns all servers to that state. It works whether the server is running
 /// or stopped, shows a plan, and asks before it changes anything. The previous data is kept for --undo.
 ///
+/// Going back discards all later writes. If only some keys are wrong, use `quorate undelete` or `quorate revert`.
+///
 /// On a new machine, name the bucket's folder, and pass the token with --token-file. The command then also writes the
 /// configuration. If the server is stopped and gets its settings from flags, pass the same flags here.
 #[derive(Debug, clap::Args)]
@@ -46,7 +48,7 @@ pub(in crate::cli) struct RestoreArgs {
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     pub(super) exclude: Vec<String>,
     /// Continue with the newest data that is available, even if quorate knows of newer data
-    #[arg(long, conflicts_with = "undo", hide_short_help = true)]
+    #[arg(long, alias = "accept-gap", conflicts_with = "undo", hide_short_help = true)]
     pub(super) accept_loss: bool,
     /// For an etcd that quorate does not run, build a data directory for each member in DIR
     #[arg(long, value_name = "DIR", conflicts_with_all = ["undo", "copy", "exclude"])]

@@ -1,7 +1,7 @@
 //! The arguments, the configuration and the findings that every method of `quorate restore` works with.
 
 use quorate_api::recovery::{BackupAccess, RecoveryAssessment};
-use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_plan::restore::survivors::BackupPosition;
@@ -10,6 +10,7 @@ use quorate_recovery::survivors::{self, RestoredData};
 
 use super::args::RestoreArgs;
 use super::source::RequestedData;
+use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
 use crate::cli::recovery_host::RecoveryHost;
 use crate::cli::request::block_on;
 
@@ -33,6 +34,17 @@ impl RestoreContext<'_> {
         }
         let failure = self.found.backups_failure.clone();
         self.found.newest.clone().ok_or_else(|| failure.map_or_else(|| MethodRefusal::Serving.into(), Into::into))
+    }
+
+    /// If the bucket's folder has no backups, adds the folders below it that have some to the failure.
+    pub(super) fn suggest_folders(&mut self) {
+        let is_empty =
+            |failure: &&mut ErrorReport| failure.code == ErrorCode::NoGoodSnapshot && self.access.is_bucket_only;
+        let Some(failure) = self.found.backups_failure.as_mut().filter(is_empty) else { return };
+        let Ok(stores) = SnapshotContext::load(&self.config, &self.given, None) else { return };
+        let folders =
+            async { stores.locator(StoreSelection::default()).catalog().await.ok()?.describe_backup_folders().await };
+        failure.because.extend(block_on(folders).ok().flatten());
     }
 
     /// Checks whether quorate chooses the data for the real cluster, so that it must not pass over a surviving server.

@@ -59,7 +59,7 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
     let (origin, notes) = block_on(async {
         let resolved = locator.resolve(&name, stores.flush_archive()).await?;
         let provenance = resolved.provenance(&locator).await;
-        provenance.refuse_discarded(&resolved.name())?;
+        provenance.refuse_unintended(&resolved.name())?;
         let moment = resolved.snapshot().is_none().then(|| resolved.name());
         let origin =
             BackupOrigin::new(resolved.exact_name(), resolved.location(), moment, resolved.manifest(), &provenance);

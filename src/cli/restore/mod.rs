@@ -7,6 +7,7 @@
 mod args;
 mod context;
 mod external;
+mod later_changes;
 mod new_machine;
 mod offline;
 mod online;
@@ -24,11 +25,12 @@ use quorate_config::RawOptions;
 use quorate_plan::restore::method::{self, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use quorate_plan::restore_vote::VoteStalled;
 use quorate_recovery::offline::with_override;
+pub(super) use source::check_scheme;
 use source::{RequestedData, SourceReading};
 
-use crate::cli::interrupt;
 use crate::cli::recovery_host::{self, RecoveryHost};
 use crate::cli::request::query_server;
+use crate::cli::{interrupt, other_archives};
 
 #[derive(Debug, thiserror::Error)]
 enum RestoreUsageError {
@@ -61,6 +63,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
         context = assess(&given, args, second)?;
     }
+    context.suggest_folders();
     if context.replaces_unused() {
         let situation = &mut context.found.situation;
         (situation.data, situation.activity) = (LocalData::Missing, ServerActivity::Stopped);
@@ -90,7 +93,9 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     if context.replaces_unused() && lacks_settings && !args.accept_loss {
         return Err(RestoreUsageError::StartedEarly.into());
     }
-    match method {
+    later_changes::accept_uncertain_time(&mut context)?;
+    let (data, moment) = (context.config.data(), context.data.moment());
+    let result = match method {
         RestoreMethod::BuildMembers => external::build_members(&context),
         RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
         RestoreMethod::Resume | RestoreMethod::RollBack => online::settle(&context, method),
@@ -100,8 +105,11 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         | RestoreMethod::Offline
         | RestoreMethod::OfflineUndo
         | RestoreMethod::OfflineUndoAndReset => offline::run(context, method),
-    }?;
-    Ok(AppExitCode::Done)
+    };
+    result.map(|()| AppExitCode::Done).map_err(|failure| match &moment {
+        Some(moment) => other_archives::with_referral(failure, &data, moment),
+        None => failure,
+    })
 }
 
 /// Loads the configuration, and collects the facts for one reading of SOURCE.

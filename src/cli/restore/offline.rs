@@ -61,6 +61,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     } else {
         plan.add_notes(new_machine::no_uploads_note(&context));
     }
+    plan.add_later_changes(&context)?;
     if !plan.review(context.args)? {
         return Ok(());
     }

@@ -24,7 +24,8 @@ const COPY_DIR_LABEL: &str = "quorate-restore";
 /// Turns `name` into a plain file in the data directory, from where the server can restore it.
 fn prepare_file(context: &RestoreContext<'_>, name: &str) -> Result<DownloadedSnapshot, AppError> {
     let near = context.config.data().db().join(COPY_DIR_LABEL);
-    SnapshotContext::load(&context.config, &context.given, None)?.fetch(name, Some(&near))
+    let stores = SnapshotContext::load(&context.config, &context.given, None)?;
+    if is_moment(name) { stores.fetch_for_restore(name, &near) } else { stores.fetch(name, Some(&near)) }
 }
 
 /// Builds the request, and the temporary file that it names, if any.
@@ -92,6 +93,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
     });
     plan.add_notes(planned.notes.into_iter().chain(stopped).chain(super::new_machine::no_uploads_note(context)));
+    plan.add_later_changes(context)?;
     if !plan.review(context.args)? {
         return Ok(());
     }

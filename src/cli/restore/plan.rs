@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use super::args::RestoreArgs;
 use super::context::RestoreContext;
+use super::later_changes::{self, DiscardedChanges};
 use super::source::RequestedData;
 use crate::cli::confirm;
 use crate::cli::output::{self, OutputFormat};
@@ -55,6 +56,8 @@ pub(super) struct RestoreSummary {
     pub lost_revisions: Option<u64>,
     /// What the backup lacks, in the same form as in the other plans.
     pub loss: Option<RestoreLoss>,
+    /// The later changes, if the operator has named the backup and the archive has them.
+    pub discards: Option<DiscardedChanges>,
     /// The servers that restore the data.
     pub servers: Vec<String>,
     /// The servers that are left out, and that copy the restored data when they return.
@@ -142,6 +145,7 @@ impl RestoreSummary {
             loses,
             lost_revisions: loss.and_then(|loss| loss.revisions),
             loss,
+            discards: None,
             servers: vec![found.node.clone()],
             excluded,
             effect: String::new(),
@@ -158,6 +162,16 @@ impl RestoreSummary {
             fresher.filter(|_| loss.is_some()).map(|node| format!("{node} has newer data than this server")),
         );
         plan
+    }
+
+    /// Names the keys whose changes a restore of a named backup discards. It fails if a time has selected an outdated
+    /// revision.
+    pub(super) fn add_later_changes(&mut self, context: &RestoreContext<'_>) -> Result<(), AppError> {
+        let is_rollback = matches!(context.data, RequestedData::Named(_)) && !context.args.copy;
+        let Some(origin) = self.source.as_ref().filter(|_| is_rollback) else { return Ok(()) };
+        later_changes::check_end(context, origin)?;
+        self.discards = DiscardedChanges::find(context, origin);
+        Ok(())
     }
 
     /// Adds the notes that the plan does not have yet, and returns them.
@@ -197,6 +211,9 @@ impl RestoreSummary {
             row("keys", &keys.to_string());
         }
         row("loses", &self.loses);
+        if let Some(discards) = &self.discards {
+            row("including", &discards.to_text());
+        }
         row("servers", &self.effect);
         if !self.excluded.is_empty() {
             let nodes = sentence_list(&self.excluded);

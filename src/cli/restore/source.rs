@@ -1,6 +1,8 @@
 //! Interprets SOURCE, `--to` and `--undo`.
 
 use quorate_base::error::{AppError, diagnostic};
+use quorate_base::shell::quote;
+use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::restore::method::RestoreGoal;
 use quorate_snapshot::archive::local_moment;
@@ -21,6 +23,12 @@ pub(super) enum RequestedData {
 }
 
 impl RequestedData {
+    /// Returns the time or revision that the operator has named, if any.
+    pub(super) fn moment(&self) -> Option<Moment> {
+        let Self::Named(name) = self else { return None };
+        is_moment(name).then(|| local_moment::parse(name).ok()).flatten()
+    }
+
     pub(super) const fn goal(&self) -> RestoreGoal {
         match self {
             Self::Newest => RestoreGoal::Newest,
@@ -60,6 +68,32 @@ struct TwoSelections;
 
 diagnostic!(TwoSelections => Usage("omit either SOURCE or --to"));
 
+#[derive(Debug, thiserror::Error)]
+#[error("a bucket must be named with an s3:// URL")]
+struct OtherScheme(String);
+
+diagnostic! { OtherScheme {
+    Self(instead) => Usage("use this instead: {instead}"),
+}}
+
+/// Fails if `source` is a bucket's URL in the form that a browser or Hadoop uses.
+pub(in crate::cli) fn check_scheme(source: &str) -> Result<(), AppError> {
+    let Some((scheme, rest)) = source.trim().split_once("://") else { return Ok(()) };
+    // A presigned URL has credentials in its query.
+    let (scheme, rest) = (scheme.to_ascii_lowercase(), escape_control(rest.split('?').next().unwrap_or_default()));
+    let instead = match (scheme.as_str(), rest.split_once('/')) {
+        ("s3a" | "s3n", _) => quote(&format!("s3://{rest}")),
+        ("http" | "https", parts) => {
+            let (host, path) = parts.unwrap_or((&rest, ""));
+            let (host, path) =
+                (host.rsplit('@').next().unwrap_or(host), if path.is_empty() { "BUCKET/FOLDER/" } else { path });
+            format!("{} {}", quote(&format!("s3://{path}")), quote(&format!("--etcd-s3-endpoint={scheme}://{host}")))
+        }
+        _ => return Ok(()),
+    };
+    Err(OtherScheme(instead).into())
+}
+
 /// Returns the part of a URL after `s3://`.
 pub(super) fn s3_path(url: &str) -> Option<&str> {
     let (scheme, path) = url.trim().split_once("://")?;
@@ -78,6 +112,7 @@ fn moment(text: &str) -> Result<RequestedData, AppError> {
 /// show whether a URL without a trailing slash is a folder or a snapshot.
 pub(super) fn readings(args: &RestoreArgs) -> Result<(SourceReading, Option<SourceReading>), AppError> {
     let (source, to) = (args.source.as_deref().map(str::trim), args.to.as_deref().map(moment).transpose()?);
+    source.map(check_scheme).transpose()?;
     let Some(path) = source.and_then(s3_path) else {
         let data = match (source, to) {
             (Some(_), Some(_)) => return Err(TwoSelections.into()),
@@ -109,6 +144,19 @@ mod tests {
     struct Line {
         #[command(flatten)]
         args: RestoreArgs,
+    }
+
+    #[test]
+    fn other_urls_are_answered_with_the_s3_form() {
+        for (url, instead) in [
+            ("s3a://backups/prod/", "s3://backups/prod/"),
+            (
+                "HTTP://key:secret@host:9000/backups/prod/?signature=x",
+                "s3://backups/prod/ --etcd-s3-endpoint=http://host:9000",
+            ),
+        ] {
+            assert!(check_scheme(url).unwrap_err().to_report().next.unwrap().ends_with(instead), "{url}");
+        }
     }
 
     #[test]

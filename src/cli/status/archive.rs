@@ -2,7 +2,7 @@
 
 use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
 use quorate_base::text::{escape_control, format_bytes, short_age};
-use quorate_snapshot::archive::describe::local_time;
+use quorate_snapshot::archive::describe::zoned_second;
 
 use crate::cli::output::plural;
 
@@ -24,7 +24,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             None => "nothing can be restored yet".to_owned(),
         };
     };
-    let from = local_time(oldest.from_ms);
+    let from = zoned_second(oldest.from_ms);
     let to = match store.seconds_behind() {
         0 if store.is_base_missing => "the last gap".to_owned(),
         0 => "now".to_owned(),
@@ -35,7 +35,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
         gaps => plural(gaps, "gap"),
     };
     let baseless = if store.is_base_missing { "; newer changes need a new snapshot" } else { "" };
-    let (from, size) = (from.split('.').next().unwrap_or_default(), format_bytes(store.bytes));
+    let size = format_bytes(store.bytes);
     let failure = store.last_failure.as_ref().map(|why| format!("; last error: {}", escape_control(why)));
     let failure = failure.unwrap_or_default();
     format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}{failure}", store.revision)

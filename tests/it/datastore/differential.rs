@@ -27,7 +27,7 @@ pub fn encoded(text: &str) -> String {
 }
 
 /// `SplitMix64`.
-pub struct Random(u64);
+pub struct Random(pub u64);
 
 impl Random {
     pub fn number(&mut self, below: u64) -> u64 {

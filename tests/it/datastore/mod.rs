@@ -7,7 +7,7 @@ mod branches;
 mod clients;
 mod damage;
 mod deposed_primary;
-mod differential;
+pub mod differential;
 mod disks;
 mod endpoints;
 mod history;

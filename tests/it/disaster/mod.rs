@@ -5,6 +5,7 @@
 //! heals anything, it restores a copy of the bucket, which must have what the status had promised.
 
 mod ledger;
+mod mistakes;
 mod operator;
 mod oracle;
 mod promise;
@@ -44,7 +45,7 @@ macro_rules! scenarios {
 
 scenarios! {
     restore_on_the_wrong_server_leads_to_the_survivor:
-        "init snapshots | backup, wipe 1, recover 1, refused cluster-has-quorum, damage 13, recover 1, refused newer-data-elsewhere";
+        "init snapshots | backup, wipe 1, recover 1, refused cluster-has-quorum, mistakes, damage 13, recover 1, refused newer-data-elsewhere, repair 3";
     missing_segment_is_named:
         "backup, drop-segment, wipe 123, recover 1 s3://backups/prod/, refused newest-state-missing";
     total_loss_does_not_silently_revert_a_rollback:
@@ -169,6 +170,10 @@ mod soak {
         postgres_is_newer_than_the_bucket: "postgres snapshots | backup, wipe 1, recover 1 @latest, refused newer-data-elsewhere";
         emptied_bucket_is_refilled: "encrypt frequent-checks | protected, empty-bucket, protected, wipe 123, recover";
         uploader_dies_before_a_clean_stop: "protected, kill-uploader, recover, stop-all, wipe 123, recover";
+        mistakes_are_repaired_on_a_new_disk: "mistakes, protected, wipe 3, recover, repair 3";
+        mistakes_are_repaired_after_a_total_loss: "encrypt | mistakes, protected, wipe 123, recover, repair 2";
+        mistakes_are_repaired_after_a_crash_and_a_reset: "snapshots | mistakes, kill 123, recover, reset, recover, repair 2";
+        mistakes_are_repaired_after_an_undo: "postgres | mistakes, rollback, undo, repair 3";
         sqlite_is_lost: "sqlite | backup, wipe 1, recover, backup, damage 1, recover";
         sqlite_during_a_restore: "sqlite snapshots | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
         postgres_servers_are_lost: "postgres snapshots | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";

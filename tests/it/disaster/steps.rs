@@ -65,6 +65,8 @@ impl World {
             "rotate-ca" => self.operate(&["certificate", "rotate-ca"], point, None),
             "restart" => self.operate(&["rolling-restart"], point, None),
             "defrag" => self.operate(&["defrag"], point, None),
+            "mistakes" => self.make_mistakes(),
+            "repair" => self.undo_mistakes(nodes[0]),
             "drop-segment" => self.drop_segment(),
             "protected" => self.wait_until_protected(),
             "empty-bucket" => {

@@ -59,6 +59,8 @@ pub struct World {
     pub may_have_gap: bool,
     /// The target of the last rollback, and a write that it has discarded.
     pub rollback: Option<(WriteId, WriteId)>,
+    /// The revision before the `mistakes` step.
+    pub before_mistakes: i64,
     pub holds: BTreeMap<String, FaultHold>,
     pub engaged: Option<String>,
     pub command: Option<RunningCommand>,
@@ -118,6 +120,7 @@ impl World {
             emptied: None,
             may_have_gap: false,
             rollback: None,
+            before_mistakes: 0,
             holds,
             engaged: None,
             command: None,

@@ -29,6 +29,21 @@ fn doubtful_times_are_refused_or_explained() {
 }
 
 #[test]
+fn bucket_without_its_folder_is_answered_with_the_folder() {
+    let store = Store::start();
+    let mut node = Node::new(&Etcd::usual()).config(&store.config());
+    node.start_ready();
+    put(&node, "key", "value");
+    node.quorate(&["backup"]).succeeds();
+    let (root, folder) = (format!("s3://{BUCKET}"), format!("s3://{BUCKET}/prod/"));
+    node.quorate(&["backups", &root]).exits(0, &[&folder]);
+    node.quorate(&["restore", &root, "--dry-run"]).fails(ErrorCode::NoGoodSnapshot, &[&folder]);
+    let mistyped = node.quorate(&["backups", "s3://bakups/prod/"]);
+    assert!(mistyped.code != Some(0) && !mistyped.err.contains("found no backups"), "{mistyped:#?}");
+    node.stop();
+}
+
+#[test]
 fn a_password_is_not_sent_in_the_clear_if_a_variable_asks_for_tls() {
     let (dir, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let mut command = snapshot_command(dir.path());

@@ -1,12 +1,15 @@
-//! `quorate backup`, `backups`, `restore` and `undelete`, and the recovery of a server that is running.
+//! `quorate backup`, `backups`, `restore`, `undelete` and `revert`, and the recovery of a server that is running.
 
 mod early_start;
+mod gaps;
 mod handover;
 mod if_new;
 mod input;
+mod model;
 pub mod new_machine;
 mod newest;
 mod restore;
+mod revert;
 mod survivors;
 mod undelete;
 

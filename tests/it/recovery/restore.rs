@@ -40,8 +40,6 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     restore(&cluster[2], &["--to=latest", "--yes"]).fails(ErrorCode::ClusterHasQuorum, &["node1"]);
     put(&cluster[0], "deleted", "value");
     cluster[0].etcdctl(&["del", "deleted"]);
-    let undelete = ["undelete", "deleted", "--dry-run"];
-    assert!(!cluster[0].quorate(&undelete).succeeds().contains("before a reset"));
     put(&cluster[0], "key", "acknowledged");
     cluster[1].kill_launcher();
     let launcher = cluster[0].launcher_pid();
@@ -53,9 +51,8 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     cluster[1].start_ready();
     cluster[2].start_ready();
     assert_eq!(value(&cluster[2], "key"), "acknowledged");
-    // The last changes before the outage may not have been archived.
-    let plan = cluster[0].quorate(&undelete);
-    assert!(plan.succeeds().contains("before a reset"), "{plan:#?}");
+    cluster[0].quorate(&["undelete", "deleted", "--yes"]).succeeds();
+    assert_eq!(value(&cluster[0], "deleted"), "value");
     cluster.stop();
 }
 

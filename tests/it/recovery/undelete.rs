@@ -4,12 +4,20 @@ use etcd_client::PutOptions;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
-use super::{json, value};
+use super::{json, restored, value};
 use crate::archive::{archiving, flush, put, revision, start_archiving};
 use crate::kit::{Etcd, Node};
 
-fn keys(items: &Value) -> Vec<&str> {
+pub fn keys(items: &Value) -> Vec<&str> {
     items.as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()
+}
+
+pub fn put_leased(node: &Node, key: &str, value: &str) {
+    let written = node.access().ask(async |client| {
+        let lease = client.lease_grant(600, None).await.ok()?.id();
+        client.put(key, value, Some(PutOptions::new().with_lease(lease))).await.ok()
+    });
+    written.unwrap();
 }
 
 #[test]
@@ -19,11 +27,7 @@ fn only_the_deleted_keys_come_back() {
     for key in ["/users/1", "/users/10", "/users/2", "/users/3"] {
         put(&node, key, "old");
     }
-    let leased = node.access().ask(async |client| {
-        let lease = client.lease_grant(600, None).await.ok()?.id();
-        client.put("/users/lock", "held", Some(PutOptions::new().with_lease(lease))).await.ok()
-    });
-    leased.unwrap();
+    put_leased(&node, "/users/lock", "held");
     node.etcdctl(&["del", "/users/10"]);
     put(&node, "/users/1", "newest");
     flush(&node);
@@ -32,14 +36,22 @@ fn only_the_deleted_keys_come_back() {
     put(&node, "/users/2", "created again");
 
     node.quorate(&["undelete", "/typo/", "--yes"]).fails(ErrorCode::KeyNotFound, &[]);
-    node.quorate(&["undelete", "/users/"]).fails(ErrorCode::Usage, &["/users/3", "--yes"]);
-    let plan = json(&node.quorate(&["undelete", "/users/", "--dry-run", "-o", "json"]));
+    for typo in ["/users/*", "users/"] {
+        node.quorate(&["undelete", typo, "--yes"]).fails(ErrorCode::KeyNotFound, &[" /users/"]);
+    }
+    node.quorate(&["undelete", "--prefix", "/users/"]).fails(ErrorCode::Usage, &["/users/3", "--yes"]);
+    let plan = json(&node.quorate(&["undelete", "/users/", "--prefix", "--dry-run", "-o", "json"]));
     assert_eq!(keys(&plan["keys"]), ["/users/1", "/users/3"]);
     assert_eq!([keys(&plan["skipped_existing"]), keys(&plan["skipped_leased"])], [["/users/2"], ["/users/lock"]]);
     assert_eq!(value(&node, "/users/1"), "");
     node.quorate(&["undelete", "/users/", "--yes"]).succeeds();
     let values = ["1", "10", "2", "3", "lock"].map(|name| value(&node, &format!("/users/{name}")));
     assert_eq!(values, ["newest", "", "created again", "old", ""]);
+
+    let again = json(&node.quorate(&["undelete", "/users/", "--since=10m", "--yes", "-ojson"]));
+    assert_eq!([&again["copied"], &again["other_deletions"], &again["other_deleted_keys"]], [0, 1, 1]);
+    node.quorate(&["undelete", "/users/", "--since=10m", "--all-deletions", "--yes"]).succeeds();
+    assert_eq!(value(&node, "/users/10"), "old");
     node.stop();
 }
 
@@ -71,12 +83,16 @@ fn the_command_that_changes_suggests_selects_one_deletion() {
 fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\n");
     node.start_ready();
+    put(&node, "/app/obsolete", "saved");
+    node.quorate(&["backup", "--name=earlier"]).succeeds();
+    node.etcdctl(&["del", "/app/obsolete"]);
     put(&node, "/app/a", "saved");
     node.quorate(&["backup"]).succeeds();
     node.etcdctl(&["del", "/app/a"]);
     node.quorate(&["backup", "--name=later"]).succeeds();
     node.quorate(&["undelete", "/app/", "--yes"]).exits(0, &["no archive"]);
-    assert_eq!(value(&node, "/app/a"), "saved");
+    assert_eq!(json(&node.quorate(&["undelete", "/app/", "--yes", "-ojson"]))["copied"], 0);
+    assert_eq!([value(&node, "/app/a"), value(&node, "/app/obsolete")], ["saved", ""]);
     node.stop();
 }
 
@@ -84,22 +100,53 @@ fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
 fn writes_during_a_deletion_do_not_split_it() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
-    let names = ["/loop/1", "/loop/2", "/loop/3", "/loop/4"];
-    for key in names {
-        put(&node, key, "old");
-    }
+    let names: Vec<String> = (0..100).map(|number| format!("/loop/{number}")).collect();
     let deleted = node.access().ask(async |client| {
-        for key in names {
-            client.delete(key, None).await.ok()?;
-            if key == "/loop/2" {
-                client.put("/loop/3", "changed", None).await.ok()?;
+        for (key, value) in names.iter().map(|key| (key, "open")).chain(names.iter().map(|key| (key, "closing"))) {
+            client.put(key.as_str(), value, None).await.ok()?;
+            if value == "closing" {
+                client.delete(key.as_str(), None).await.ok()?;
             }
         }
         client.put("/loop/4", "again", None).await.ok()?;
         client.delete("/loop/4", None).await.ok()
     });
     deleted.unwrap();
-    node.quorate(&["undelete", "/loop/", "--yes"]).succeeds();
-    assert_eq!(names.map(|key| value(&node, key)), ["old", "old", "changed", "again"]);
+    assert_eq!(json(&node.quorate(&["undelete", "/loop/", "--yes", "-ojson"]))["copied"], 100);
+    assert_eq!(["/loop/0", "/loop/4", "/loop/99"].map(|key| value(&node, key)), ["closing", "again", "closing"]);
+    node.stop();
+}
+
+#[test]
+fn namespace_key_does_not_narrow_the_deletion_of_a_prefix() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("datastore-endpoint: sqlite\n"));
+    start_archiving(&mut node);
+    for key in ["/registry/namespaces/a", "/registry/namespaces/b", "/registry/pods/b/web"] {
+        put(&node, key, "object");
+    }
+    node.etcdctl(&["del", "--prefix", "/registry/"]);
+    assert_eq!(json(&node.quorate(&["undelete", "/registry/", "--yes", "-ojson"]))["copied"], 3);
+    node.stop();
+}
+
+#[test]
+fn only_the_current_history_is_read() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    put(&node, "other", "kept");
+    let [(good, _), (_, bad)] = ["good", "bad"].map(|value| {
+        let written = put(&node, "key", value);
+        node.etcdctl(&["del", "key"]);
+        (revision(&node).to_string(), written.to_string())
+    });
+    restored(&node, &["--to", &good], "online");
+    node.quorate(&["undelete", "key", "--yes"]).succeeds();
+    assert_eq!(value(&node, "key"), "good");
+    node.quorate(&["revert", "key", "--to", &bad, "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["discarded"]);
+    assert!(node.quorate(&["etcd-snapshot", "changes"]).succeeds().contains("discarded"));
+
+    restored(&node, &["--undo"], "online-undo");
+    node.quorate(&["undelete", "key", "--yes"]).succeeds();
+    assert_eq!(value(&node, "key"), "bad");
     node.stop();
 }

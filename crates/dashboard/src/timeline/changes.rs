@@ -159,6 +159,11 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
     let deleted = change.keys.iter().find(|keys| keys.how == "deleted").map(|keys| keys.count);
     let (has_deletion, revision) = (deleted.is_some(), (change.revision - 1).to_string());
     let copy = [("source", after.as_str()), ("prefix", &change.prefix), ("rev", &revision), ("deleted", "on")];
+    let has_update = change.keys.iter().any(|keys| keys.how == "updated") && !change.prefix.is_empty();
+    // The prefix of a single key is the key itself, unless it has been cut.
+    let is_single = matches!(&change.keys[..], [keys] if keys.count == 1 && keys.first == change.prefix);
+    let revert =
+        [("source", before.as_str()), (if is_single { "name" } else { "prefix" }, &change.prefix), ("overwrite", "on")];
     html! {
         li {
             div {
@@ -170,6 +175,11 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
                 @if let Some(count) = deleted.filter(|_| change.is_restorable && change.is_previous_restorable && !is_external) {
                     a.copy-back href=(link_with_all("copy-back", &copy)) {
                         @if count == 1 { "Copy this key back…" } @else { "Copy these " (with_thousands_separators(count)) " keys back…" }
+                    }
+                }
+                @if has_update && change.is_previous_restorable && !is_external {
+                    a.revert href=(link_with_all("copy-back", &revert)) {
+                        @if is_single { "Put the previous value back…" } @else { "Put the previous values back…" }
                     }
                 }
                 @if change.is_previous_restorable {

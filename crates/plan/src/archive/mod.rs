@@ -8,6 +8,7 @@
 //! Every decision is made from the names of the files, which [`index::ArchiveIndex`] holds.
 
 pub mod clock;
+pub mod deletions;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod index;
@@ -15,6 +16,7 @@ pub mod intervals;
 pub mod moment;
 pub mod name;
 pub mod outline;
+pub mod prefixes;
 pub mod resolve;
 pub mod resume;
 pub mod retention;

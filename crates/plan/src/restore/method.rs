@@ -155,8 +155,8 @@ fn start() -> AdvisedAction {
 
 diagnostic! { MethodRefusal {
     Self::Serving => RestoreNotNeeded(
-        "to bring back deleted keys, run: quorate undelete PREFIX. To {TO_EARLIER_STATE}. To see what can be \
-         restored: quorate backups"
+        "to bring back deleted keys, run: quorate undelete PREFIX. To undo a bad write, run: quorate revert PREFIX. To \
+         {TO_EARLIER_STATE}. To see what can be restored: quorate backups"
     ),
     Self::Intact | Self::DatabaseCurrent => RestoreNotNeeded(
         Advice::new(format!("start the server: {}. To {TO_EARLIER_STATE}", start()), [start()])

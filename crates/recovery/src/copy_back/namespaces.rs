@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_boltdb::walk::CONTINUE;
-use quorate_snapshot::browse::{BrowseError, SnapshotValue};
-use quorate_snapshot::file::SnapshotFile;
-use quorate_snapshot::kubernetes::ObjectMeta;
-use quorate_snapshot::{browse, kubernetes};
+use quorate_snapshot::browse::{BrowseError, SnapshotValue, ValueSource};
+use quorate_snapshot::kubernetes::{self, ObjectMeta};
 
 /// The pause between two stages. Controllers watch each resource separately, so they could otherwise see a dependent
 /// before its owner. The garbage collector remembers owners that it saw deleted, and would not check again.
@@ -22,14 +20,14 @@ pub type SelectedKeys = BTreeMap<Vec<u8>, SnapshotValue>;
 
 /// Divides the keys into stages, so that each key depends only on keys in earlier stages. No stage is empty.
 pub(super) fn split_into_stages(
-    snapshot: &SnapshotFile,
+    values: &dyn ValueSource,
     mut keys: SelectedKeys,
     names: &[String],
 ) -> Result<Vec<SelectedKeys>, BrowseError> {
     let namespace = |name: &String| keys.remove_entry(kubernetes::namespace_key(name).as_bytes());
     let namespaces: SelectedKeys = names.iter().filter_map(namespace).collect();
     let (mut readable, mut objects) = (Vec::new(), Vec::new());
-    each_object(snapshot, &keys, |key, object| {
+    each_object(values, &keys, |key, object| {
         readable.push(key.to_vec());
         objects.push(object);
     })?;
@@ -43,11 +41,11 @@ pub(super) fn split_into_stages(
 
 /// Passes the metadata of each key to `see`, and skips values that are not readable Kubernetes objects.
 pub fn each_object(
-    snapshot: &SnapshotFile,
+    values: &dyn ValueSource,
     keys: &SelectedKeys,
     mut see: impl FnMut(&[u8], ObjectMeta),
 ) -> Result<(), BrowseError> {
-    browse::each_value(snapshot, keys, |key, value| {
+    values.each_value(keys, &mut |key, value| {
         if let Some(object) = ObjectMeta::of(value) {
             see(key, object);
         }

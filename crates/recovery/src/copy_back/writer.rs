@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use etcd_client::{
-    Certificate, Client, Compare, CompareOp, ConnectOptions, GetOptions, Identity, KvClient, TlsOptions, Txn, TxnOp,
-    TxnOpResponse, TxnResponse,
+    Certificate, Client, Compare, CompareOp, ConnectOptions, GetOptions, GetResponse, Identity, KeyValue, KvClient,
+    TlsOptions, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, Diagnostic, ErrorCode, system_error};
@@ -17,6 +17,7 @@ use quorate_base::job::JobControl;
 use quorate_base::{clock, faults};
 use quorate_config::Config;
 use quorate_config::external::ExternalEtcdConfig;
+use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::client::ClientError;
 use quorate_etcd::external::ExternalEtcd;
 use tokio::runtime::Runtime;
@@ -63,52 +64,65 @@ impl Diagnostic for KeyRequestFailed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyWriteOutcome {
     Written,
-    /// The key already exists, and was left unchanged.
-    Exists,
+    /// A client has created or changed the key since it was compared, so it was left unchanged.
+    Changed,
     /// etcd did not respond, so the key may or may not have been written.
     Unknown,
     TooLarge,
 }
 
-/// A key and its value.
-type Pair = (Vec<u8>, Vec<u8>);
+/// A change to one key.
+#[derive(Clone, Debug)]
+pub(super) struct KeyWrite {
+    pub key: Vec<u8>,
+    /// `None` deletes the key.
+    pub value: Option<Vec<u8>>,
+    /// If set, the key is only written while it has this `mod_revision`, which is 0 for a missing key.
+    pub expected: Option<i64>,
+}
 
-/// The key-value pairs that are written in one transaction.
+impl KeyWrite {
+    fn value_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Vec::len)
+    }
+
+    fn request_bytes(&self) -> usize {
+        3 * self.key.len() + self.value_bytes() + PAIR_OVERHEAD_BYTES
+    }
+}
+
+/// The changes that are written in one transaction.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyBatch {
-    pairs: Vec<Pair>,
+    writes: Vec<KeyWrite>,
     bytes: usize,
 }
 
 impl KeyBatch {
-    fn from_pairs(pairs: Vec<Pair>) -> Self {
-        Self { bytes: pairs.iter().map(|(key, value)| pair_request_bytes(key, value)).sum(), pairs }
+    fn of(writes: Vec<KeyWrite>) -> Self {
+        Self { bytes: writes.iter().map(KeyWrite::request_bytes).sum(), writes }
     }
 
-    /// Checks whether the pair fits into this batch. An empty batch accepts any pair, so an oversized pair gets its own
+    /// Checks whether `write` fits into this batch. An empty batch accepts anything, so an oversized value gets its own
     /// batch.
-    pub(super) fn has_room(&self, key: &[u8], value: &[u8]) -> bool {
-        self.pairs.is_empty()
-            || (self.pairs.len() < MAX_OPERATIONS && self.bytes + pair_request_bytes(key, value) <= MAX_BATCH_BYTES)
+    pub(super) fn has_room(&self, write: &KeyWrite) -> bool {
+        self.writes.is_empty()
+            || (self.writes.len() < MAX_OPERATIONS && self.bytes + write.request_bytes() <= MAX_BATCH_BYTES)
     }
 
-    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
-        self.bytes += pair_request_bytes(key, value);
-        self.pairs.push((key.to_vec(), value.to_vec()));
+    pub(super) fn push(&mut self, write: KeyWrite) {
+        self.bytes += write.request_bytes();
+        self.writes.push(write);
     }
 
     pub(super) fn value_bytes(&self) -> u64 {
-        self.pairs.iter().map(|(_, value)| value.len() as u64).sum()
+        self.writes.iter().map(|write| write.value_bytes() as u64).sum()
     }
 
     fn split_in_half(mut self) -> [Self; 2] {
-        let second = self.pairs.split_off(self.pairs.len() / 2);
-        [Self::from_pairs(self.pairs), Self::from_pairs(second)]
+        let second = self.writes.split_off(self.writes.len() / 2);
+        [Self::of(self.writes), Self::of(second)]
     }
-}
-
-fn pair_request_bytes(key: &[u8], value: &[u8]) -> usize {
-    3 * key.len() + value.len() + PAIR_OVERHEAD_BYTES
 }
 
 /// The etcd that keys are copied to.
@@ -124,8 +138,6 @@ pub struct KeyWriter<'a> {
     runtime: Runtime,
     client: KvClient,
     config: &'a Config,
-    /// True if existing keys are overwritten.
-    pub(super) overwrite: bool,
     job: &'a JobControl,
     /// Describes the cluster, if it is an external etcd.
     pub external_cluster: Option<String>,
@@ -134,12 +146,7 @@ pub struct KeyWriter<'a> {
 impl<'a> KeyWriter<'a> {
     /// Connects to `destination`. For this server's own etcd, it uses the launcher's certificate, which has all
     /// permissions if etcd's authentication is enabled.
-    pub fn connect(
-        config: &'a Config,
-        destination: CopyDestination,
-        overwrite: bool,
-        job: &'a JobControl,
-    ) -> Result<Self, AppError> {
+    pub fn connect(config: &'a Config, destination: CopyDestination, job: &'a JobControl) -> Result<Self, AppError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let (data, runtime) = (DataDir::new(&config.data_dir), runtime.map_err(system_error("create a poller"))?);
         let endpoints = match destination {
@@ -151,7 +158,7 @@ impl<'a> KeyWriter<'a> {
                 let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
                 let external_cluster =
                     Some(format!("the cluster {} at {}", source.status.report.cluster_id, source.url));
-                return Ok(Self { runtime, client, config, overwrite, job, external_cluster });
+                return Ok(Self { runtime, client, config, job, external_cluster });
             }
         };
         let launcher = data.certificate("launcher");
@@ -166,30 +173,41 @@ impl<'a> KeyWriter<'a> {
         let connected = runtime.block_on(Client::connect(endpoints, Some(options)));
         let client = connected.map_err(|source| request_error(config, false, source))?;
         let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(Self { runtime, client, config, overwrite, job, external_cluster: None })
+        Ok(Self { runtime, client, config, job, external_cluster: None })
+    }
+
+    fn get(&mut self, key: &[u8]) -> Result<GetResponse, KeyRequestFailed> {
+        let mut client = self.client.clone();
+        let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || client.get(key, None).await);
+        self.runtime.block_on(asked).0.map_err(|source| request_error(self.config, false, source))
     }
 
     /// Reads the value of one key.
     pub fn read_value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, KeyRequestFailed> {
-        let mut client = self.client.clone();
-        let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || client.get(key, None).await);
-        let answer = self.runtime.block_on(asked).0.map_err(|source| request_error(self.config, false, source))?;
-        Ok(answer.kvs().first().map(|pair| pair.value().to_vec()))
+        Ok(self.get(key)?.kvs().first().map(|pair| pair.value().to_vec()))
     }
 
-    /// Calls `see` with every key from `first` to `last`, inclusive. Values are read only if keys are to be
-    /// overwritten.
-    pub(super) fn each_between(
+    /// Returns the cluster's current revision. `key` can be any key that this client may read.
+    pub fn head(&mut self, key: &[u8]) -> Result<ClusterHead, KeyRequestFailed> {
+        let answer = self.get(if key.is_empty() { b"/" } else { key })?;
+        let (cluster_id, revision) = answer.header().map_or((0, 0), |header| (header.cluster_id(), header.revision()));
+        Ok(ClusterHead { cluster_id: format!("{cluster_id:x}"), revision })
+    }
+
+    /// Calls `see` with every key from `first` up to `end`, which is excluded. As in etcd, the end `\0` means no limit.
+    pub(super) fn each_in_range(
         &mut self,
         first: &[u8],
-        last: &[u8],
-        mut see: impl FnMut(&[u8], &[u8]),
+        end: &[u8],
+        with_values: bool,
+        mut see: impl FnMut(&KeyValue),
     ) -> Result<(), KeyRequestFailed> {
-        let (mut from, end) = (first.to_vec(), key_successor(last));
-        let mut limit = PAGE_KEYS;
+        let mut from = if first.is_empty() { vec![0] } else { first.to_vec() };
+        // etcd counts the whole range for every page, so small pages take quadratic time.
+        let mut limit = if with_values { PAGE_KEYS } else { 16 * PAGE_KEYS };
         loop {
-            let mut options = GetOptions::new().with_range(end.clone()).with_limit(limit);
-            if !self.overwrite {
+            let mut options = GetOptions::new().with_range(end).with_limit(limit);
+            if !with_values {
                 options = options.with_keys_only();
             }
             let mut client = self.client.clone();
@@ -203,9 +221,7 @@ impl<'a> KeyWriter<'a> {
                 }
                 answer => answer.map_err(|source| request_error(self.config, false, source))?,
             };
-            for pair in answer.kvs() {
-                see(pair.key(), pair.value());
-            }
+            answer.kvs().iter().for_each(&mut see);
             match answer.kvs().last() {
                 // The count covers the whole range, so a higher count means that there are more pages.
                 Some(last) if answer.count() > i64::try_from(answer.kvs().len()).unwrap_or(i64::MAX) => {
@@ -216,18 +232,18 @@ impl<'a> KeyWriter<'a> {
         }
     }
 
-    /// Writes the keys that do not exist, or all keys if overwriting is enabled. Calls `ended` with the outcome for
-    /// each key. If the job is cancelled, it returns `Ok` without writing or reporting the remaining keys.
+    /// Writes the keys that are still as expected, and calls `ended` with the outcome for each key. If the job is
+    /// cancelled, it returns `Ok` without writing or reporting the remaining keys.
     pub(super) fn write(
         &mut self,
         batch: KeyBatch,
         ended: &mut impl FnMut(KeyWriteOutcome, &[u8]),
     ) -> Result<(), KeyRequestFailed> {
         let mut todo = vec![batch];
-        // The loop ends because every retry has fewer keys. A failed comparison removes at least one existing key, and
+        // The loop ends because every retry has fewer keys. A failed comparison removes at least one changed key, and
         // an oversized batch is split.
         while let Some(batch) = todo.pop() {
-            if batch.pairs.is_empty() {
+            if batch.writes.is_empty() {
                 continue;
             }
             let passed = faults::cancellable_point("copy_back::transaction", || self.job.is_cancelled());
@@ -235,23 +251,17 @@ impl<'a> KeyWriter<'a> {
             if self.job.is_cancelled() {
                 return Ok(());
             }
-            let (answer, is_repeated) = self.transact(&batch.pairs);
-            let is_single = batch.pairs.len() == 1;
+            let (answer, is_repeated) = self.transact(&batch.writes);
+            let mut end_all = |outcome| batch.writes.iter().for_each(|write| ended(outcome, &write.key));
             match answer {
-                Ok(answer) if answer.succeeded() => {
-                    batch.pairs.iter().for_each(|(key, _)| ended(KeyWriteOutcome::Written, key));
-                }
-                Ok(answer) => {
-                    todo.push(KeyBatch::from_pairs(pairs_still_missing(batch, &answer, is_repeated, ended)));
-                }
-                Err(error) if is_too_large(&error) && is_single => {
-                    batch.pairs.iter().for_each(|(key, _)| ended(KeyWriteOutcome::TooLarge, key));
-                }
+                Ok(answer) if answer.succeeded() => end_all(KeyWriteOutcome::Written),
+                Ok(answer) => todo.push(KeyBatch::of(still_as_expected(batch, &answer, is_repeated, ended))),
+                Err(error) if is_too_large(&error) && batch.writes.len() == 1 => end_all(KeyWriteOutcome::TooLarge),
                 Err(error) if is_too_large(&error) => todo.extend(batch.split_in_half()),
                 Err(source) => {
                     let failure = request_error(self.config, true, source);
                     if failure.is_passing {
-                        batch.pairs.iter().for_each(|(key, _)| ended(KeyWriteOutcome::Unknown, key));
+                        end_all(KeyWriteOutcome::Unknown);
                     }
                     return Err(failure);
                 }
@@ -262,42 +272,44 @@ impl<'a> KeyWriter<'a> {
 
     /// Runs one transaction. The second result is true if it was retried, in which case an earlier attempt may have
     /// written the keys.
-    fn transact(&mut self, pairs: &[Pair]) -> (Result<TxnResponse, etcd_client::Error>, bool) {
-        let puts: Vec<TxnOp> = pairs.iter().map(|(key, value)| TxnOp::put(key.clone(), value.clone(), None)).collect();
-        let transaction = if self.overwrite {
-            Txn::new().and_then(puts)
-        } else {
-            let is_missing = |(key, _): &Pair| Compare::create_revision(key.clone(), CompareOp::Equal, 0);
-            let conditions: Vec<Compare> = pairs.iter().map(is_missing).collect();
-            let gets: Vec<TxnOp> = pairs.iter().map(|(key, _)| TxnOp::get(key.clone(), None)).collect();
-            Txn::new().when(conditions).and_then(puts).or_else(gets)
+    fn transact(&mut self, writes: &[KeyWrite]) -> (Result<TxnResponse, etcd_client::Error>, bool) {
+        let operation = |KeyWrite { key, value, .. }: &KeyWrite| match value {
+            Some(value) => TxnOp::put(key.clone(), value.clone(), None),
+            None => TxnOp::delete(key.clone(), None),
         };
+        let condition =
+            |write: &KeyWrite| Some(Compare::mod_revision(write.key.clone(), CompareOp::Equal, write.expected?));
+        let conditions: Vec<Compare> = writes.iter().filter_map(condition).collect();
+        let reads = writes.iter().filter(|_| !conditions.is_empty()).map(|write| TxnOp::get(write.key.clone(), None));
+        let (reads, operations): (Vec<_>, Vec<_>) = (reads.collect(), writes.iter().map(operation).collect());
+        let transaction = Txn::new().when(conditions).and_then(operations).or_else(reads);
         let mut client = self.client.clone();
         self.runtime
             .block_on(retry_transient(self.job, WRITE_RETRY_TIMEOUT, async || client.txn(transaction.clone()).await))
     }
 }
 
-/// Returns the pairs of a failed transaction whose keys do not exist, and reports the other keys to `ended`. Those keys
-/// may have been written by an earlier attempt at the same transaction.
-fn pairs_still_missing(
+/// Returns the writes of a failed transaction whose keys are unchanged, and reports the other keys to `ended`. Those
+/// keys may have been written by an earlier attempt at the same transaction.
+fn still_as_expected(
     batch: KeyBatch,
     answer: &TxnResponse,
     is_repeated: bool,
     ended: &mut impl FnMut(KeyWriteOutcome, &[u8]),
-) -> Vec<Pair> {
-    let mut missing = Vec::new();
-    for (pair, found) in batch.pairs.into_iter().zip(answer.op_responses()) {
+) -> Vec<KeyWrite> {
+    let mut unchanged = Vec::new();
+    for (write, found) in batch.writes.into_iter().zip(answer.op_responses()) {
         let TxnOpResponse::Get(found) = found else { continue };
-        match found.kvs().first() {
-            None => missing.push(pair),
-            Some(found) if is_repeated && found.version() == 1 && found.value() == pair.1 => {
-                ended(KeyWriteOutcome::Written, &pair.0);
-            }
-            Some(_) => ended(KeyWriteOutcome::Exists, &pair.0),
+        let found = found.kvs().first();
+        if write.expected.is_none_or(|expected| expected == found.map_or(0, KeyValue::mod_revision)) {
+            unchanged.push(write);
+        } else if is_repeated && found.map(KeyValue::value) == write.value.as_deref() {
+            ended(KeyWriteOutcome::Written, &write.key);
+        } else {
+            ended(KeyWriteOutcome::Changed, &write.key);
         }
     }
-    missing
+    unchanged
 }
 
 /// Retries a request for up to `limit` while it fails with a transient error. The second result is true if it was
@@ -351,7 +363,7 @@ fn is_too_large(error: &etcd_client::Error) -> bool {
 }
 
 /// Returns the smallest key that sorts after `key`.
-fn key_successor(key: &[u8]) -> Vec<u8> {
+pub(super) fn key_successor(key: &[u8]) -> Vec<u8> {
     [key, b"\0"].concat()
 }
 
@@ -370,19 +382,18 @@ mod tests {
         ] {
             let (mut batch, mut sizes) = (KeyBatch::default(), Vec::new());
             for (key, value) in &pairs {
-                let (key, value) = (vec![b'k'; *key], vec![b'v'; *value]);
-                if !batch.has_room(&key, &value) {
-                    assert!(batch.pairs.len() == 1 || batch.bytes <= MAX_BATCH_BYTES);
-                    sizes.push(std::mem::take(&mut batch).pairs.len());
+                let write = KeyWrite { key: vec![b'k'; *key], value: Some(vec![b'v'; *value]), expected: None };
+                if !batch.has_room(&write) {
+                    assert!(batch.writes.len() == 1 || batch.bytes <= MAX_BATCH_BYTES);
+                    sizes.push(std::mem::take(&mut batch).writes.len());
                 }
-                batch.push(&key, &value);
+                batch.push(write);
             }
-            sizes.push(batch.pairs.len());
+            sizes.push(batch.writes.len());
             assert_eq!(sizes, expected);
         }
-        let mut batch = KeyBatch::default();
-        (0..5u8).for_each(|key| batch.push(&[key], b"value"));
+        let batch = KeyBatch::of((0..5).map(|key| KeyWrite { key: vec![key], value: None, expected: None }).collect());
         let [first, second] = batch.clone().split_in_half();
-        assert_eq!((first.pairs.len(), second.pairs.len(), first.bytes + second.bytes), (2, 3, batch.bytes));
+        assert_eq!((first.writes.len(), second.writes.len(), first.bytes + second.bytes), (2, 3, batch.bytes));
     }
 }

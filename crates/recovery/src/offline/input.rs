@@ -56,7 +56,9 @@ impl RestoredBackup {
             let resolved = locator.resolve(named, async { ArchiveFreshness::Unknown }).await?;
             let provenance = resolved.provenance(&locator).await;
             if options.is_latest_snapshot && !options.force {
-                provenance.refuse_discarded(&resolved.name())?;
+                provenance.refuse_unintended(&resolved.name())?;
+            } else if !options.force {
+                provenance.refuse_uncertain()?;
             }
             Ok(Self { resolved, provenance })
         };

@@ -10,13 +10,14 @@ use quorate_api::copy_back::CopyBackSummary;
 use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse, PlannedKey};
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::{JobControl, blocking};
+use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_boltdb::walk::CONTINUE;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_etcd::settings::ListenAddresses;
-use quorate_recovery::copy_back::KeysToWrite;
 use quorate_recovery::copy_back::namespaces::SelectedKeys;
 use quorate_recovery::copy_back::writer::{CopyDestination, KeyRequestFailed, KeyWriter};
+use quorate_recovery::copy_back::{ExistingKeys, KeysToWrite};
 use quorate_snapshot::browse::ValueContent;
 use quorate_snapshot::display::{escape_key, unescape_key};
 use quorate_snapshot::verify::VerifyOptions;
@@ -40,7 +41,7 @@ enum CopyKeysError {
     #[error("{snapshot} has no keys that match {selection}")]
     NoKeys { snapshot: String, selection: String },
     #[error("more than {MAX_KEYS} keys are selected; nothing was written")]
-    TooMany,
+    TooMany { command: String },
     #[error("some keys were not copied back: {done}")]
     Failed { done: String, source: KeyRequestFailed },
     #[error("the server stopped during the copy: {done}")]
@@ -53,7 +54,7 @@ diagnostic! { CopyKeysError {
     Self::NoSelection => RequestRefused("choose a snapshot, and a key or a prefix in it"),
     Self::OwnKeys => RequestRefused("choose another prefix"),
     Self::NoKeys { .. } => KeyNotFound("if the keys were deleted before the snapshot was taken, use an older snapshot"),
-    Self::TooMany => RequestRefused("choose a longer prefix, or use the command line: quorate etcd-snapshot copy-back --help"),
+    Self::TooMany { command } => RequestRefused("choose a longer prefix, or use the command line: {command}"),
     Self::Failed { source, .. } => (source)("{}; then copy the remaining keys", source.next_step().unwrap_or_default()),
     Self::Interrupted { .. } => Cancelled("start the server, and then copy the remaining keys"),
     Self::TooLarge { .. } => EtcdRequestFailed("restart etcd with a larger `max-request-bytes` (set it in etcd-arg), then copy the keys again"),
@@ -100,12 +101,26 @@ fn select_keys(snapshot: &OpenSnapshot, prefix: &[u8], request: &CopyKeysRequest
     };
     let page = browse_page::first_keys(&snapshot.file, is_selected, request.revision, MAX_KEYS, |saved, _| saved);
     match page.map_err(KeysUnreadable)? {
-        page if page.has_more => Err(CopyKeysError::TooMany.into()),
+        page if page.has_more => {
+            Err(CopyKeysError::TooMany { command: command_line(snapshot.name(), prefix, request, deletion) }.into())
+        }
         page if page.keys.is_empty() => {
             Err(CopyKeysError::NoKeys { snapshot: snapshot.name().to_owned(), selection: escape_key(prefix) }.into())
         }
         page => Ok(page.keys),
     }
+}
+
+/// Returns the command that copies the keys that `request` selects from the snapshot `name`.
+fn command_line(name: &str, prefix: &[u8], request: &CopyKeysRequest, deletion: i64) -> String {
+    let keys = if prefix.is_empty() { "--all".to_owned() } else { quote(&format!("--prefix={}", escape_key(prefix))) };
+    if request.deleted {
+        let timeline = name.split_once(':').map(|(_, timeline)| format!(":{timeline}")).unwrap_or_default();
+        return format!("quorate undelete {keys} --since={deletion} --until={deletion}{timeline}");
+    }
+    let revision = request.revision.map(|revision| format!(" --rev={revision}")).unwrap_or_default();
+    let overwrite = if request.overwrite { " --overwrite" } else { "" };
+    format!("quorate etcd-snapshot copy-back {} {keys}{revision}{overwrite}", quote(name))
 }
 
 fn plan_and_write(
@@ -123,9 +138,10 @@ fn plan_and_write(
         ..CopyBackSummary::default()
     };
     let destination = CopyDestination::Own(vec![ListenAddresses::local_client_url(&context.config)]);
-    let mut writer = KeyWriter::connect(&context.config, destination, request.overwrite, job)?;
+    let mut writer = KeyWriter::connect(&context.config, destination, job)?;
+    let existing = ExistingKeys::overwritten_if(request.overwrite);
     // All keys share one prefix, so they are compared as a single range.
-    let wanted = KeysToWrite::compare(keys, |key| &key[..0], &mut writer, &mut summary)?;
+    let wanted = KeysToWrite::compare(keys, |key| &key[..0], existing, &mut writer, &mut summary, |_, _| {})?;
     let plan = plan_checksum(&wanted);
     summary.dry_run = request.plan != plan;
     if summary.dry_run {
@@ -143,7 +159,8 @@ fn plan_and_write(
         require_complete(&summary, written.map_err(KeysUnreadable)?)?;
         summary.complete = true;
     }
-    let to_planned = |key: &Vec<u8>| PlannedKey { key: escape_key(key), overwrites: wanted.differing.contains(key) };
+    let to_planned =
+        |key: &Vec<u8>| PlannedKey { key: escape_key(key), overwrites: wanted.differing.contains_key(key) };
     Ok(CopyKeysResponse {
         from: snapshot.key_source(),
         revision: request.revision.filter(|revision| *revision > 0).unwrap_or(snapshot.revision),
@@ -159,7 +176,7 @@ fn plan_checksum(wanted: &KeysToWrite) -> String {
     for (key, saved) in &wanted.keys {
         checksum.update(&key.len().to_be_bytes());
         checksum.update(key);
-        checksum.update(&[u8::from(wanted.differing.contains(key))]);
+        checksum.update(&[u8::from(wanted.differing.contains_key(key))]);
         if let ValueContent::Digest(value) = &saved.content {
             checksum.update(value);
         }

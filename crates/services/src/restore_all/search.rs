@@ -187,7 +187,7 @@ pub(super) async fn find(
             return Err(failure.into());
         }
         let found = here?;
-        provenance.refuse_discarded(&found.name)?;
+        provenance.refuse_unintended(&found.name)?;
         return Ok(SearchResult { found, notes, relies_on_signature: false, provenance });
     }
     let mut all: Vec<SnapshotMatch> = here.into_iter().chain(offers.into_iter().map(SnapshotMatch::of_offer)).collect();
@@ -209,7 +209,7 @@ pub(super) async fn find(
     } else {
         provenance
     };
-    provenance.refuse_discarded(&found.name)?;
+    provenance.refuse_unintended(&found.name)?;
     let relies_on_signature = choice.is_enforced && choice.ignored[chosen].is_none();
     Ok(SearchResult { found, notes, relies_on_signature, provenance })
 }

@@ -12,6 +12,7 @@ use quorate_base::error::{AppError, system_error};
 use quorate_base::job::{JobControl, blocking};
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::FileKey;
+use quorate_recovery::archive_tail;
 use quorate_recovery::known_backups::point_before;
 use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::manifest::Manifest;
@@ -122,6 +123,9 @@ pub(super) async fn resolve(
         let mut source = RestoreSource::unlisted(path, None);
         // Without its parent, the record of the undo could not lead a later recovery to this data.
         source.provenance.point = point_before(&context.config, &context.data, &undone, &source.path).await;
+        if let Some(end) = source.provenance.point.clone().filter(|_| !request.dry_run) {
+            archive_tail::before_undo(&context.config, &context.data, end, &source.path).await;
+        }
         return Ok(source);
     }
     let SearchResult { found, notes, relies_on_signature, provenance } =

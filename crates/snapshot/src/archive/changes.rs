@@ -15,7 +15,7 @@ use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
-use crate::archive::segment::{ArchivedRevision, RevisionTime, SegmentDamage};
+use crate::archive::segment::{ArchivedRevision, RevisionTime, SegmentFault};
 use crate::archive::undo::{DeletionUndo, UndoSearch};
 use crate::kubernetes;
 
@@ -53,7 +53,13 @@ impl Default for ChangeFilter {
 }
 
 impl ChangeFilter {
-    fn selects(&self, change: &KeyChange<'_>) -> bool {
+    /// Checks whether the period has a start.
+    #[must_use]
+    pub fn has_start(&self) -> bool {
+        *self.times.start() > 0 || *self.revisions.start() > 1
+    }
+
+    pub(super) fn selects(&self, change: &KeyChange<'_>) -> bool {
         let key = change.record.key;
         let is_hidden =
             key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) && !self.prefix.starts_with(QUORATE_KEY_PREFIX.as_bytes());
@@ -101,6 +107,8 @@ pub struct ChangedKeys {
 pub struct RevisionChanges {
     pub point: ArchivePoint,
     pub time: RevisionTime,
+    /// True if a restore has discarded the revision.
+    pub is_discarded: bool,
     pub changes: BTreeMap<ChangeKind, ChangedKeys>,
 }
 
@@ -113,8 +121,6 @@ pub struct ChangeList {
     pub has_more: bool,
     /// How to undo the newest listed deletion, together with the deletions directly before it.
     pub undo: Option<(Timeline, DeletionUndo)>,
-    /// Describes each damaged segment. Its changes are missing, unless another copy has them.
-    pub damage: Vec<String>,
     /// True if the search has reached the oldest segment of every timeline.
     pub is_at_start: bool,
     /// The revisions of each timeline for which the segments have been listed.
@@ -136,6 +142,8 @@ struct Search<'a> {
     /// The matching revisions, newest first. It holds one more than the limit if there are more.
     found: Vec<RevisionChanges>,
     undo: UndoSearch,
+    /// A restore has discarded the revisions after this one, so their deletions need no undo.
+    last_current: i64,
     /// The newest revision that has not been searched yet.
     next: i64,
     is_complete: bool,
@@ -153,8 +161,11 @@ impl Search<'_> {
         let filter = self.filter;
         let is_in_range = filter.revisions.contains(&revision.revision) && filter.times.contains(&revision.time.ms);
         let is_listed = is_in_range && self.found.len() < filter.limit;
-        self.undo
-            .visit(revision.changes(), revision.time.ms, is_listed, |change| is_in_range && filter.selects(change));
+        if revision.revision <= self.last_current {
+            for change in revision.changes() {
+                self.undo.visit(&change, revision.time.ms, is_listed, is_in_range && filter.selects(&change));
+            }
+        }
         if !is_in_range || self.found.len() > filter.limit {
             return;
         }
@@ -179,7 +190,8 @@ impl Search<'_> {
         }
         if !changes.is_empty() {
             let point = ArchivePoint { timeline: self.timeline.clone(), revision: revision.revision };
-            self.found.push(RevisionChanges { point, time: revision.time, changes });
+            let is_discarded = revision.revision > self.last_current;
+            self.found.push(RevisionChanges { point, time: revision.time, is_discarded, changes });
         }
     }
 }
@@ -189,12 +201,15 @@ impl ArchiveReader {
     pub async fn changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
         let history = self.select(filter.timeline.as_ref(), "the list of changes")?;
         let (mut list, mut undos) = (ChangeList { is_at_start: true, ..ChangeList::default() }, Vec::new());
+        let spans = self.catalog.graph.spans(&history);
         for timeline in &history.past {
+            let span = spans.iter().find(|span| span.end.timeline == *timeline);
             let mut search = Search {
                 filter,
                 timeline,
                 found: Vec::new(),
                 undo: UndoSearch::default(),
+                last_current: span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX }),
                 next: *filter.revisions.end(),
                 is_complete: false,
             };
@@ -207,8 +222,12 @@ impl ArchiveReader {
         let surplus = list.revisions.len().saturating_sub(filter.limit);
         list.revisions.drain(..surplus);
         let oldest_ms = list.revisions.first().map_or(u64::MAX, |one| one.time.ms);
-        let undo = undos.into_iter().filter(|(_, undo)| undo.last_ms >= oldest_ms).max_by_key(|(_, undo)| undo.last_ms);
-        Ok(ChangeList { has_more: surplus > 0, undo, damage: self.damage.clone(), ..list })
+        let undo = undos.into_iter().max_by_key(|(_, undo)| undo.deletion.last_ms);
+        Ok(ChangeList {
+            has_more: surplus > 0,
+            undo: undo.filter(|(_, undo)| undo.deletion.last_ms >= oldest_ms),
+            ..list
+        })
     }
 
     /// Searches one interval between two bases after the other, so that only what is read has to be listed. Returns
@@ -223,7 +242,7 @@ impl ArchiveReader {
             self.catalog.list_range(timeline, &interval).await?;
             // Each round drops one damaged segment from the index, so this loop ends.
             while let Some((segment, why)) = self.search(search, first + 1).await? {
-                self.discard(&segment, &why);
+                self.discard(&segment, &why)?;
             }
             self.catalog.forget_older_segments(timeline);
             search.next = search.next.min(first);
@@ -236,7 +255,7 @@ impl ArchiveReader {
         &self,
         search: &mut Search<'_>,
         first: i64,
-    ) -> Result<Option<(StoredSegment, SegmentDamage)>, AppError> {
+    ) -> Result<Option<(StoredSegment, SegmentFault)>, AppError> {
         let cover = self.index().cover(search.timeline, first, search.next).segments.into_iter().rev();
         let cover: Vec<_> = cover.filter(|one| one.name.first_ms <= *search.filter.times.end()).cloned().collect();
         let fetches = stream::iter(cover).map(|stored| async move { (self.fetch(&stored).await, stored) });

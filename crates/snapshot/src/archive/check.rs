@@ -22,7 +22,7 @@ use crate::archive::error::ArchiveError;
 use crate::archive::protect::SegmentOpenError;
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayProgress};
-use crate::archive::segment::{RevisionDigest, SegmentDamage};
+use crate::archive::segment::{RevisionDigest, SegmentFault};
 use crate::store::remote::RemoteSnapshot;
 use crate::trailer::file_sha256;
 
@@ -61,7 +61,7 @@ struct SegmentTally {
     checked: CheckedSegments,
     /// The number of bytes that have been read.
     done: u64,
-    damaged: Vec<(StoredSegment, SegmentDamage)>,
+    damaged: Vec<(StoredSegment, SegmentFault)>,
     /// The end of the segment that was read last.
     previous: Option<(ArchivePoint, RevisionDigest)>,
 }
@@ -150,14 +150,10 @@ impl ArchiveReader {
             }
         }
         for (segment, why) in &tally.damaged {
-            self.discard(segment, why);
+            self.discard(segment, why)?;
         }
         tally.checked.signatures.ignored = self.ignored().len();
-        if tally.damaged.is_empty() {
-            Ok(tally.checked)
-        } else {
-            Err(ArchiveError::Damaged(self.damage.clone()).into())
-        }
+        self.unusable_files().filter(|_| !tally.damaged.is_empty()).map_or(Ok(tally.checked), |error| Err(error.into()))
     }
 
     async fn check_each(
@@ -178,15 +174,18 @@ impl ArchiveReader {
             let previous = tally.previous.as_ref().filter(|(point, _)| point.timeline == name.timeline);
             let read = self.try_decode(&stored, file?).await?.and_then(|segment| match previous {
                 Some((point, digest)) if segment.digest(point.revision).is_some_and(|one| one != *digest) => {
-                    Err(SegmentDamage(format!("it does not continue the history up to revision {}", point.revision))
-                        .into())
+                    Err(SegmentFault::Damaged(format!(
+                        "it does not continue the history up to revision {}",
+                        point.revision
+                    ))
+                    .into())
                 }
                 _ => Ok(segment.digest(name.last)),
             });
             let end = ArchivePoint { timeline: name.timeline.clone(), revision: name.last };
             match read {
                 Ok(digest) => tally.previous = digest.map(|digest| (end, digest)),
-                Err(SegmentOpenError::Damaged(why)) => tally.damaged.push((stored, why)),
+                Err(SegmentOpenError::Unusable(why)) => tally.damaged.push((stored, why)),
                 Err(SegmentOpenError::KeyMissing) => tally.checked.unopened += 1,
             }
         }

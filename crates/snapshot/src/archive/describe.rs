@@ -5,13 +5,7 @@ use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::resolve::NearestWindows;
 
-/// Formats Unix milliseconds as local time, as in `2026-03-02 14:03:07.412`.
-#[must_use]
-pub fn local_time(ms: u64) -> String {
-    to_utc(ms).with_timezone(&Local).format("%Y-%m-%d %H:%M:%S%.3f").to_string()
-}
-
-/// Formats Unix milliseconds as local time with its offset from UTC, for a message that may be read on another machine.
+/// Formats Unix milliseconds as local time with its offset from UTC, as in `2026-03-02 14:03:07.412 +01:00`.
 #[must_use]
 pub fn zoned_time(ms: u64) -> String {
     to_utc(ms).with_timezone(&Local).format("%Y-%m-%d %H:%M:%S%.3f %:z").to_string()

@@ -1,8 +1,8 @@
 //! The errors that can occur while reading the archive.
 
-use quorate_base::error::diagnostic;
+use quorate_base::error::{OUT_OF_MEMORY_ADVICE, diagnostic};
 use quorate_plan::archive::name::Timeline;
-use quorate_plan::archive::resolve::NearestWindows;
+use quorate_plan::archive::resolve::{ArchivePoint, NearestWindows};
 
 use crate::archive::describe::nearest_moments;
 
@@ -23,6 +23,12 @@ pub enum ArchiveError {
     TooManySegments(usize),
     #[error("{}", .0.join("; "))]
     Damaged(Vec<String>),
+    #[error("{}", .0.join("; "))]
+    Unreadable(Vec<String>),
+    #[error("there is not enough memory to read {0}")]
+    OutOfMemory(String),
+    #[error("the data for {moment} may be outdated, because {why}")]
+    Uncertain { moment: String, why: String, point: ArchivePoint },
     #[error("replaying the archive up to {snapshot} gives the hash {found}, but that snapshot has the hash {expected}")]
     Mismatch { snapshot: String, found: u32, expected: u32 },
     #[error("no file in the archive has a valid signature: {}", .0.join("; "))]
@@ -59,12 +65,20 @@ diagnostic! { ArchiveError {
     ),
     Self::Damaged(_) | Self::Mismatch { .. } => ChangesCorrupt(
         "take a snapshot now, so that later moments do not depend on these files: quorate etcd-snapshot save. Then \
-         delete any file that is named above"
+         move the damaged files out of the archive, but keep them"
+    ),
+    Self::Unreadable(_) => ReadFailed(
+        "keep these files, because they may be intact. Fix the cause and try again, or run this on another server"
+    ),
+    Self::OutOfMemory(_) => OutOfMemory(OUT_OF_MEMORY_ADVICE),
+    Self::Uncertain { point, .. } => ArchiveGap(
+        "choose a revision instead of a time: quorate etcd-snapshot changes. To accept the last revision that is known \
+         to be earlier, use {point}"
     ),
     Self::Untrusted(_) => SnapshotSignatureInvalid(
         "pass the cluster's newest token with --token-file FILE, or use a snapshot: quorate etcd-snapshot ls"
     ),
     Self::OtherToken => SnapshotKeyMissing("pass the cluster's newest token with --token-file FILE"),
-    Self::InvalidSignature(_) => SnapshotSignatureInvalid("find out who can write there, and then delete the file"),
+    Self::InvalidSignature(_) => SnapshotSignatureInvalid("find out who can write there, and then move the file out of the archive"),
     Self::Cancelled => Cancelled("run the same command again"),
 }}

@@ -1,7 +1,8 @@
 //! Resolves a moment to a revision on a timeline of this cluster's history.
 //!
-//! A time that may select too early gets a note. A time that may select too late is refused, for example if it occurs
-//! twice because a clock was set back, or if two timelines were being written.
+//! A time that may select too early gets a note, and commands that write refuse it if there is evidence of that. A time
+//! that may select too late is always refused, for example if it occurs twice because a clock was set back, or if two
+//! timelines were being written.
 
 use quorate_base::error::AppError;
 use quorate_base::text::escape_control;
@@ -15,6 +16,7 @@ use quorate_plan::archive::resolve::{
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::graph::{History, TimelineGraph};
 
+use crate::archive::changes::ChangeFilter;
 use crate::archive::describe::zoned_time;
 use crate::archive::error::ArchiveError;
 use crate::archive::listing::IgnoredFile;
@@ -189,8 +191,8 @@ impl ArchiveReader {
     /// Reads a segment that is only needed for its times, so its key is not required.
     async fn read_times(&mut self, stored: &StoredSegment) -> Result<Option<Segment>, AppError> {
         let read = self.try_decode(stored, self.fetch(stored).await?).await?;
-        if let Err(SegmentOpenError::Damaged(why)) = &read {
-            self.discard(stored, why);
+        if let Err(SegmentOpenError::Unusable(why)) = &read {
+            self.discard(stored, why)?;
         }
         Ok(read.ok())
     }
@@ -239,17 +241,16 @@ impl ArchiveReader {
         }
         let next = point.revision + 1;
         if let Some(following) = index.segment_with(&timeline, next) {
-            let time = self.read_times(following).await?.and_then(|segment| Some(segment.revision(next)?.time));
             if is_dated_ahead(index, following) {
                 self.notes.push(format!(
                     "the clock was changed. Revision {next} is dated after some later revisions, so it may have \
                      happened before {shown}"
                 ));
-            } else if let Some(time) = time.filter(|time| time.is_late) {
-                self.notes.push(format!(
-                    "changes were not being recorded at that time. Revision {next} and some later revisions were only \
-                     recorded at {}, so they may have happened before {shown}",
-                    zoned_time(time.ms)
+            } else if let Some((late, ms)) = self.late_change_after(index, &point).await? {
+                self.doubt = Some(format!(
+                    "changes were not being recorded at that time. Revision {late} was only recorded at {}, so it may \
+                     have happened before {shown}",
+                    zoned_time(ms)
                 ));
             }
             return Ok(point);
@@ -266,12 +267,63 @@ impl ArchiveReader {
                 ));
             }
             ArchiveFreshness::Current if is_newest => {}
-            _ => self.notes.push(format!(
-                "this timeline ends at {}. If etcd was changed between then and {shown}, those changes are missing",
-                zoned_time(index.last_written_ms(&timeline))
-            )),
+            _ => {
+                let (end, known) =
+                    (zoned_time(index.last_written_ms(&timeline)), self.last_recorded_revision(&timeline));
+                self.is_past_end = true;
+                if known > point.revision {
+                    self.doubt = Some(format!("the archive ends at {end}, and lacks revisions {next} to {known}"));
+                } else {
+                    self.notes.push(format!(
+                        "this timeline ends at {end}. If etcd was changed between then and {shown}, those changes are \
+                         missing"
+                    ));
+                }
+            }
         }
         Ok(point)
+    }
+
+    /// Returns the highest revision of `timeline` that a timeline record names, or 0.
+    #[must_use]
+    pub fn last_recorded_revision(&self, timeline: &Timeline) -> i64 {
+        let records = self.catalog.facts.records.iter().map(|known| &known.record);
+        let ends = records.flat_map(|record| record.parent.iter().chain(&record.replaces));
+        ends.filter(|end| end.timeline == *timeline).map(|end| end.revision).max().unwrap_or(0)
+    }
+
+    /// Returns the first change to a client's key after `point` with its recorded time, unless some segment has its
+    /// exact time.
+    async fn late_change_after(
+        &mut self,
+        index: &ArchiveIndex,
+        point: &ArchivePoint,
+    ) -> Result<Option<(i64, u64)>, AppError> {
+        let (timeline, mut next, clients) = (&point.timeline, point.revision + 1, ChangeFilter::default());
+        let found = loop {
+            let Some(stored) = index.segment_with(timeline, next) else { return Ok(None) };
+            let Some(segment) = self.read_times(stored).await? else { return Ok(None) };
+            let mut later = segment.revisions().filter(|one| one.revision >= next);
+            match later.find(|one| !one.time.is_late || one.changes().any(|change| clients.selects(&change))) {
+                Some(one) if one.time.is_late => break (one.revision, one.time.ms),
+                Some(_) => return Ok(None),
+                None => next = stored.name.last + 1,
+            }
+        };
+        for copy in index.segments_of(timeline).filter(|one| one.name.contains(found.0)).take(MAX_CONCURRENT_READS) {
+            let time = self.read_times(copy).await?.and_then(|segment| Some(segment.revision(found.0)?.time));
+            if time.is_some_and(|time| !time.is_late) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Returns the error for writing the data at `point`, if the time that was resolved to it is in doubt.
+    #[must_use]
+    pub fn uncertainty(&self, point: &ArchivePoint, shown: &str) -> Option<ArchiveError> {
+        let why = self.doubt.clone()?;
+        Some(ArchiveError::Uncertain { moment: shown.to_owned(), why, point: point.clone() })
     }
 
     /// Fails if a snapshot from before `at_ms` proves that etcd changed after `end`, which ends its timeline.

@@ -10,20 +10,31 @@
 //! | List, read, write and delete the files, on disk and in a bucket | `store` |
 //! | Read the files that the catalog has found | `reader` |
 //! | Resolve a moment such as `@-15m`, and turn it into a snapshot | `lookup`, then `restore` and `replay` |
-//! | List what changed, and find how to undo a deletion | `changes`, `undo` |
+//! | List what changed, and suggest how to undo a deletion | `changes`, `undo` |
+//! | Go back through the current history, and report its gaps | `walk`, `base`, `gap` |
+//! | Find deleted keys with their last values, or the last change | `deleted`, `spool` |
+//! | Sum up the changes since a revision | `recent` |
+//! | Archive the last revisions of a stopped etcd | `tail` |
 //! | Check the archive against the snapshots | `check` |
 
+pub mod base;
 pub mod changes;
 pub mod check;
+pub mod deleted;
 pub mod describe;
 pub mod error;
+pub mod gap;
 pub mod listing;
 pub mod local_moment;
 mod lookup;
 pub mod protect;
 pub mod reader;
+pub mod recent;
 mod replay;
 pub mod restore;
 pub mod segment;
+pub mod spool;
 pub mod store;
+pub mod tail;
 pub mod undo;
+mod walk;

@@ -15,7 +15,7 @@ use quorate_pki::backup::{BackupRecipient, TokenKey};
 use quorate_plan::archive::name::SegmentName;
 use quorate_plan::authenticity::SignatureState;
 
-use crate::archive::segment::{RevisionDigest, Segment, SegmentBuilder, SegmentDamage};
+use crate::archive::segment::{RevisionDigest, Segment, SegmentBuilder, SegmentFault};
 use crate::protection::keyring::BackupKeys;
 use crate::protection::new_backup::BackupProtection;
 
@@ -124,24 +124,24 @@ impl ProtectedSegment {
 }
 
 /// Checks that `file` has the hash in its name. This needs no key.
-pub fn check_hash(name: &SegmentName, file: &[u8]) -> Result<(), SegmentDamage> {
+pub fn check_hash(name: &SegmentName, file: &[u8]) -> Result<(), SegmentFault> {
     if SegmentTag::of(name).is_some_and(|tag| tag.hash == hash_of(file)) {
         return Ok(());
     }
-    Err(SegmentDamage("its SHA-256 does not match its name".to_owned()))
+    Err(SegmentFault::Damaged("its SHA-256 does not match its name".to_owned()))
 }
 
 /// The reason why a segment cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SegmentOpenError {
-    Damaged(SegmentDamage),
+    Unusable(SegmentFault),
     /// The file is intact, but no key of this process decrypts it.
     KeyMissing,
 }
 
-impl From<SegmentDamage> for SegmentOpenError {
-    fn from(damage: SegmentDamage) -> Self {
-        Self::Damaged(damage)
+impl From<SegmentFault> for SegmentOpenError {
+    fn from(fault: SegmentFault) -> Self {
+        Self::Unusable(fault)
     }
 }
 
@@ -193,7 +193,8 @@ impl BackupKeys {
         match decrypted {
             Ok(_) => Ok(Segment::decode(name, &compressed)?),
             Err(DecryptError::NoKey) => Err(SegmentOpenError::KeyMissing),
-            Err(error) => Err(SegmentDamage(error.to_string()).into()),
+            Err(DecryptError::Read(error)) => Err(SegmentFault::of_decoder("it cannot be decrypted", &error).into()),
+            Err(error) => Err(SegmentFault::Damaged(error.to_string()).into()),
         }
     }
 
@@ -280,7 +281,7 @@ mod tests {
             let mut altered = bytes.clone();
             altered[at] ^= 1;
             for keys in [&server, &operator] {
-                assert!(matches!(keys.open_segment(&name, &altered), Err(SegmentOpenError::Damaged(_))), "{at}");
+                assert!(matches!(keys.open_segment(&name, &altered), Err(SegmentOpenError::Unusable(_))), "{at}");
             }
         }
     }

@@ -18,7 +18,7 @@ use quorate_plan::history::graph::History;
 use crate::archive::error::ArchiveError;
 use crate::archive::listing::{IgnoredFile, describe_ignored};
 use crate::archive::protect::SegmentOpenError;
-use crate::archive::segment::{RevisionDigest, RevisionTime, Segment, SegmentDamage};
+use crate::archive::segment::{RevisionDigest, RevisionTime, Segment, SegmentFault};
 use crate::catalog::Catalog;
 use crate::manifest::Manifest;
 use crate::protection::decrypt::KeyMissing;
@@ -26,6 +26,8 @@ use crate::store::locate::SnapshotLocator;
 
 /// The number of segments that are downloaded at the same time.
 pub(super) const MAX_CONCURRENT_READS: usize = 16;
+/// Servers that record a revision on time differ by at most this many milliseconds.
+const MAX_RECEIVE_DELAY_MS: u64 = 2000;
 
 /// Whether the archive has all of etcd's changes at the time when it is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,8 +52,16 @@ pub(super) struct TimedRevision {
 #[derive(Debug)]
 pub struct ArchiveReader {
     pub catalog: Catalog,
-    /// Describes each damaged file that has been dropped from the index.
-    pub(super) damage: Vec<String>,
+    /// Describes each damaged or unreadable file that has been dropped from the index.
+    pub(super) unusable: Vec<String>,
+    /// True if one of those files is known to be damaged.
+    has_damage: bool,
+    /// Names a file that has been read although no signature vouches for it.
+    signature_note: Option<String>,
+    /// Says why the time that was last resolved may have later changes than its revision.
+    pub doubt: Option<String>,
+    /// True if the time that was last resolved is after the end of its timeline's archive.
+    pub is_past_end: bool,
     /// The revision that a time was last resolved to, as the segment that gave the time has it.
     pub(super) timed: Option<TimedRevision>,
     /// What the operator should know about the result, apart from what [`Self::notes`] adds.
@@ -66,7 +76,16 @@ impl ArchiveReader {
         if catalog.facts.index.bases.is_empty() {
             catalog.require_all_stores()?;
         }
-        Ok(Self { catalog, damage: Vec::new(), timed: None, notes: Vec::new() })
+        Ok(Self {
+            catalog,
+            unusable: Vec::new(),
+            has_damage: false,
+            signature_note: None,
+            doubt: None,
+            is_past_end: false,
+            timed: None,
+            notes: Vec::new(),
+        })
     }
 
     /// Returns what the operator should know about the results so far.
@@ -75,7 +94,14 @@ impl ArchiveReader {
         let unseen = self.catalog.bucket_failure.iter().map(|failure| {
             format!("only the local archive is used, because the bucket cannot be searched: {}", failure.message)
         });
-        unseen.chain(describe_ignored(self.ignored())).chain(self.notes.iter().cloned()).collect()
+        let avoided = self.unusable.iter().map(|file| format!("{file}, so it was not used"));
+        let own = self.signature_note.iter().chain(&self.notes).chain(&self.doubt).cloned();
+        unseen.chain(describe_ignored(self.ignored())).chain(own).chain(avoided).collect()
+    }
+
+    /// Adds a note about the signatures of the files that have been read, unless there is one already.
+    pub(super) fn add_signature_note(&mut self, note: Option<String>) {
+        self.signature_note = self.signature_note.take().or(note);
     }
 
     /// Returns the files of all clusters, as far as they have been listed.
@@ -113,7 +139,7 @@ impl ArchiveReader {
             (None, choice) => choice.chosen().cloned(),
         };
         let newest = history.as_ref().and_then(|history| self.catalog.newest(history)?.snapshot);
-        if let Some(history) = history.filter(|history| has_archive(history) || !self.damage.is_empty()) {
+        if let Some(history) = history.filter(|history| has_archive(history) || !self.unusable.is_empty()) {
             return Ok(history);
         }
         let ignored = self.ignored();
@@ -140,7 +166,7 @@ impl ArchiveReader {
     pub(super) fn missing(&self, shown: &str, error: &ArchiveError) -> AppError {
         if let Some(failure) = self.catalog.bucket_failure.clone() {
             let message = format!("{shown} is not in the local archive, and the bucket cannot be searched");
-            let because = [vec![failure.message.clone()], failure.because.clone(), self.damage.clone()].concat();
+            let because = [vec![failure.message.clone()], failure.because.clone(), self.unusable.clone()].concat();
             return ErrorReport { message, because, ..failure }.into();
         }
         let mut report = ErrorReport::of(error);
@@ -161,22 +187,22 @@ impl ArchiveReader {
 
     /// Returns the contents of a segment's file. The outer error means that the store has failed, and the inner error
     /// that only this file is unusable.
-    pub(super) async fn fetch(&self, segment: &StoredSegment) -> Result<Result<Vec<u8>, SegmentDamage>, AppError> {
+    pub(super) async fn fetch(&self, segment: &StoredSegment) -> Result<Result<Vec<u8>, SegmentFault>, AppError> {
         if let Some(bucket) = self.catalog.bucket.as_ref().filter(|_| !segment.is_local) {
             return match bucket.read(segment).await {
-                Err(error) if error.is_of_one_object() => Ok(Err(SegmentDamage(error.why().to_owned()))),
-                read => Ok(read?.ok_or_else(|| SegmentDamage("it has been deleted".to_owned()))),
+                Err(error) if error.is_of_one_object() => Ok(Err(SegmentFault::Unreadable(error.why().to_owned()))),
+                read => Ok(read?.ok_or_else(|| SegmentFault::Unreadable("it has been deleted".to_owned()))),
             };
         }
         let (local, name) = (self.catalog.local.clone(), segment.name.clone());
-        Ok(blocking(move || local.read(&name).map_err(|error| SegmentDamage(error.source.to_string()))).await?)
+        Ok(blocking(move || local.read(&name).map_err(|error| SegmentFault::of_read(&error.source))).await?)
     }
 
     /// Checks, decrypts and decodes what [`Self::fetch`] has returned.
     pub(super) async fn try_decode(
         &self,
         segment: &StoredSegment,
-        file: Result<Vec<u8>, SegmentDamage>,
+        file: Result<Vec<u8>, SegmentFault>,
     ) -> Result<Result<Segment, SegmentOpenError>, AppError> {
         let (name, keys) = (segment.name.clone(), self.catalog.keys.clone());
         Ok(blocking(move || keys.open_segment(&name, &file?)).await?)
@@ -186,11 +212,11 @@ impl ArchiveReader {
     pub(super) async fn decode(
         &self,
         segment: &StoredSegment,
-        file: Result<Vec<u8>, SegmentDamage>,
-    ) -> Result<Result<Segment, SegmentDamage>, AppError> {
+        file: Result<Vec<u8>, SegmentFault>,
+    ) -> Result<Result<Segment, SegmentFault>, AppError> {
         match self.try_decode(segment, file).await? {
             Ok(read) => Ok(Ok(read)),
-            Err(SegmentOpenError::Damaged(why)) => Ok(Err(why)),
+            Err(SegmentOpenError::Unusable(why)) => Ok(Err(why)),
             Err(SegmentOpenError::KeyMissing) => Err(self.key_missing(segment)),
         }
     }
@@ -205,21 +231,67 @@ impl ArchiveReader {
         KeyMissing::new(&self.location(segment), manifest).into()
     }
 
-    /// Drops a damaged copy of a segment from the index.
-    pub(super) fn discard(&mut self, segment: &StoredSegment, why: &SegmentDamage) {
-        self.damage.push(format!("{} is unusable: {why}", self.location(segment)));
+    /// Drops an unusable copy of a segment from the index. It fails if memory has run out, because that would also
+    /// affect every other copy.
+    pub(super) fn discard(&mut self, segment: &StoredSegment, why: &SegmentFault) -> Result<(), ArchiveError> {
+        let location = self.location(segment);
+        match why {
+            SegmentFault::OutOfMemory => return Err(ArchiveError::OutOfMemory(location)),
+            SegmentFault::Damaged(why) => self.add_damage(format!("{location} is unusable: {why}")),
+            SegmentFault::Unreadable(why) => self.unusable.push(format!("{location} cannot be read: {why}")),
+        }
         self.catalog.facts.index.segments.retain(|other| other != segment);
+        Ok(())
     }
 
-    /// Reads a segment, or discards it and returns `None` if it is damaged.
+    /// Drops a damaged copy of a base from the index.
+    pub(super) fn discard_base(&mut self, base: &BaseSnapshot, description: String) {
+        self.add_damage(description);
+        self.catalog.facts.index.bases.retain(|other| other != base);
+    }
+
+    fn add_damage(&mut self, description: String) {
+        self.unusable.push(description);
+        self.has_damage = true;
+    }
+
+    /// Drops a segment with late revisions from the index if other servers' segments have all of its revisions, because
+    /// those may have the exact times. Returns whether it has.
+    pub(super) fn drop_if_late(&mut self, stored: &StoredSegment, segment: &Segment) -> bool {
+        let name = &stored.name;
+        if !segment.revisions().any(|revision| revision.time.is_late) {
+            return false;
+        }
+        let is_other = |one: &&StoredSegment| {
+            one.name.writer != name.writer && one.name.last >= name.first && one.name.first <= name.last
+        };
+        let segments = self.index().segments_of(&name.timeline).filter(is_other).cloned().collect();
+        let others = ArchiveIndex { segments, bases: Vec::new() };
+        // The server that recorded a revision first has the best time for it.
+        let is_earlier = others.segments.iter().any(|one| one.name.first_ms + MAX_RECEIVE_DELAY_MS < name.first_ms);
+        let is_replaced = is_earlier && others.cover(&name.timeline, name.first, name.last).missing.is_empty();
+        self.catalog.facts.index.segments.retain(|other| !is_replaced || other.name != *name);
+        is_replaced
+    }
+
+    /// Returns the error for the files that have been dropped from the index, if there are any.
+    #[must_use]
+    pub fn unusable_files(&self) -> Option<ArchiveError> {
+        let files = Some(self.unusable.clone()).filter(|files| !files.is_empty())?;
+        Some(if self.has_damage { ArchiveError::Damaged(files) } else { ArchiveError::Unreadable(files) })
+    }
+
+    /// Reads a segment, or discards it and returns `None` if it is unusable.
     pub(super) async fn read_or_discard(&mut self, segment: &StoredSegment) -> Result<Option<Segment>, AppError> {
-        let read = self.decode(segment, self.fetch(segment).await?).await?;
-        Ok(read.inspect_err(|why| self.discard(segment, why)).ok())
+        match self.decode(segment, self.fetch(segment).await?).await? {
+            Ok(read) => Ok(Some(read)),
+            Err(why) => Ok(self.discard(segment, &why).map(|()| None)?),
+        }
     }
 
     /// Returns the error for a moment that cannot be restored. A damaged file takes precedence over `why`.
     pub(super) fn gap(&self, moment: &str, why: &str, nearest: NearestWindows) -> AppError {
-        let why = if self.damage.is_empty() { why.to_owned() } else { self.damage.join(", and ") };
+        let why = if self.unusable.is_empty() { why.to_owned() } else { self.unusable.join(", and ") };
         let why = [vec![why], describe_ignored(self.ignored())].concat().join("; ");
         self.missing(moment, &ArchiveError::Gap { moment: moment.to_owned(), why, nearest: Box::new(nearest) })
     }

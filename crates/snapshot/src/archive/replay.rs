@@ -29,7 +29,7 @@ use quorate_plan::archive::name::SegmentName;
 
 use crate::archive::error::ArchiveError;
 use crate::archive::protect::SegmentOpenError;
-use crate::archive::segment::{RevisionDigest, RevisionHasher, RevisionTime, Segment, SegmentDamage};
+use crate::archive::segment::{RevisionDigest, RevisionHasher, RevisionTime, Segment, SegmentFault};
 use crate::archive::store::read_segment_file;
 use crate::file::SnapshotFile;
 use crate::inspect::key_tracking::{KeyHasher, KeyShard, NewestRecords, SupersededRecords};
@@ -177,7 +177,7 @@ impl Replay<'_> {
                 let differs = digest.take().zip(segment.digest(last)).is_some_and(|(ours, theirs)| ours != theirs);
                 if differs || segment.revision(last + 1).is_none() {
                     let why = format!("it does not continue the history up to revision {last}");
-                    return Err(ReplayError::Segment(index, SegmentDamage(why).into()));
+                    return Err(ReplayError::Segment(index, SegmentFault::Damaged(why).into()));
                 }
                 for revision in (last + 1..=self.target).map_while(|revision| segment.revision(revision)) {
                     revision.records().try_for_each(|(key, value)| visit(key, value).map(drop))?;
@@ -190,7 +190,7 @@ impl Replay<'_> {
             Ok(())
         })?;
         if self.digest.zip(digest.as_ref()).is_some_and(|(expected, found)| expected != found) {
-            let why = SegmentDamage(format!("it has a different history at revision {last}"));
+            let why = SegmentFault::Damaged(format!("it has a different history at revision {last}"));
             return Err(self
                 .segments
                 .len()
@@ -277,7 +277,7 @@ impl Replay<'_> {
 
 /// Reads and decodes a segment. Also returns the size of its file.
 fn decode(file: &SegmentFile, keys: &BackupKeys) -> Result<(Segment, usize), SegmentOpenError> {
-    let bytes = read_segment_file(&file.path).map_err(|error| SegmentDamage(error.to_string()))?;
+    let bytes = read_segment_file(&file.path).map_err(|error| SegmentFault::of_read(&error))?;
     Ok((keys.open_segment(&file.name, &bytes)?, bytes.len()))
 }
 

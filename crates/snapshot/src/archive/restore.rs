@@ -20,12 +20,14 @@ use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::archive::users::AuthVersion;
 
+use crate::archive::base::OpenBase;
 use crate::archive::describe::zoned_time;
 use crate::archive::error::ArchiveError;
 use crate::archive::protect::SegmentOpenError;
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::replay::{DEFAULT_LEASE_TTL, Replay, ReplayError, ReplayFacts, SegmentFile, check_space};
 use crate::archive::segment::{RevisionDigest, RevisionTime};
+use crate::inspect::ProgressCallback;
 use crate::inspect::summary::DatabaseSummary;
 use crate::manifest::{Manifest, VerificationResult};
 use crate::protection::keyring::BackupKeys;
@@ -84,6 +86,13 @@ struct BaseFile {
     source: SnapshotSource,
 }
 
+impl BaseFile {
+    /// Returns a note if the file, whose hash is `sha256`, is not the file that its manifest was signed for.
+    fn replaced_note(&self, base: &BaseSnapshot, sha256: &str) -> Option<String> {
+        (self.manifest.signature.is_some() && self.manifest.sha256 != sha256).then(|| not_as_signed(&base.name))
+    }
+}
+
 /// The reason why an attempt to replay has failed.
 enum AttemptError {
     Base(AppError),
@@ -127,15 +136,12 @@ impl ArchiveReader {
                 return Err(key_missing.unwrap_or_else(|| self.unreachable(shown, point)));
             };
             match self.attempt(&base, point, options, progress).await {
-                Ok(mut replayed) => {
-                    let avoided = self.damage.iter().map(|damage| format!("{damage}; another copy was used"));
-                    replayed.notes.extend(self.notes().into_iter().chain(avoided));
+                Ok((mut replayed, unsigned)) => {
+                    self.add_signature_note(unsigned);
+                    replayed.notes.extend(self.notes());
                     return Ok(replayed);
                 }
-                Err(AttemptError::Base(failure)) => {
-                    self.damage.push(failure.to_report().message);
-                    self.catalog.facts.index.bases.retain(|other| *other != base);
-                }
+                Err(AttemptError::Base(failure)) => self.discard_base(&base, failure.to_report().message),
                 Err(AttemptError::BaseKeyMissing(failure)) => {
                     key_missing.get_or_insert(failure);
                     let is_closed = |one: &BaseSnapshot| {
@@ -145,14 +151,15 @@ impl ArchiveReader {
                         self.catalog.facts.index.bases.iter().filter(|other| **other != base && !is_closed(other));
                     self.catalog.facts.index.bases = bases.cloned().collect();
                 }
-                Err(AttemptError::Segment(segment, SegmentOpenError::Damaged(why))) => self.discard(&segment, &why),
+                Err(AttemptError::Segment(segment, SegmentOpenError::Unusable(why))) => self.discard(&segment, &why)?,
                 Err(AttemptError::Segment(segment, SegmentOpenError::KeyMissing)) => {
                     return Err(self.key_missing(&segment));
                 }
                 Err(AttemptError::Other(failure)) => return Err(failure),
             }
         }
-        Err(key_missing.unwrap_or_else(|| ArchiveError::Damaged(self.damage.clone()).into()))
+        let unusable = self.unusable_files().map(AppError::from);
+        Err(key_missing.or(unusable).unwrap_or_else(|| self.unreachable(shown, point)))
     }
 
     /// Returns the path of `base`, and downloads it into `dir` if it is in the bucket.
@@ -203,21 +210,69 @@ impl ArchiveReader {
         Some(segment.revision(point.revision)?.time)
     }
 
-    async fn attempt(
+    /// Makes `base` available as a local file. Also returns the SHA-256 that it must have, if signatures are enforced.
+    async fn provide_base(
         &self,
         base: &BaseSnapshot,
-        point: &ArchivePoint,
         options: &ReplayOptions,
         progress: &mut ReplayProgress<'_>,
-    ) -> Result<ReplayedSnapshot, AttemptError> {
-        let inputs = options.dir.join(INPUT_DIR);
-        durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
+    ) -> Result<(BaseFile, Option<String>), AttemptError> {
+        durable::create_dir(&options.dir.join(INPUT_DIR), durable::PRIVATE_DIR_MODE)?;
         let mut found = self.fetch_base(base, options, progress).await.map_err(AttemptError::of_base)?;
         if self.catalog.is_enforced {
             // The store's manifest may have been replaced since its signature was checked.
             found.manifest = self.manifest_of(base).cloned().unwrap_or_default();
         }
         let signed_sha256 = self.catalog.is_enforced.then(|| found.manifest.sha256.clone());
+        Ok((found, signed_sha256))
+    }
+
+    /// Verifies and opens `base`, or drops it from the index and returns `None` if it is damaged. This blocks.
+    pub(super) async fn open_base(
+        &mut self,
+        base: &BaseSnapshot,
+        options: &ReplayOptions,
+        progress: &mut ReplayProgress<'_>,
+    ) -> Result<Option<OpenBase>, AppError> {
+        let open = async {
+            let (found, signed_sha256) = self.provide_base(base, options, progress).await?;
+            let verified = verify_base(&found.path, base.revision, signed_sha256.as_ref(), &mut |done, all| {
+                progress(done, all);
+                options.job.flow()
+            });
+            if matches!(verified, Err(AttemptError::Base(_))) {
+                found.source.record_if_corrupt().await;
+            }
+            let sha256 = verified?.sha256;
+            let file = file::open(&found.path)?;
+            // An open file outlives its name, so a walk only ever keeps one download.
+            durable::remove_dir_all(&options.dir.join(INPUT_DIR))?;
+            Ok((file, self.unsigned_note(Some((base, &found.manifest)), &[]).or(found.replaced_note(base, &sha256))))
+        };
+        match open.await {
+            Ok((file, unsigned)) => {
+                self.add_signature_note(unsigned);
+                Ok(Some(OpenBase::new(base.clone(), file)?))
+            }
+            Err(AttemptError::Base(failure)) => {
+                self.discard_base(base, failure.to_report().message);
+                Ok(None)
+            }
+            Err(AttemptError::BaseKeyMissing(failure) | AttemptError::Other(failure)) => Err(failure),
+            Err(AttemptError::Segment(segment, _)) => Err(self.key_missing(&segment)),
+        }
+    }
+
+    /// Replays `point` from `base`. Also returns a note if some of the files are not validly signed.
+    async fn attempt(
+        &self,
+        base: &BaseSnapshot,
+        point: &ArchivePoint,
+        options: &ReplayOptions,
+        progress: &mut ReplayProgress<'_>,
+    ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
+        let inputs = options.dir.join(INPUT_DIR);
+        let (found, signed_sha256) = self.provide_base(base, options, progress).await?;
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
         if !cover.missing.is_empty() {
             return Err(self.unreachable(&point.to_string(), point).into());
@@ -227,7 +282,7 @@ impl ArchiveReader {
             |is_wanted: fn(&&StoredSegment) -> bool| cover.iter().filter(is_wanted).map(|one| one.size).sum::<u64>();
         check_space(&options.dir, size(|segment| !segment.is_local))?;
         let total = 2 * (found.manifest.database_size + size(|_| true));
-        let doubts = self.signature_notes(base, &found.manifest, &cover);
+        let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
         let mut segments = Vec::new();
         {
             let fetches = stream::iter(cover.clone()).map(|segment| self.fetch_segment(segment, &inputs));
@@ -261,8 +316,7 @@ impl ArchiveReader {
             found.source.record_if_corrupt().await;
         }
         let ReplayOutcome { verified, mut facts, base_sha256 } = done?;
-        let is_replaced = found.manifest.signature.is_some() && found.manifest.sha256 != base_sha256;
-        let replaced = is_replaced.then(|| not_as_signed(&base.name));
+        let unsigned = found.replaced_note(base, &base_sha256).or(unsigned);
         facts.time = timed.map(|timed| timed.time).or(facts.time);
         if facts.time.is_none() {
             facts.time = self.time_of(point).await;
@@ -282,8 +336,8 @@ impl ArchiveReader {
             base.revision
         );
         let users = self.users_note(&verified, base);
-        let notes = doubts.into_iter().chain(replaced).chain(users).chain(leases_note(facts)).collect();
-        Ok(ReplayedSnapshot { path, manifest, point: point.clone(), summary, notes })
+        let notes = users.into_iter().chain(leases_note(facts)).collect();
+        Ok((ReplayedSnapshot { path, manifest, point: point.clone(), summary, notes }, unsigned))
     }
 
     /// Returns a note if the users and roles of the moment may differ from those in `base`, which it was replayed from.
@@ -301,18 +355,23 @@ impl ArchiveReader {
         Some(format!("{as_of}. {what} before {}, and this data lacks that change", zoned_time(next.created_ms)))
     }
 
-    /// Returns a note for the files of a replay that no signature vouches for.
-    fn signature_notes(&self, base: &BaseSnapshot, manifest: &Manifest, cover: &[StoredSegment]) -> Option<String> {
+    /// Returns a note for the files that no signature vouches for.
+    pub(super) fn unsigned_note(
+        &self,
+        base: Option<(&BaseSnapshot, &Manifest)>,
+        cover: &[StoredSegment],
+    ) -> Option<String> {
         if self.catalog.keys.token.is_none() {
-            let is_protected = manifest.signature.is_some() || base.is_encrypted;
+            let is_protected = base.is_some_and(|(base, manifest)| manifest.signature.is_some() || base.is_encrypted);
             return is_protected.then(|| "cannot confirm who wrote the archive, because no token was given".to_owned());
         }
-        let of_base = self.catalog.keys.check_signature(&base.name, Some(manifest)).doubt();
+        let of_base = base.and_then(|(base, manifest)| {
+            Some((escape_control(&base.name), self.catalog.keys.check_signature(&base.name, Some(manifest)).doubt()?))
+        });
         let of_segment = |one: &StoredSegment| {
             Some((self.location(one), self.catalog.keys.check_segment_signature(&one.name).doubt()?))
         };
-        let mut doubts =
-            of_base.map(|why| (escape_control(&base.name), why)).into_iter().chain(cover.iter().filter_map(of_segment));
+        let mut doubts = of_base.into_iter().chain(cover.iter().filter_map(of_segment));
         let (file, why) = doubts.next()?;
         let others = match doubts.count() {
             0 => String::new(),
@@ -348,6 +407,25 @@ struct ReplayOutcome {
     base_sha256: String,
 }
 
+/// Verifies the base at `path`, which must have this revision and, if it is given, this SHA-256.
+fn verify_base(
+    path: &Path,
+    revision: i64,
+    signed_sha256: Option<&String>,
+    progress: &mut ProgressCallback<'_>,
+) -> Result<VerifiedSnapshot, AttemptError> {
+    let verified = verify::verify(path, VerifyOptions::default(), progress);
+    let verified = verified.map_err(|error| AttemptError::of_base(error.into()))?;
+    let why = if signed_sha256.is_some_and(|signed| *signed != verified.sha256) {
+        not_as_signed(&path.display().to_string())
+    } else if verified.inspection.revision != revision {
+        format!("{} does not have the revision in its manifest", path.display())
+    } else {
+        return Ok(verified);
+    };
+    Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()))
+}
+
 impl ReplayRequest {
     /// Verifies the base, writes the snapshot to `to`, and verifies it. `cover` lists the origin of each segment.
     fn run(
@@ -360,15 +438,7 @@ impl ReplayRequest {
         let mut flow = |_, _| -> ControlFlow<()> { job.flow() };
         let of_base = |error: verify::VerifyError| AttemptError::of_base(error.into());
         let VerifiedSnapshot { inspection: summary, sha256: base_sha256, .. } =
-            verify::verify(&self.base, VerifyOptions::default(), &mut flow).map_err(of_base)?;
-        if self.signed_sha256.as_ref().is_some_and(|signed| *signed != base_sha256) {
-            let why = not_as_signed(&self.base.display().to_string());
-            return Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()));
-        }
-        if summary.revision != base_revision {
-            let why = format!("{} does not have the revision in its manifest", self.base.display());
-            return Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()));
-        }
+            verify_base(&self.base, base_revision, self.signed_sha256.as_ref(), &mut flow)?;
         let compact = match self.history {
             ReplayHistory::Dropped => Some(self.target).filter(|target| *target > 1),
             ReplayHistory::Kept => None,

@@ -9,6 +9,7 @@ use std::io::{self, Read as _, Write as _};
 use std::ops::Range;
 
 use aws_lc_rs::digest::{self, Context, SHA256};
+use quorate_base::error::is_out_of_memory;
 use quorate_boltdb::keyspace::{self, KeyChange, Revision};
 use quorate_boltdb::schema::MAX_LEASE_TTL;
 use quorate_plan::archive::name::{SegmentName, Timeline};
@@ -66,6 +67,14 @@ fn encode_length(length: usize) -> [u8; 4] {
     u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes()
 }
 
+/// Appends a key and a value from the bucket `key` to the records of a revision.
+pub(super) fn append_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    for part in [key, value] {
+        records.extend_from_slice(&encode_length(part.len()));
+        records.extend_from_slice(part);
+    }
+}
+
 /// When a revision was received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RevisionTime {
@@ -119,10 +128,7 @@ impl SegmentBuilder {
         let (start, mut key, mut value) = (self.body.len(), Vec::new(), Vec::new());
         for change in changes {
             keyspace::encode(&change, &mut key, &mut value);
-            for part in [&key, &value] {
-                self.body.extend_from_slice(&encode_length(part.len()));
-                self.body.extend_from_slice(part);
-            }
+            append_record(&mut self.body, &key, &value);
             if change.lease != 0 {
                 self.leases.insert(change.lease);
             }
@@ -186,13 +192,33 @@ fn digest_of(records: &[u8]) -> RevisionDigest {
     hex::encode(digest::digest(&SHA256, records))
 }
 
-/// The reason why a file is not a valid segment.
+/// The reason why a file cannot be used as a segment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct SegmentDamage(pub String);
+pub enum SegmentFault {
+    #[error("{0}")]
+    Damaged(String),
+    /// The file may be intact.
+    #[error("{0}")]
+    Unreadable(String),
+    #[error("out of memory")]
+    OutOfMemory,
+}
 
-fn damage(why: &str) -> SegmentDamage {
-    SegmentDamage(why.to_owned())
+impl SegmentFault {
+    /// Classifies an error from reading the file.
+    #[must_use]
+    pub fn of_read(error: &io::Error) -> Self {
+        if is_out_of_memory(error) { Self::OutOfMemory } else { Self::Unreadable(error.to_string()) }
+    }
+
+    /// Classifies an error from decoding the file's contents, which are in memory.
+    pub(super) fn of_decoder(what: &str, error: &io::Error) -> Self {
+        if is_out_of_memory(error) { Self::OutOfMemory } else { Self::Damaged(format!("{what}: {error}")) }
+    }
+}
+
+fn damage(why: &str) -> SegmentFault {
+    SegmentFault::Damaged(why.to_owned())
 }
 
 /// A decoded segment whose checksum and records are valid.
@@ -209,7 +235,7 @@ pub struct Segment {
 pub struct ArchivedRevision<'a> {
     pub revision: i64,
     pub time: RevisionTime,
-    records: &'a [u8],
+    pub(super) records: &'a [u8],
 }
 
 /// Splits off a field that begins with its length.
@@ -236,7 +262,7 @@ impl<'a> ArchivedRevision<'a> {
         digest_of(self.records)
     }
 
-    fn validate(&self) -> Result<(), SegmentDamage> {
+    fn validate(&self) -> Result<(), SegmentFault> {
         let mut length = 0;
         for ((key, value), sub) in self.records().zip(0..) {
             let record = keyspace::record(key, value).map_err(damage)?;
@@ -251,11 +277,11 @@ impl<'a> ArchivedRevision<'a> {
 
 impl Segment {
     /// Decodes the compressed contents of a segment, and checks that they match its name.
-    pub fn decode(name: &SegmentName, file: &[u8]) -> Result<Self, SegmentDamage> {
+    pub fn decode(name: &SegmentName, file: &[u8]) -> Result<Self, SegmentFault> {
         let mut bytes = Vec::new();
         zstd::Decoder::with_buffer(file)
             .and_then(|decoder| decoder.take(MAX_SEGMENT_BYTES as u64).read_to_end(&mut bytes))
-            .map_err(|error| SegmentDamage(format!("it cannot be decompressed: {error}")))?;
+            .map_err(|error| SegmentFault::of_decoder("it cannot be decompressed", &error))?;
         let (content, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(damage("it is truncated"))?;
         if digest::digest(&SHA256, content).as_ref() != checksum {
             return Err(damage("its SHA-256 does not match"));
@@ -272,14 +298,14 @@ impl Segment {
     }
 
     /// Parses the decompressed contents of a segment, without the checksum.
-    pub fn parse(bytes: Vec<u8>) -> Result<Self, SegmentDamage> {
+    pub fn parse(bytes: Vec<u8>) -> Result<Self, SegmentFault> {
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
         }
         let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
         if serde_json::from_slice(line).is_ok_and(|Versioned { version }| version > SEGMENT_VERSION) {
-            return Err(damage("it was written by a newer version of quorate"));
+            return Err(SegmentFault::Unreadable("it was written by a newer version of quorate".to_owned()));
         }
         let header: SegmentHeader = serde_json::from_slice(line).map_err(|_| damage("its header is malformed"))?;
         let has_valid_leases = header.leases.values().all(|ttl| (1..=MAX_LEASE_TTL).contains(ttl));

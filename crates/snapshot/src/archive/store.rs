@@ -18,7 +18,7 @@ use quorate_plan::archive::name::{SegmentName, Timeline};
 use crate::archive::error::ArchiveError;
 use crate::archive::listing::{ArchiveListing, KnownFiles, UncheckedListing, is_usable};
 use crate::archive::protect::{ProtectedSegment, check_hash};
-use crate::archive::segment::{MAX_SEGMENT_BYTES, SegmentDamage};
+use crate::archive::segment::{MAX_SEGMENT_BYTES, SegmentFault};
 use crate::manifest::ManifestState;
 use crate::protection::key_files;
 use crate::store::SnapshotStore as _;
@@ -130,8 +130,8 @@ impl LocalArchive {
     }
 
     /// Reads a segment's file, and checks that it is intact. This needs no key.
-    pub fn read_intact(&self, name: &SegmentName) -> Result<ProtectedSegment, SegmentDamage> {
-        let bytes = self.read(name).map_err(|error| SegmentDamage(error.source.to_string()))?;
+    pub fn read_intact(&self, name: &SegmentName) -> Result<ProtectedSegment, SegmentFault> {
+        let bytes = self.read(name).map_err(|error| SegmentFault::of_read(&error.source))?;
         check_hash(name, &bytes).map(|()| ProtectedSegment { name: name.clone(), bytes })
     }
 

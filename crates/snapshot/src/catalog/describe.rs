@@ -1,6 +1,7 @@
 //! Puts the catalog's answers into words: where some data came from, what an answer has passed over, which backup to
 //! restore, and why the operator has to choose.
 
+use futures_util::future::join_all;
 use quorate_base::clock;
 use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
 use quorate_base::text::{escape_control, format_ago};
@@ -14,8 +15,10 @@ use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::start::KnownSnapshot;
 
 use crate::archive::describe::zoned_second;
+use crate::archive::store::ARCHIVE_DIR;
 use crate::catalog::Catalog;
 use crate::list::SnapshotStatus;
+use crate::manifest::METADATA_DIR;
 
 /// The number of servers and of other histories that a message names.
 const MAX_NAMED: usize = 5;
@@ -177,6 +180,21 @@ impl Catalog {
         let mut all: Vec<_> = usable.filter_map(|one| Some((self.graph.position_in(history, one)?, one))).collect();
         all.sort_by_key(|(position, one)| std::cmp::Reverse((*position, one.created_ms, &one.name)));
         all.into_iter().map(|(_, one)| one).collect()
+    }
+
+    /// Names the folders directly below the bucket's folder that have backups, if there are any. It helps an operator
+    /// who has found nothing, so a failure counts as no folders.
+    pub async fn describe_backup_folders(&self) -> Option<String> {
+        const MAX_FOLDERS: usize = 20;
+        let bucket = &self.bucket.as_ref()?.0.bucket;
+        let folders = bucket.list_folders(&bucket.key("")).await.ok()?;
+        let checks = folders.iter().take(MAX_FOLDERS).map(|folder| async move {
+            let own = [METADATA_DIR, ARCHIVE_DIR].map(|name| format!("{folder}{name}/"));
+            let within = bucket.list_folders(folder).await.ok()?;
+            within.iter().any(|one| own.contains(one)).then(|| escape_control(&bucket.url(folder)))
+        });
+        let found: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
+        (!found.is_empty()).then(|| format!("these folders have backups: {}", found.join(", ")))
     }
 
     /// Returns the newest state of `history` that would survive the loss of this server.

@@ -6,7 +6,7 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_base::shell::quote;
 use quorate_recovery::copy_back::namespaces::{SelectedKeys, each_object};
 use quorate_recovery::copy_back::writer::KeyWriter;
-use quorate_snapshot::browse::ValueDetail;
+use quorate_snapshot::browse::{ValueDetail, ValueSource};
 use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::kubernetes::ObjectMeta;
@@ -21,7 +21,7 @@ use crate::cli::output;
 enum WouldBeDeleted {
     #[error("Kubernetes is still deleting the namespace {0}, and would delete its objects again; nothing was written")]
     StillTerminating(String),
-    #[error("the namespace {0} was already being deleted when the snapshot was taken; nothing was written")]
+    #[error("the namespace {0} was already being deleted in the chosen data; nothing was written")]
     TerminatingInSnapshot(String),
     #[error(
         "some objects belong to owners that no longer exist, so Kubernetes would delete them again; nothing was written"
@@ -33,16 +33,17 @@ diagnostic! { WouldBeDeleted {
     Self::StillTerminating(name) => NamespaceTerminating(
         "wait until it is gone, and run this command again: kubectl wait --for=delete namespace/{name}"
     ),
-    Self::TerminatingInSnapshot(_) => NamespaceTerminating("choose an earlier snapshot, or an earlier revision with --rev"),
+    Self::TerminatingInSnapshot(_) => NamespaceTerminating("choose an earlier snapshot, time or revision"),
     Self::OwnersMissing { options } => OwnerMissing(
         "to copy the owners too, add {options}. To continue without an owner, pass its key to --exclude instead"
     ),
 }}
 
 /// Fails if a selected namespace is being deleted, or if selected objects would have no owners. `keys` must contain all
-/// selected keys. Does nothing unless namespaces are selected.
+/// selected keys, whose values are in `values`. Does nothing unless namespaces are selected.
 pub(super) fn check(
     snapshot: &SnapshotFile,
+    values: &dyn ValueSource,
     keys: &SelectedKeys,
     writer: &mut KeyWriter<'_>,
     selection: &KeySelection,
@@ -70,7 +71,7 @@ pub(super) fn check(
             _ => {}
         }
     }
-    let missing = missing_owners(snapshot, keys, writer, selection, revision)?;
+    let missing = missing_owners(snapshot, values, keys, writer, selection, revision)?;
     if missing.is_empty() {
         return Ok(());
     }
@@ -81,13 +82,14 @@ pub(super) fn check(
 /// Returns the keys of the owners that are in the snapshot, but are neither selected, excluded, nor in the cluster.
 fn missing_owners(
     snapshot: &SnapshotFile,
+    values: &dyn ValueSource,
     keys: &SelectedKeys,
     writer: &mut KeyWriter<'_>,
     selection: &KeySelection,
     revision: Option<i64>,
 ) -> Result<Vec<Vec<u8>>, AppError> {
     let (mut selected, mut owners) = (HashSet::new(), HashSet::new());
-    each_object(snapshot, keys, |_, object| {
+    each_object(values, keys, |_, object| {
         owners.extend(object.owner_uids().map(str::to_owned));
         selected.insert(object.uid().to_owned());
     })

@@ -2,6 +2,9 @@
 //! Start at `run`, which selects the keys and asks for confirmation. `quorate_recovery::copy_back` writes them.
 
 mod deletion_check;
+mod history;
+mod key_list;
+pub(in crate::cli) mod revert;
 mod selection;
 mod transfer;
 pub(in crate::cli) mod undelete;
@@ -16,8 +19,8 @@ use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
-use quorate_recovery::copy_back::KeysToWrite;
 use quorate_recovery::copy_back::writer::KeyWriter;
+use quorate_recovery::copy_back::{ExistingKeys, KeysToWrite};
 use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
 use quorate_snapshot::browse;
@@ -31,10 +34,10 @@ use crate::cli::key_argument::key_item;
 use crate::cli::output::{OutputFormat, plural};
 use crate::cli::{confirm, interrupt, output};
 
-/// Copy deleted keys from a snapshot back into the running etcd
+/// Copy keys from a snapshot back into the running etcd
 ///
-/// Only keys that do not exist are written. Existing keys are left unchanged, unless you pass --overwrite. To bring
-/// back only the keys of one deletion, use `quorate undelete` instead.
+/// Only keys that do not exist are written. Existing keys are left unchanged, unless you pass --overwrite. To undo a
+/// recent deletion or a recent bad write, use `quorate undelete` or `quorate revert` instead.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -82,7 +85,7 @@ diagnostic! { CopyBackError {
     Self::OwnKeys => Usage("choose another prefix"),
     Self::NoKeys { list, .. } => KeyNotFound(
         "if the keys were deleted before the snapshot was taken, use an older snapshot, or select an earlier revision \
-         with --rev. To list the snapshot's keys, run: {list}"
+         with --rev. A prefix needs no `*`. To list the snapshot's keys, run: {list}"
     ),
 }}
 
@@ -126,7 +129,7 @@ pub(super) fn run(
     validate_selection(args)?;
     let external = args.etcd.resolve(config, given)?.into_external();
     interrupt::set_message("no key was written");
-    let (got, snapshot) = transfer::open_verified(context, &args.snapshot, false)?;
+    let (got, snapshot) = transfer::open_verified(context, &args.snapshot)?;
     let content = if args.overwrite { browse::ValueDetail::Digest } else { browse::ValueDetail::Length };
     let listed = browse::list_matching(&snapshot, |key| args.keys.contains(key), args.rev, content);
     let keys = listed.map_err(browse_error(&snapshot.path))?;
@@ -147,12 +150,13 @@ pub(super) fn run(
         ..CopyBackSummary::default()
     };
     let job = JobControl::default();
-    let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, args.overwrite, &job)?;
-    deletion_check::check(&snapshot, &keys, &mut writer, &args.keys, args.rev)?;
-    let wanted = KeysToWrite::compare(keys, |key| args.keys.range_prefix(key), &mut writer, &mut summary)?;
+    let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, &job)?;
+    deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &args.keys, args.rev)?;
+    let existing = ExistingKeys::overwritten_if(args.overwrite);
+    let wanted = KeysToWrite::compare(keys, args.keys.range_prefix(), existing, &mut writer, &mut summary, |_, _| {})?;
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
-        return print_dry_run(&summary, &wanted, args.output);
+        return print_dry_run(&summary, &wanted, args);
     }
     if transfer::warn_if_external(&writer, &wanted) {
         confirm::confirm_or_proceed("Write these keys?", args.yes)?;
@@ -166,7 +170,7 @@ pub(super) fn run(
         output::print_structured(&summary, args.output)?;
         return Err(incomplete.into());
     }
-    let ended = print_summary(&summary, args.output)?;
+    let ended = print_summary(&summary, args)?;
     if args.keys.all && args.keys.excluded.is_empty() {
         print_retired_data_note(config, Path::new(&args.snapshot));
     }
@@ -177,14 +181,14 @@ pub(super) fn run(
 fn print_dry_run(
     summary: &CopyBackSummary,
     wanted: &KeysToWrite,
-    format: OutputFormat,
+    args: &CopyBackArgs,
 ) -> Result<AppExitCode, AppError> {
-    let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains(key)));
-    if format == OutputFormat::Table {
+    let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains_key(key)));
+    if args.output == OutputFormat::Table {
         let lines =
             keys().map(|(key, overwrites)| format!("{} {}\n", if overwrites { '~' } else { '+' }, escape_key(key)));
         output::print_stdout(&lines.collect::<String>())?;
-        return print_summary(summary, format);
+        return print_summary(summary, args);
     }
     let mut result = serde_json::to_value(summary).unwrap_or_default();
     let item = |(key, overwrites): (&Vec<u8>, bool)| {
@@ -193,7 +197,7 @@ fn print_dry_run(
         item
     };
     result["items"] = keys().map(item).collect();
-    output::print_structured(&result, format)?;
+    output::print_structured(&result, args.output)?;
     Ok(AppExitCode::Done)
 }
 
@@ -214,9 +218,12 @@ fn print_retired_data_note(config: &Config, given: &Path) {
     }
 }
 
-fn print_summary(summary: &CopyBackSummary, format: OutputFormat) -> Result<AppExitCode, AppError> {
-    if !output::print_structured(summary, format)? {
+fn print_summary(summary: &CopyBackSummary, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
+    if !output::print_structured(summary, args.output)? {
         output::print_stdout(&format!("{}\n", summary.to_text()))?;
+    }
+    if summary.dry_run && summary.existing > 0 && summary.copied + summary.overwritten == 0 && !args.overwrite {
+        output::print_note("quorate: to replace existing keys that have a different value, add --overwrite\n");
     }
     if summary.without_lease > 0 {
         output::print_note(&format!(

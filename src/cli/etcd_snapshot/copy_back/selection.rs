@@ -83,15 +83,17 @@ impl KeySelection {
             && !kubernetes::is_event(key)
     }
 
-    /// Returns a prefix that a selected key shares only with other selected keys, apart from excluded keys. Comparing
-    /// one such range at a time avoids reading the unrelated keys between two ranges.
-    pub(super) fn range_prefix<'k>(&self, key: &'k [u8]) -> &'k [u8] {
-        let length = match find_matching_prefix(self.prefixes(), key) {
-            Some(prefix) => prefix.bytes().len(),
-            None if self.all => 0,
-            None => key.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
-        };
-        &key[..length]
+    /// Returns a function for the prefix that a selected key shares only with other selected keys, apart from excluded
+    /// keys. Comparing one such range at a time avoids reading the unrelated keys between two ranges.
+    pub(super) fn range_prefix(&self) -> impl Fn(&[u8]) -> &[u8] {
+        |key| {
+            let length = match find_matching_prefix(self.prefixes(), key) {
+                Some(prefix) => prefix.bytes().len(),
+                None if self.all => 0,
+                None => key.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
+            };
+            &key[..length]
+        }
     }
 
     /// Splits the selection into one selection for each prefix and namespace.

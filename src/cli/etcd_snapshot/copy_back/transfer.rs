@@ -1,4 +1,4 @@
-//! The steps that `copy-back` and `undelete` share: opening the source, connecting to etcd, listing the keys, and
+//! The steps that `copy-back`, `undelete` and `revert` share: opening the source, connecting to etcd, listing the keys, and
 //! writing them.
 
 use std::ops::ControlFlow;
@@ -10,15 +10,17 @@ use quorate_config::Config;
 use quorate_config::external::ExternalEtcdConfig;
 use quorate_recovery::copy_back::KeysToWrite;
 use quorate_recovery::copy_back::writer::{CopyDestination, KeyRequestFailed, KeyWriter, REQUEST_TIMEOUT};
+use quorate_snapshot::browse::ValueSource;
 use quorate_snapshot::file::{self, SnapshotFile};
 use quorate_snapshot::verify::{self, VerifyOptions};
 
+use super::history::{HistoryError, HistoryFlags};
 use crate::cli::etcd_snapshot::browse::browse_error;
-use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext, StoreSelection};
-use crate::cli::output::{self, plural};
+use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
+use crate::cli::output::{self, OutputFormat, plural};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::runtime;
-use crate::cli::{interrupt, status};
+use crate::cli::{confirm, interrupt, status};
 
 /// The reasons why a copy has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -28,13 +30,13 @@ pub(super) enum IncompleteCopy {
     #[error("some keys were not copied back: {done}")]
     Failed { done: String, again: String, source: KeyRequestFailed },
     #[error("these keys exceed etcd's request size limit: {keys}; {done}")]
-    TooLarge { keys: String, done: String },
+    TooLarge { keys: String, done: String, again: String },
 }
 
 diagnostic! { IncompleteCopy {
     Self::Interrupted { again, .. } => Cancelled("copy the remaining keys: {again}"),
     Self::Failed { source, again, .. } => (source)("{}; then copy the remaining keys: {again}", source.next_step().unwrap_or_default()),
-    Self::TooLarge { .. } => EtcdRequestFailed("restart etcd with a larger `max-request-bytes` (set it in etcd-arg), then run this command again"),
+    Self::TooLarge { again, .. } => EtcdRequestFailed("restart etcd with a larger `max-request-bytes` (set it in etcd-arg), then run: {again}"),
 }}
 
 /// Fetches and verifies a snapshot or a moment, so that no damaged data is written. The first value must be kept alive,
@@ -42,9 +44,8 @@ diagnostic! { IncompleteCopy {
 pub(super) fn open_verified(
     context: &SnapshotContext,
     named: &str,
-    needs_history: bool,
 ) -> Result<(DownloadedSnapshot, SnapshotFile), AppError> {
-    let got = context.fetch_with_history(StoreSelection::default(), named, needs_history)?;
+    let got = context.fetch_for_copy(named)?;
     let mut progress = ProgressDisplay::new("verifying the snapshot");
     // Do not require a checksum, because a raw copy of a database has none.
     got.record_if_corrupt(verify::verify(&got.path, VerifyOptions { skip_hash: true }, &mut |done, all| {
@@ -66,10 +67,11 @@ pub(super) fn destination(config: &Config, external: Option<ExternalEtcdConfig>)
 
 /// Says where the keys go, if that is an external etcd. Returns whether it has said anything.
 pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> bool {
-    let Some(cluster) = writer.external_cluster.as_ref().filter(|_| !wanted.keys.is_empty()) else { return false };
-    let keys = plural(wanted.keys.len(), "key");
+    let written = || wanted.keys.keys().chain(wanted.surplus.keys());
+    let Some(cluster) = writer.external_cluster.as_ref().filter(|_| written().next().is_some()) else { return false };
+    let keys = plural(written().count(), "key");
     output::print_stderr(&format!("quorate: copying {keys} to {cluster}, which quorate does not run\n"));
-    if wanted.keys.keys().any(|key| key.starts_with(b"/registry/")) {
+    if written().any(|key| key.starts_with(b"/registry/")) {
         output::print_stderr(
             "quorate: this bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage \
              collected again\n",
@@ -78,10 +80,29 @@ pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> 
     true
 }
 
+/// Shows `plan`, and fails unless the operator confirms it.
+pub(super) fn review(
+    plan: &str,
+    question: &str,
+    flags: &HistoryFlags,
+    writer: &KeyWriter<'_>,
+    wanted: &KeysToWrite,
+) -> Result<(), AppError> {
+    let will_prompt = confirm::will_prompt(flags.yes);
+    if will_prompt || flags.output == OutputFormat::Table {
+        output::print_stderr(plan);
+    }
+    warn_if_external(writer, wanted);
+    if !flags.yes && !will_prompt {
+        return Err(HistoryError::Unconfirmed.into());
+    }
+    confirm::confirm(question, flags.yes)
+}
+
 /// Writes the keys, and counts them in `summary`. If some are not written, the inner error says why, and suggests the
 /// command `again`.
 pub(super) fn write_keys(
-    snapshot: &SnapshotFile,
+    values: &dyn ValueSource,
     wanted: &KeysToWrite,
     writer: &mut KeyWriter<'_>,
     job: &JobControl,
@@ -89,19 +110,19 @@ pub(super) fn write_keys(
     again: String,
 ) -> Result<Result<(), IncompleteCopy>, AppError> {
     // From here on, the first signal stops the copy after the current transaction, so that the counts are exact.
-    interrupt::set_message("some keys were written; to write the rest, run the command again");
+    interrupt::set_message(&format!("some keys were written; to write the rest, run: {again}"));
     interrupt::cancel_on_first_signal(job);
     let (mut progress, namespaces) = (ProgressDisplay::new("copying keys back"), summary.namespaces.clone());
-    let written = wanted.write(snapshot, &namespaces, writer, job, summary, &mut |done, all| progress.set(done, all));
+    let written = wanted.write(values, &namespaces, writer, job, summary, &mut |done, all| progress.set(done, all));
     drop(progress);
-    let failure = written.map_err(browse_error(&snapshot.path))?;
+    let failure = written.map_err(browse_error(values.path()))?;
     let (finished, done) = (summary.finished_keys(), summary.to_text());
     summary.complete = finished == summary.keys;
     Ok(match failure {
         _ if summary.complete => Ok(()),
         Some(source) => Err(IncompleteCopy::Failed { done, again, source }),
         None if finished + summary.too_large.len() == summary.keys => {
-            Err(IncompleteCopy::TooLarge { keys: summary.too_large.join(", "), done })
+            Err(IncompleteCopy::TooLarge { keys: summary.too_large.join(", "), done, again })
         }
         None => Err(IncompleteCopy::Interrupted { done, again }),
     })

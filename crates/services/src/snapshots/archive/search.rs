@@ -138,6 +138,7 @@ async fn look_up(
     match reader.resolve(&moment, &escape_control(text.trim()), freshness).await {
         Ok(point) => {
             let time_ms = recorded_at(reader, &point).await?;
+            response.is_moment_uncertain = reader.doubt.is_some();
             response.moment = Some(RestorableMoment { timeline: point.timeline, revision: point.revision, time_ms });
         }
         Err(failure) if is_key_missing(&failure) => return Err(failure),
@@ -225,7 +226,6 @@ async fn list_changes(
         let list = reader.changes(&filter).await?;
         found.extend(list.revisions.into_iter().rev());
         response.has_more = list.has_more || found.len() > MAX_LISTED_REVISIONS;
-        response.notes = list.damage;
         if response.has_more {
             break;
         }
@@ -237,7 +237,7 @@ async fn list_changes(
 }
 
 fn to_listed(found: &RevisionChanges, windows: &[ArchiveWindow]) -> ListedRevision {
-    let RevisionChanges { point, time, changes } = found;
+    let RevisionChanges { point, time, changes, .. } = found;
     let previous = ArchivePoint { timeline: point.timeline.clone(), revision: point.revision - 1 };
     let to_keys = |(kind, keys): (&ChangeKind, &ChangedKeys)| ListedKeys {
         how: kind.word().to_owned(),

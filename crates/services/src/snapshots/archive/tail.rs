@@ -5,21 +5,16 @@
 
 use std::sync::Arc;
 
-use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_boltdb::keyspace;
-use quorate_boltdb::recent::RecentRecords;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_snapshot::archive::segment::{RevisionTime, SegmentBuilder};
+use quorate_snapshot::archive::segment::SegmentBuilder;
+use quorate_snapshot::archive::tail;
 use quorate_sql::datastore;
 
 use crate::snapshots::archive::writer::{SegmentWriter, reserved_bytes};
 use crate::snapshots::service::SnapshotService;
-
-/// A longer tail is left for the next start. etcd cannot accept this much in the seconds that a shutdown takes.
-const MAX_TAIL_BYTES: usize = 256 << 20;
 
 /// The state of a recorder that has stored everything that it has received.
 pub(super) struct EndedRecording {
@@ -30,17 +25,8 @@ pub(super) struct EndedRecording {
 
 /// Adds the revisions that follow `segment` in the database of the stopped etcd, up to the first gap. This blocks.
 fn read_tail(data: &DataDir, mut segment: SegmentBuilder) -> Result<SegmentBuilder, AppError> {
-    let RecentRecords(records) = datastore::records_after(data, segment.name().last, MAX_TAIL_BYTES)?;
-    let changes: Result<Vec<_>, _> = records.iter().map(|(key, value)| keyspace::change(key, value)).collect();
-    let time = RevisionTime { ms: clock::unix_millis(clock::now()), is_late: true };
-    for revision in
-        changes.unwrap_or_default().chunk_by(|one, next| one.record.revision.main == next.record.revision.main)
-    {
-        if revision.iter().any(|change| change.record.revision.main != segment.name().last + 1) {
-            break;
-        }
-        segment.push(time, revision.iter().copied());
-    }
+    let records = datastore::records_after(data, segment.name().last, tail::MAX_TAIL_BYTES)?;
+    tail::extend(&mut segment, &records, i64::MAX);
     Ok(segment)
 }
 

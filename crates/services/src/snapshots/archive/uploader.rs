@@ -25,9 +25,10 @@ use quorate_plan::archive::upload::{
     MissingFiles, UploaderFacts, missing_files, should_upload, takeover_delay, vouched_changes,
 };
 use quorate_plan::at_risk::check::ReportedCheck;
+use quorate_snapshot::archive::error::ArchiveError;
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::protect::ProtectedSegment;
-use quorate_snapshot::archive::segment::SegmentDamage;
+use quorate_snapshot::archive::segment::SegmentFault;
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
 use quorate_snapshot::protection::key_files;
 use quorate_snapshot::protection::keyring::{self, BackupKeys};
@@ -102,7 +103,7 @@ impl OtherUploaders {
 fn read_for_upload(
     local: &LocalArchive,
     name: &SegmentName,
-) -> Result<Result<ProtectedSegment, SegmentDamage>, AppError> {
+) -> Result<Result<ProtectedSegment, SegmentFault>, AppError> {
     let file = match local.read_intact(name) {
         Ok(file) if !name.is_encrypted && keyring::settings().is_on() => file,
         read => return Ok(read),
@@ -122,6 +123,9 @@ async fn upload_segment(
     let (here, name) = (local.clone(), segment.name.clone());
     match blocking(move || read_for_upload(&here, &name)).await?? {
         Ok(file) => Ok(Some(Box::pin(bucket.write(file)).await?)),
+        Err(SegmentFault::OutOfMemory) => {
+            Err(ArchiveError::OutOfMemory(local.segment_path(&segment.name).display().to_string()).into())
+        }
         // Leave the gap for another server to fill. Without the segment, the archive also takes a new base.
         Err(why) => {
             tracing::warn!(path = %local.segment_path(&segment.name).display(), %why, "not uploading an unusable segment");

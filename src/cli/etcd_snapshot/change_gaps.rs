@@ -1,0 +1,119 @@
+//! Warns if a list of changes is incomplete, so that it is not taken as proof, and names the servers that have more.
+
+use quorate_api::archive_search::ListedRevision;
+use quorate_base::datadir::DataDir;
+use quorate_plan::archive::index::ArchiveIndex;
+use quorate_plan::archive::name::Timeline;
+use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList};
+use quorate_snapshot::archive::describe::zoned_time;
+use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
+use quorate_snapshot::archive::reader::ArchiveReader;
+
+use crate::cli::{other_archives, output};
+
+/// The number of gaps for which the other servers are asked.
+const MAX_REFERRALS: usize = 3;
+
+/// Returns the revisions that are missing between two segments, or between a timeline's last segment and its known end.
+fn known_gaps(reader: &ArchiveReader, index: &ArchiveIndex) -> Vec<HistoryGap> {
+    let mut gaps = Vec::new();
+    for timeline in index.timelines() {
+        let runs = index.runs(timeline);
+        for (at, run) in runs.iter().enumerate() {
+            let resumed = runs.get(at + 1).and_then(|next| index.segment_with(timeline, next.first));
+            let (last, to_ms) = resumed.map_or_else(
+                || (reader.last_recorded_revision(timeline).max(index.last_revision(timeline).unwrap_or(0)), u64::MAX),
+                |segment| (segment.name.first - 1, segment.name.first_ms),
+            );
+            let (first, from_ms, timeline) = (Some(run.last + 1), run.last_ms, timeline.clone());
+            gaps.extend((last > run.last).then_some(HistoryGap {
+                kind: GapKind::Missing,
+                timeline,
+                first,
+                last,
+                from_ms,
+                to_ms,
+            }));
+        }
+    }
+    gaps
+}
+
+/// Revisions that are missing from a list.
+#[derive(serde::Serialize)]
+pub(super) struct ListedGap {
+    timeline: Timeline,
+    first_revision: i64,
+    last_revision: i64,
+    /// The other servers that are known to have them.
+    servers: Vec<String>,
+}
+
+/// Prints the warnings, and returns the gaps that the list is known to have.
+pub(super) async fn warn(
+    data: &DataDir,
+    reader: &ArchiveReader,
+    filter: &ChangeFilter,
+    list: &ChangeList,
+    is_recording: bool,
+) -> Vec<ListedGap> {
+    let mut listed = Vec::new();
+    let Ok(history) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return listed };
+    let mut index = reader.catalog.seen();
+    index.retain_timelines(|timeline| history.contains(timeline));
+    let listed_from = list.revisions.first().filter(|_| list.has_more).map(|oldest| oldest.time.ms);
+    let from_ms = listed_from.unwrap_or(*filter.times.start());
+    let mut gaps = known_gaps(reader, &index);
+    // A snapshot can be ahead of the segments for as long as the newest segment is open.
+    gaps.retain(|gap| gap.to_ms < u64::MAX || gap.timeline != history.head || !is_recording);
+    gaps.retain(|gap| {
+        let first = gap.first.unwrap_or(gap.last);
+        let is_in_period = gap.from_ms <= *filter.times.end() && gap.to_ms >= from_ms;
+        let is_in_range = first <= *filter.revisions.end() && gap.last >= *filter.revisions.start();
+        is_in_period && is_in_range && list.has_searched(&gap.timeline, first, gap.last)
+    });
+    for (at, gap) in gaps.iter().enumerate() {
+        let is_asked = at + MAX_REFERRALS >= gaps.len();
+        let servers = if is_asked { other_archives::servers_with(data, gap, filter).await } else { Vec::new() };
+        output::print_stderr(&format!(
+            "quorate: warning: revisions {} to {} are missing, after {}{}\n",
+            gap.first.unwrap_or(gap.last),
+            gap.last,
+            zoned_time(gap.from_ms),
+            other_archives::referral(&servers).map(|referral| format!(". {referral}")).unwrap_or_default()
+        ));
+        let (timeline, first_revision) = (gap.timeline.clone(), gap.first.unwrap_or(gap.last));
+        listed.push(ListedGap { timeline, first_revision, last_revision: gap.last, servers });
+    }
+    let starts = index.segments.iter().map(|segment| segment.name.first_ms);
+    let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);
+    let reaches_start = !list.has_more && list.is_at_start && from_ms < start_ms;
+    if reaches_start && filter.times.start() < filter.times.end() && (from_ms > 0 || list.revisions.is_empty()) {
+        output::print_note(&format!("quorate: the archive only goes back to {}\n", zoned_time(start_ms)));
+    }
+    // Only another server can show what is missing before the archive begins, or at the end of a timeline.
+    if gaps.is_empty() && filter.namespace.is_none() && (reaches_start || history.past.len() > 1) {
+        let is_missing = |change: &ListedRevision| {
+            let ListedRevision { timeline, revision, time_ms, .. } = change;
+            let is_newer = *timeline == history.head && Some(*revision) > index.last_revision(timeline);
+            let is_selected =
+                filter.revisions.contains(revision) && filter.timeline.as_ref().is_none_or(|one| one == timeline);
+            let is_searched = !history.contains(timeline) || list.has_searched(timeline, *revision, *revision);
+            is_selected
+                && is_searched
+                && !is_newer
+                && *time_ms >= from_ms
+                && index.segment_with(timeline, *revision).is_none()
+        };
+        for (node, change) in other_archives::missing_changes(data, filter, is_missing).await {
+            output::print_stderr(&format!(
+                "quorate: warning: {node} has matching changes that are missing here, such as revision {} at {}\n",
+                change.revision,
+                zoned_time(change.time_ms)
+            ));
+            let ListedRevision { timeline, revision, .. } = change;
+            listed.push(ListedGap { timeline, first_revision: revision, last_revision: revision, servers: vec![node] });
+        }
+    }
+    listed
+}

@@ -1,0 +1,62 @@
+//! Lists the keys in the plan of `undelete` or `revert`, as text and as JSON, without copying them.
+
+use std::fmt::Write as _;
+
+use quorate_base::text::escape_control;
+use serde::{Serialize, Serializer};
+
+use crate::cli::key_argument::{key_item, shortened_key};
+use crate::cli::output::{self, plural};
+
+/// The number of keys of each kind that are listed before the question. A dry run lists all of them.
+const MAX_LISTED_KEYS: usize = 50;
+
+/// Serializes keys as a list of objects with `key` or `key_hex`.
+pub(super) struct KeyItems<I>(pub I);
+
+impl<'a, I: Iterator<Item = &'a Vec<u8>> + Clone> Serialize for KeyItems<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone().map(|key| key_item(key)))
+    }
+}
+
+/// The text of a plan.
+pub(super) struct PlanText {
+    pub text: String,
+    limit: usize,
+}
+
+impl PlanText {
+    pub(super) const fn new(is_dry_run: bool) -> Self {
+        Self { text: String::new(), limit: if is_dry_run { usize::MAX } else { MAX_LISTED_KEYS } }
+    }
+
+    pub(super) fn row(&mut self, label: &str, value: &str) {
+        self.text += &output::labelled_row(label, &escape_control(value));
+    }
+
+    /// Lists `keys`, unless there are none. `[one, many]` follow their number.
+    pub(super) fn keys<'a>(
+        &mut self,
+        label: &str,
+        [one, many]: [&str; 2],
+        keys: impl Iterator<Item = &'a Vec<u8>> + Clone,
+    ) {
+        let count = keys.clone().count();
+        if count > 0 {
+            self.row(label, &format!("{} {}", plural(count, "key"), if count == 1 { one } else { many }));
+        }
+        for key in keys.take(self.limit) {
+            let _ = writeln!(self.text, "{:14}{}", "", shortened_key(key));
+        }
+        if count > self.limit {
+            let _ = writeln!(self.text, "{:14}and {} more; --dry-run lists them all", "", count - self.limit);
+        }
+    }
+
+    pub(super) fn notes(&mut self, notes: &[String]) {
+        for note in notes {
+            self.row("note", note);
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Implements `quorate revert`, which returns the keys under a prefix to their earlier values. It never changes a key
+//! that has or had a lease, or that a client has written since the plan was made.
+//!
+//! `target` finds the earlier data, and `quorate_recovery::copy_back::revert` compares it with etcd.
+
+mod target;
+
+use quorate_api::copy_back::CopyBackSummary;
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
+use quorate_base::job::JobControl;
+use quorate_config::RawOptions;
+use quorate_plan::archive::name::Timeline;
+use quorate_recovery::copy_back::revert::{RevertPlan, RevertScope};
+use quorate_recovery::copy_back::writer::KeyWriter;
+use quorate_snapshot::archive::base::ArchivedState;
+use quorate_snapshot::browse::{self, ValueDetail};
+use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
+use serde::Serialize;
+
+use self::target::RevertTarget;
+use super::history::{HistoryCommand, HistoryError, HistoryFlags, KeyScope};
+use super::key_list::{KeyItems, PlanText};
+use super::{deletion_check, transfer};
+use crate::cli::etcd_snapshot::browse::browse_error;
+use crate::cli::key_argument::shortened_key;
+use crate::cli::output::{self, plural};
+
+/// The number of changed keys that an error names.
+const MAX_NAMED_KEYS: usize = 5;
+
+/// Return overwritten keys to their earlier values while the cluster runs
+///
+/// This returns the keys under PREFIX to the values that they had at a time or revision, including keys that have been
+/// deleted since. Without --to, it undoes the last revision that changed any of them. It lists the keys and asks before
+/// it writes them, and then prints the command that undoes the revert.
+///
+/// No other key is changed. Keys that have been created since are kept, and keys with a lease are skipped. A key that a
+/// client writes in the meantime is never overwritten.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  quorate revert /config/db
+  quorate revert /config/ --to 14:03 --dry-run
+  quorate revert /config/ --to -10m --delete-created")]
+pub(in crate::cli) struct RevertArgs {
+    #[command(flatten)]
+    scope: KeyScope,
+    /// Return to the values at this time or revision, such as -5m, 14:03 or 8812043. --yes requires it
+    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true)]
+    to: Option<String>,
+    /// Only revert the changes up to this time or revision, and skip the keys that have changed again since
+    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true, requires = "to")]
+    until: Option<String>,
+    /// Also delete the keys that have been created since
+    #[arg(long)]
+    delete_created: bool,
+    #[command(flatten)]
+    flags: HistoryFlags,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RevertError {
+    #[error("--yes requires --to, because a second run would undo the first and bring the bad values back")]
+    NoTarget { preview: String },
+    #[error("undoing the last change must be confirmed, and there is no terminal to ask on; nothing was written")]
+    Unconfirmed { command: String },
+    #[error("there are no keys {keys}, neither now nor at revision {revision}; nothing was written")]
+    NoKeys { keys: String, revision: i64, advice: String },
+    #[error("clients have changed {} since the plan was made, which the revert has left alone: {keys}", plural(*count, "key"))]
+    Changed { count: usize, keys: String, again: String },
+}
+
+diagnostic! { RevertError {
+    Self::NoTarget { preview } => Usage("find the revision with a preview, and pass it to --to: {preview}"),
+    Self::Unconfirmed { command } => Usage("to carry out this plan, run: {command}"),
+    Self::NoKeys { advice, .. } => KeyNotFound("{advice}"),
+    Self::Changed { again, .. } => KeysChanged("check those keys. To revert them too, run: {again}"),
+}}
+
+/// A plan, and its result once it has been carried out.
+struct Revert {
+    target: RevertTarget,
+    plan: RevertPlan,
+    summary: CopyBackSummary,
+    /// The command that undoes the revert, once it may have changed something.
+    undo: Option<String>,
+}
+
+impl Revert {
+    fn plan(
+        command: &HistoryCommand<'_>,
+        args: &RevertArgs,
+        target: RevertTarget,
+        writer: &mut KeyWriter<'_>,
+    ) -> Result<Self, AppError> {
+        let (ArchivedState { file, revision }, selection) = (&target.state, command.scope.selection());
+        let earlier = browse::list_matching(file, |key| selection.contains(key), *revision, ValueDetail::Digest);
+        let earlier = earlier.map_err(browse_error(&file.path))?;
+        deletion_check::check(file, file, &earlier, writer, &selection, *revision)
+            .map_err(|failure| command.with_guard_advice(failure, &target.point.to_string(), &selection))?;
+        let until = target.until.as_ref().map(|(_, ArchivedState { file, revision })| {
+            let keys = browse::list_matching(file, |key| selection.contains(key), *revision, ValueDetail::Length);
+            keys.map_err(browse_error(&file.path))
+        });
+        let until = until.transpose()?;
+        let had_keys = !earlier.is_empty() || until.as_ref().is_some_and(|keys| !keys.is_empty());
+        let scope = RevertScope {
+            prefix: if selection.namespaces.is_empty() { command.scope.prefix() } else { REGISTRY_PREFIX.as_bytes() },
+            is_selected: &|key| selection.contains(key),
+            range_prefix: &selection.range_prefix(),
+            until: until.as_ref(),
+            deletes_created: args.delete_created,
+        };
+        let plan = RevertPlan::compare(earlier, &scope, writer)?;
+        // Keys that were created and deleted since are not a typo, and a revert that has deleted them can be repeated.
+        let has_keys = !(plan.writes.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
+        if !had_keys && !has_keys && !target.has_later_changes {
+            let (keys, revision) = (command.scope.describe(), target.point.revision);
+            return Err(
+                RevertError::NoKeys { keys, revision, advice: command.spelling_advice(&target.flags(args)) }.into()
+            );
+        }
+        let summary = CopyBackSummary {
+            namespaces: selection.namespaces.clone(),
+            dry_run: args.flags.dry_run,
+            keys: plan.writes.keys.len() + plan.writes.surplus.len(),
+            ..CopyBackSummary::default()
+        };
+        Ok(Self { target, plan, summary, undo: None })
+    }
+
+    fn recreated(&self) -> impl Iterator<Item = &Vec<u8>> + Clone {
+        self.plan.writes.keys.keys().filter(|key| !self.plan.writes.differing.contains_key(*key))
+    }
+
+    fn to_text(&self) -> String {
+        let (mut text, RevertPlan { writes, kept_created, leased, .. }) =
+            (PlanText::new(self.summary.dry_run), &self.plan);
+        text.row("return to", &self.target.description);
+        text.keys("overwrite", ["with its earlier value", "with their earlier values"], writes.differing.keys());
+        text.keys("copy back", ["that has been deleted since", "that have been deleted since"], self.recreated());
+        text.keys("delete", ["that has been created since", "that have been created since"], writes.surplus.keys());
+        let created = [
+            "that has been created since; --delete-created deletes it",
+            "that have been created since; --delete-created deletes them",
+        ];
+        text.keys("keep", created, kept_created.iter());
+        text.keys("skip", ["that has or had a lease", "that have or had a lease"], leased.iter());
+        text.keys("skip", ["that has changed again since", "that have changed again since"], self.plan.changed.iter());
+        text.notes(&self.target.notes);
+        text.text
+    }
+
+    fn to_json(&self) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Report<'a, M, R, L, C> {
+            dry_run: bool,
+            complete: bool,
+            timeline: &'a Timeline,
+            revision: i64,
+            overwrite: M,
+            copy_back: R,
+            delete: M,
+            reverted: usize,
+            unchanged: usize,
+            skipped_created: L,
+            skipped_leased: L,
+            skipped_changed: C,
+            undo: &'a Option<String>,
+            notes: &'a [String],
+        }
+        let (plan, summary) = (&self.plan, &self.summary);
+        Report {
+            dry_run: summary.dry_run,
+            complete: summary.complete && summary.changed.is_empty(),
+            timeline: &self.target.point.timeline,
+            revision: self.target.point.revision,
+            overwrite: KeyItems(plan.writes.differing.keys()),
+            copy_back: KeyItems(self.recreated()),
+            delete: KeyItems(plan.writes.surplus.keys()),
+            reverted: self.reverted(),
+            unchanged: plan.unchanged,
+            skipped_created: KeyItems(plan.kept_created.iter()),
+            skipped_leased: KeyItems(plan.leased.iter()),
+            skipped_changed: KeyItems(plan.changed.iter().chain(&summary.changed)),
+            undo: &self.undo,
+            notes: &self.target.notes,
+        }
+    }
+
+    const fn reverted(&self) -> usize {
+        self.summary.copied + self.summary.overwritten + self.summary.deleted
+    }
+
+    fn write(
+        &mut self,
+        command: &HistoryCommand<'_>,
+        again: String,
+        writer: &mut KeyWriter<'_>,
+        job: &JobControl,
+    ) -> Result<AppExitCode, AppError> {
+        // Each key is only written if it is unchanged since the plan, so this revision has the value that is replaced.
+        let before = writer.head(command.scope.prefix())?;
+        let timeline = Some(&self.target.head).filter(|head| head.cluster_id == before.cluster_id);
+        let timeline = timeline.map(|timeline| format!(":{timeline}")).unwrap_or_default();
+        let values = &self.target.state.file;
+        let written = transfer::write_keys(values, &self.plan.writes, writer, job, &mut self.summary, again.clone())?;
+        let may_have_created = self.summary.copied + self.summary.unknown > 0;
+        // Without an end, the undo would also revert what clients write from now on.
+        let after = writer
+            .head(command.scope.prefix())
+            .map_or_else(|_| "latest".to_owned(), |after| after.revision.to_string());
+        let deletes = if may_have_created { " --delete-created" } else { "" };
+        let flags = format!(" --to={}{timeline} --until={after}{timeline}{deletes}", before.revision);
+        let undo = command.command_for("revert", &flags, command.scope.prefix());
+        self.undo = (self.reverted() + self.summary.unknown > 0).then_some(undo);
+        if !output::print_structured(&self.to_json(), command.flags.output)?
+            && let Some(undo) = &self.undo
+        {
+            let done = format!("Reverted {}. No other key was changed.", plural(self.reverted(), "key"));
+            output::print_stdout(&output::format_advice(&format!("{done} To undo this, run: {undo}"), 0))?;
+        }
+        written?;
+        let changed = &self.summary.changed;
+        let keys: Vec<String> = changed.iter().take(MAX_NAMED_KEYS).map(|key| shortened_key(key)).collect();
+        let refusal = RevertError::Changed { count: changed.len(), keys: keys.join(", "), again };
+        if changed.is_empty() { Ok(AppExitCode::Done) } else { Err(refusal.into()) }
+    }
+}
+
+pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppExitCode, AppError> {
+    let (RevertArgs { scope, flags, .. }, job) = (args, JobControl::default());
+    let (given, context) = flags.load(global, scope)?;
+    // An empty prefix usually comes from an unset shell variable.
+    if scope.prefix().is_empty() && !scope.all && scope.namespace.is_none() {
+        return Err(HistoryError::NotOnePrefix.into());
+    }
+    let mut writer = flags.connect(&context.config, &given, &job)?;
+    let live = writer.head(scope.prefix())?;
+    let command = HistoryCommand { verb: "revert", scope, flags, context: &context, live };
+    if flags.yes && args.to.is_none() && !flags.dry_run {
+        return Err(RevertError::NoTarget { preview: command.command(" --dry-run") }.into());
+    }
+    let mut revert = Revert::plan(&command, args, target::find(&command, args)?, &mut writer)?;
+    let again = revert.target.flags(args);
+    if flags.dry_run || revert.summary.keys == 0 {
+        revert.plan.writes.count_dry_run(&mut revert.summary);
+        if !output::print_structured(&revert.to_json(), flags.output)? {
+            let result = match revert.summary.keys {
+                0 => "There is nothing to revert.".to_owned(),
+                _ => format!("Dry run: nothing was written. To carry out this plan, run: {}", command.command(&again)),
+            };
+            output::print_stdout(&(revert.to_text() + &output::format_advice(&result, 0)))?;
+        }
+        return Ok(AppExitCode::Done);
+    }
+    let question = format!("Revert {}?", plural(revert.summary.keys, "key"));
+    transfer::review(&revert.to_text(), &question, flags, &writer, &revert.plan.writes).map_err(|failure| {
+        let confirmed = command.command(&format!("{again} --yes"));
+        let is_usage = failure.code() == ErrorCode::Usage;
+        if is_usage && args.to.is_none() { RevertError::Unconfirmed { command: confirmed }.into() } else { failure }
+    })?;
+    revert.write(&command, command.command(&again), &mut writer, &job)
+}

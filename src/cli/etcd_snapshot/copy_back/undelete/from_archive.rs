@@ -1,0 +1,248 @@
+//! Finds the keys for `quorate undelete` in the archive of changes. It fails if a gap could affect them.
+
+use quorate_base::clock;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::text::format_ago;
+use quorate_plan::archive::deletions::Deletion;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_recovery::copy_back::writer::KeyWriter;
+use quorate_snapshot::archive::base::ArchivedState;
+use quorate_snapshot::archive::changes::ChangeFilter;
+use quorate_snapshot::archive::deleted::{DeletedKeys, FoundChange, SearchGoal};
+use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
+use quorate_snapshot::archive::reader::ArchiveReader;
+use quorate_snapshot::browse::{self, ValueDetail, ValueSource};
+use quorate_snapshot::kubernetes;
+
+use super::{DeletionItem, UndeleteArgs, UndeletePlan};
+use crate::cli::etcd_snapshot::browse::browse_error;
+use crate::cli::etcd_snapshot::changes::{exact_limits, period_warnings};
+use crate::cli::etcd_snapshot::copy_back::deletion_check;
+use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
+use crate::cli::etcd_snapshot::copy_back::selection::KeySelection;
+use crate::cli::key_argument::shortened_key;
+use crate::cli::output::{self, plural};
+use crate::cli::progress::ProgressDisplay;
+use crate::cli::request::block_on;
+
+#[derive(Debug, thiserror::Error)]
+enum NothingFound {
+    #[error("the archive has no deletion {keys}{since}; nothing was written")]
+    NoDeletion { keys: String, since: String, advice: String },
+    #[error("the archive has no deletion {keys}, but {key} was overwritten at {time}; nothing was written")]
+    Overwritten { keys: String, key: String, time: String, revert: String },
+    #[error("the archive lacks the values of {}; nothing was written", plural(*.0, "deleted key"))]
+    NoValues(usize),
+}
+
+diagnostic! { NothingFound {
+    Self::NoDeletion { advice, .. } => KeyNotFound(
+        "{advice}. To list the recent deletions, run: quorate etcd-snapshot changes --deleted. If the keys were deleted \
+         before the archive begins, copy them from a snapshot: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
+    ),
+    Self::Overwritten { revert, .. } => KeyNotFound("to put the previous value back, run: {revert}"),
+    Self::NoValues(_) => ArchiveGap("run this command on another server. To copy back the other keys, add --accept-gap"),
+}}
+
+/// What the search of the archive has found.
+struct ArchivedDeletion {
+    found: DeletedKeys,
+    deletion: Deletion,
+    /// The timeline of the deletion's last revision.
+    timeline: Timeline,
+    /// The point before the deletion's first revision.
+    before: ArchivePoint,
+    /// The data at that point, if the keys are Kubernetes objects that have to be checked.
+    state: Option<ArchivedState>,
+    notes: Vec<String>,
+}
+
+/// Returns the error for a search without a result. `start` is where the archive has ended the search.
+async fn nothing_found(
+    command: &HistoryCommand<'_>,
+    reader: &ArchiveReader,
+    filter: &ChangeFilter,
+    found: &DeletedKeys,
+) -> AppError {
+    let start = found.gaps.last().filter(|gap| gap.kind == GapKind::Start);
+    let referral = match start {
+        Some(gap) => command.referral(gap, filter).await,
+        None => None,
+    };
+    if let Some((gap, advice)) = start.zip(referral) {
+        return HistoryError::Gap { gap: Box::new(gap.clone()), advice }.into();
+    }
+    let is_limited =
+        filter.has_start() || *filter.times.end() < u64::MAX || filter.revisions != ChangeFilter::default().revisions;
+    let keys = format!("{}{}", command.scope.describe(), if is_limited { " in that period" } else { "" });
+    if let Some((key, change)) = &found.last_update {
+        let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), command.revert_command(change));
+        return NothingFound::Overwritten { keys, key, time, revert }.into();
+    }
+    let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
+    let earlier = earlier.map(|timeline| {
+        let search = command.command(&format!(" --until=latest:{timeline} --dry-run"));
+        format!(
+            ". To search the data from before the last reset or restore, which may have been discarded, run: {search}"
+        )
+    });
+    let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
+    NothingFound::NoDeletion { keys, since, advice: command.spelling_advice("") + &earlier.unwrap_or_default() }.into()
+}
+
+/// Returns a note if unknown times may have affected the selection, or fails if another server has the times.
+async fn check_times(
+    command: &HistoryCommand<'_>,
+    late: &HistoryGap,
+    filter: &ChangeFilter,
+) -> Result<String, AppError> {
+    match if command.flags.accept_gap { None } else { command.referral(late, filter).await } {
+        Some(advice) => Err(HistoryError::Gap { gap: Box::new(late.clone()), advice }.into()),
+        None => {
+            Ok(format!("{late}, so the list may combine unrelated deletions. To narrow it, pass a revision to --since"))
+        }
+    }
+}
+
+async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<ArchivedDeletion, AppError> {
+    let mut filter = ChangeFilter { only_deletions: true, ..command.scope.filter() };
+    args.period.apply(&mut filter)?;
+    let OpenArchive { reader, options, .. } = &mut command.open().await?;
+    if args.period.is_given() {
+        for warning in period_warnings(reader, &filter).await {
+            output::print_stderr(&format!("quorate: warning: {warning}\n"));
+        }
+    }
+    let mut bar = ProgressDisplay::new("reading the archive");
+    let goal = if args.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
+    let progress = &mut |done, all| bar.set(done, all);
+    let found = Box::pin(reader.search_history(command.query(&filter), goal, options, progress)).await?;
+    // The start of the archive only hides something if a deletion or the period reaches it.
+    let is_relevant =
+        |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
+    let gaps: Vec<HistoryGap> = found.gaps.iter().filter(is_relevant).cloned().collect();
+    let mut notes = command.check_gaps(reader, &gaps, &filter).await?;
+    if let Some(late) = &found.late {
+        notes.push(check_times(command, late, &filter).await?);
+    }
+    let timeline_of = |revision| found.timeline_of(revision).cloned();
+    let selected =
+        found.selected.and_then(|one| Some((one, timeline_of(one.last_revision)?, timeline_of(one.first_revision)?)));
+    let Some((deletion, timeline, first_timeline)) = selected else {
+        return Err(nothing_found(command, reader, &filter, &found).await);
+    };
+    match found.lost {
+        0 => {}
+        lost if command.flags.accept_gap => {
+            notes.push(format!("the values of {} are lost", plural(lost, "deleted key")));
+        }
+        lost => return Err(NothingFound::NoValues(lost).into()),
+    }
+    let before = ArchivePoint { timeline: first_timeline, revision: deletion.first_revision - 1 };
+    let state = match found.namespace.as_ref().or(filter.namespace.as_ref()) {
+        Some(_) => Some(Box::pin(reader.open_state(&before, &before.to_string(), options, progress)).await?),
+        None => None,
+    };
+    notes.extend(reader.notes());
+    Ok(ArchivedDeletion { found, deletion, timeline, before, state, notes })
+}
+
+/// Returns the notes about what else has happened to the selected keys.
+fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &ArchivedDeletion) -> Vec<String> {
+    let ArchivedDeletion { found, deletion, timeline, .. } = archived;
+    let mut notes = Vec::new();
+    if found.has_later_expiries {
+        notes.push("later deletions were passed over, because all of their keys had leases".to_owned());
+    }
+    if let Some((newest, oldest)) = found.others.first().zip(found.others.last()) {
+        let limits = if command.scope.namespace.is_some() {
+            format!(" --until={}:{timeline}", newest.last_revision)
+        } else {
+            exact_limits(timeline, &Deletion { first_revision: oldest.first_revision, ..*deletion })
+                + " --all-deletions"
+        };
+        notes.push(format!(
+            "this leaves out {} with {} {}, most recently at {}. To list those keys too: {}",
+            plural(found.others.len(), "earlier deletion"),
+            plural(found.others.iter().map(|other| other.keys).sum(), "key"),
+            if args.period.has_start() { "in that period" } else { "in the hour before" },
+            zoned_second(newest.last_ms),
+            command.command(&format!("{limits} --dry-run"))
+        ));
+    }
+    if found.may_have_others && args.period.has_start() {
+        notes.push("the archive has a gap in that period, which may hide further deletions".to_owned());
+    }
+    notes
+}
+
+/// If a namespace is selected, counts the other keys that were deleted with it as another deletion, and returns a note.
+fn count_keys_outside_namespace(
+    command: &HistoryCommand<'_>,
+    found: &mut DeletedKeys,
+) -> Result<Option<String>, AppError> {
+    let Some((name, deletion)) = found.namespace.clone().zip(found.selected) else { return Ok(None) };
+    let mut keys = found.keys().map_err(browse_error(found.values.path()))?;
+    keys.retain(|key, value| value.lease == 0 && kubernetes::namespace_of(key) != Some(&name));
+    let Some(example) = keys.keys().next() else { return Ok(None) };
+    found.others.insert(0, Deletion { keys: keys.len(), ..deletion });
+    Ok(Some(format!(
+        "this only brings back the namespace {name}, but {} outside it {} deleted at the same time, such as {}. Run {} \
+         for each further namespace or prefix",
+        plural(keys.len(), "key"),
+        if keys.len() == 1 { "was" } else { "were" },
+        shortened_key(example),
+        command.context.config.invocation.command("undelete")
+    )))
+}
+
+pub(super) fn find(
+    command: &HistoryCommand<'_>,
+    args: &UndeleteArgs,
+    writer: &mut KeyWriter<'_>,
+) -> Result<UndeletePlan, AppError> {
+    let archived = block_on(search(command, args))??;
+    let related = related_notes(command, args, &archived);
+    let ArchivedDeletion { mut found, deletion, timeline, before, state, mut notes } = archived;
+    notes.extend(count_keys_outside_namespace(command, &mut found)?);
+    let selection = found.namespace.as_deref().map_or_else(|| command.scope.selection(), KeySelection::of_namespace);
+    let whole_namespace = state.as_ref().filter(|_| found.namespace.is_some());
+    let keys = if let Some(ArchivedState { file, revision }) = whole_namespace {
+        let is_selected = |key: &[u8]| selection.contains(key) && key.starts_with(command.scope.prefix());
+        browse::list_matching(file, is_selected, *revision, ValueDetail::Length).map_err(browse_error(&file.path))?
+    } else {
+        found.keys().map_err(browse_error(found.values.path()))?
+    };
+    if let Some(ArchivedState { file, revision }) = &state {
+        let values: &dyn ValueSource = if whole_namespace.is_some() { file } else { &found.values };
+        deletion_check::check(file, values, &keys, writer, &selection, *revision)
+            .map_err(|failure| command.with_guard_advice(failure, &before.to_string(), &selection))?;
+    }
+    let values: Box<dyn ValueSource> = match state.filter(|_| found.namespace.is_some()) {
+        Some(state) => Box::new(state.file),
+        None => Box::new(found.values),
+    };
+    let plan = UndeletePlan::compare(keys, values, &selection, writer, |_, _| {})?;
+    notes.extend(related);
+    let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
+    if let Some((key, change)) = found.last_update.filter(is_later).filter(|_| plan.wanted.keys.is_empty()) {
+        let (key, time, revert) = (shortened_key(&key), zoned_second(change.time.ms), command.revert_command(&change));
+        notes.push(format!("{key} was overwritten at {time}. To put the previous value back: {revert}"));
+    }
+    let Deletion { first_revision: first, last_revision: last, last_ms, .. } = deletion;
+    let revisions = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
+    let age = format_ago(last_ms / 1000, clock::unix_seconds(clock::now()));
+    let since =
+        if args.all_deletions { format!("between {} and", zoned_second(deletion.first_ms)) } else { "at".to_owned() };
+    Ok(UndeletePlan {
+        heading: format!("{since} {} ({age}), in {revisions}", zoned_second(last_ms)),
+        limits: exact_limits(&timeline, &deletion) + if args.all_deletions { " --all-deletions" } else { "" },
+        deletion: Some(DeletionItem::new(timeline, &deletion)),
+        source: format!("@{}", before.revision),
+        others: found.others,
+        notes,
+        ..plan
+    })
+}

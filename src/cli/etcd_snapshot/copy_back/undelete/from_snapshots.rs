@@ -1,0 +1,89 @@
+//! Finds the keys for `quorate undelete` in the newest snapshot that has any which are now missing. It never uses a
+//! snapshot whose data a restore has discarded.
+
+use quorate_base::clock;
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::text::format_ago;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::facts::SnapshotFacts;
+use quorate_plan::history::shortfall::BackupShortfall;
+use quorate_recovery::copy_back::writer::KeyWriter;
+use quorate_snapshot::browse::{self, ValueDetail};
+
+use super::UndeletePlan;
+use crate::cli::etcd_snapshot::browse::browse_error;
+use crate::cli::etcd_snapshot::context::StoreSelection;
+use crate::cli::etcd_snapshot::copy_back::history::HistoryCommand;
+use crate::cli::etcd_snapshot::copy_back::{deletion_check, transfer};
+use crate::cli::output::plural;
+use crate::cli::request::block_on;
+
+/// How many snapshots are examined at most. Each of them may need a download.
+const MAX_SNAPSHOTS: usize = 10;
+
+#[derive(Debug, thiserror::Error)]
+#[error("none of the cluster's newest {} has a key {keys} that is now missing; nothing was written", plural(*searched, "snapshot"))]
+struct NoMissingKeys {
+    searched: usize,
+    keys: String,
+    advice: String,
+}
+
+diagnostic! { NoMissingKeys {
+    Self { advice, .. } => KeyNotFound("{advice}. To list the snapshots, run: quorate backups"),
+}}
+
+/// Returns the snapshots of the current history, newest first.
+fn candidates(command: &HistoryCommand<'_>) -> Result<Vec<SnapshotFacts>, AppError> {
+    let catalog = block_on(command.context.locator(StoreSelection::default()).catalog())??;
+    catalog.require_all_stores()?;
+    let Some(history) = catalog.choice.chosen() else { return Ok(Vec::new()) };
+    let mut snapshots = catalog.snapshots_of(history);
+    snapshots.retain(|one| {
+        let point = ArchivePoint { timeline: catalog.graph.placement.timeline_of(one), revision: one.revision };
+        catalog.graph.shortfall(&catalog.facts, history, &point) != Some(BackupShortfall::Discarded)
+    });
+    snapshots.dedup_by_key(|snapshot| (&snapshot.cluster_id, snapshot.revision));
+    Ok(snapshots.into_iter().take(MAX_SNAPSHOTS).cloned().collect())
+}
+
+pub(super) fn find(command: &HistoryCommand<'_>, writer: &mut KeyWriter<'_>) -> Result<UndeletePlan, AppError> {
+    let (snapshots, selection) = (candidates(command)?, command.scope.selection());
+    for snapshot in &snapshots {
+        // The open file outlives a temporary copy.
+        let (source, file) = transfer::open_verified(command.context, &snapshot.name)?;
+        let keys = browse::list_matching(&file, |key| selection.contains(key), None, ValueDetail::Length);
+        let keys = keys.map_err(browse_error(&file.path))?;
+        deletion_check::check(&file, &file, &keys, writer, &selection, None)
+            .map_err(|failure| command.with_guard_advice(failure, &snapshot.name, &selection))?;
+        // A key that has been created again shows that the last deletion came after this snapshot, and has been undone.
+        let mut is_undone = false;
+        let plan = UndeletePlan::compare(keys, Box::new(file), &selection, writer, |saved, created_in| {
+            is_undone |= saved.lease == 0 && created_in != saved.create_revision;
+        })?;
+        let note = match plan.wanted.keys.is_empty() {
+            false => "there is no archive of changes, so any writes after that snapshot are missing",
+            true if is_undone => {
+                "all keys in that snapshot exist. For keys that were deleted before it, use an older snapshot: quorate \
+                 etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
+            }
+            true => continue,
+        };
+        let age = format_ago(snapshot.created_ms / 1000, clock::unix_seconds(clock::now()));
+        let heading = format!("since the snapshot {}, which was taken {age}", snapshot.name);
+        // Most of the existing keys were never deleted.
+        return Ok(UndeletePlan {
+            heading,
+            source: source.shown,
+            existing: Vec::new(),
+            notes: vec![note.to_owned()],
+            ..plan
+        });
+    }
+    Err(NoMissingKeys {
+        searched: snapshots.len(),
+        keys: command.scope.describe(),
+        advice: command.spelling_advice(""),
+    }
+    .into())
+}

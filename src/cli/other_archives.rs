@@ -1,0 +1,133 @@
+//! Finds the other servers whose archives have changes that this server's archive lacks. Each server records its own
+//! archive, so a crash or a new disk only leaves a gap in one of them. A server that does not respond is left out.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, ListedRevision};
+use quorate_api::client::{ControlTarget, other_servers};
+use quorate_api::endpoints;
+use quorate_base::datadir::DataDir;
+use quorate_base::error::{Advice, AppError, ErrorCode, diagnostic};
+use quorate_base::text::escape_control;
+use quorate_plan::archive::moment::Moment;
+use quorate_plan::command::listed;
+use quorate_snapshot::archive::changes::ChangeFilter;
+use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
+use quorate_snapshot::display::escape_key;
+
+use crate::cli::request::block_on;
+
+/// How long each server may take to search its archive.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+
+async fn search(data: &DataDir, request: &ArchiveSearchRequest) -> Vec<(String, ArchiveSearchResponse)> {
+    let local = &ControlTarget::Local(data.clone());
+    let servers = other_servers::list(local).await.unwrap_or_default();
+    let searches = servers.iter().map(|server| async move {
+        let target = other_servers::target_for(local, server).await.ok()?;
+        let searched = target.stream(endpoints::SEARCH_ARCHIVE, request, SEARCH_TIMEOUT, |_, _, _| {});
+        let response = tokio::time::timeout(SEARCH_TIMEOUT, Box::pin(searched)).await.ok()?.ok()?;
+        Some((escape_control(&other_servers::display_name(server)), response))
+    });
+    join_all(searches).await.into_iter().flatten().collect()
+}
+
+async fn servers_where(
+    data: &DataDir,
+    request: &ArchiveSearchRequest,
+    accepts: impl Fn(&ArchiveSearchResponse) -> bool,
+) -> Vec<String> {
+    let responses = search(data, request).await.into_iter();
+    responses.filter(|(_, response)| accepts(response)).map(|(node, _)| node).collect()
+}
+
+fn change_query(filter: &ChangeFilter) -> ChangeQuery {
+    ChangeQuery {
+        prefix: escape_key(&filter.prefix),
+        only_deletions: filter.only_deletions,
+        from_ms: Some(*filter.times.start()),
+        to_ms: Some(*filter.times.end()),
+        below_revision: None,
+    }
+}
+
+/// Returns the servers that have the changes in `gap`. If it has no start, they must have a change that `filter` selects.
+pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilter) -> Vec<String> {
+    let mut request = ArchiveSearchRequest::default();
+    match gap.kind {
+        GapKind::Missing | GapKind::Behind => {}
+        GapKind::Start => request.changes = Some(ChangeQuery { to_ms: Some(gap.to_ms), ..change_query(filter) }),
+        GapKind::Late => {
+            request.moment = Some(Moment::exact(gap.timeline.clone(), gap.last).to_string());
+            request.changes = Some(ChangeQuery { from_ms: None, to_ms: None, ..change_query(filter) });
+        }
+    }
+    let has_gap = |response: &ArchiveSearchResponse| {
+        let mut windows = response.windows.iter().filter(|window| window.timeline == gap.timeline);
+        match gap.kind {
+            GapKind::Late => response.changes.first().is_some_and(|change| !change.is_late),
+            GapKind::Start => !response.changes.is_empty() && windows.any(|one| one.from_ms + 1000 < gap.to_ms),
+            GapKind::Missing | GapKind::Behind => windows.any(|one| {
+                one.last_revision >= gap.last
+                    && gap.first.map_or(one.from_ms + 1000 < gap.to_ms, |first| one.first_revision < first)
+            }),
+        }
+    };
+    servers_where(data, &request, has_gap).await
+}
+
+/// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such change.
+pub(super) async fn missing_changes(
+    data: &DataDir,
+    filter: &ChangeFilter,
+    is_missing: impl Fn(&ListedRevision) -> bool,
+) -> Vec<(String, ListedRevision)> {
+    let request = ArchiveSearchRequest { moment: None, changes: Some(change_query(filter)) };
+    let responses = search(data, &request).await.into_iter();
+    responses.filter_map(|(node, response)| Some((node, response.changes.into_iter().find(&is_missing)?))).collect()
+}
+
+/// Returns the servers on which `moment` refers to a later revision of the cluster `cluster_id` than `revision`.
+pub(super) async fn servers_beyond(data: &DataDir, moment: &Moment, cluster_id: &str, revision: i64) -> Vec<String> {
+    let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: Some(ChangeQuery::default()) };
+    // The list only has the changes to clients' keys.
+    let is_later = |change: &ListedRevision| change.timeline.cluster_id == cluster_id && change.revision > revision;
+    servers_where(data, &request, |response| response.changes.iter().any(is_later)).await
+}
+
+/// Says that `servers` have the missing changes, unless there are none.
+pub(super) fn referral(servers: &[String]) -> Option<String> {
+    let (names, has) =
+        (servers.iter().map(String::as_str).collect::<Vec<_>>(), if servers.len() == 1 { "has" } else { "have" });
+    (!names.is_empty()).then(|| format!("{} {has} those changes, so run this command there", listed(&names)))
+}
+
+/// If `failure` is a gap in this server's archive, adds the servers that can restore `moment` to its next step.
+pub(super) fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) -> AppError {
+    if failure.code() != ErrorCode::ArchiveGap {
+        return failure;
+    }
+    let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: None };
+    let is_exact = |response: &ArchiveSearchResponse| response.moment.is_some() && !response.is_moment_uncertain;
+    let Some(referral) = block_on(servers_where(data, &request, is_exact)).ok().as_deref().and_then(referral) else {
+        return failure;
+    };
+    let report = failure.to_report();
+    let otherwise = report.next.iter().map(|next| format!(". Otherwise, {next}")).collect::<String>();
+    let advice = Advice::new(format!("{referral}{otherwise}"), report.actions.clone());
+    report.with_next(advice).into()
+}
+
+/// The time that the operator has named is after the end of this server's archive, and other servers have more.
+#[derive(Debug, thiserror::Error)]
+#[error("this server's archive ends at revision {revision}, and lacks later changes from before that time")]
+pub(super) struct ArchiveEndsEarly {
+    pub revision: i64,
+    /// The flag that accepts the gap.
+    pub flag: &'static str,
+}
+
+diagnostic! { ArchiveEndsEarly {
+    Self { flag, .. } => ArchiveGap("to continue without them, add {flag}"),
+}}

@@ -1,0 +1,104 @@
+//! A server whose archive lacks changes must get them elsewhere or refuse, and never answer with outdated values.
+
+use std::fs;
+
+use nix::sys::signal::Signal;
+use quorate_base::error::ErrorCode;
+
+use super::{restored, three_servers, value};
+use crate::archive::{
+    archive_dir, archiving, flush, put, revision, segments, start_archiving, time_of, wait_restorable,
+};
+use crate::kit::{Etcd, Node, delete_dir, eventually_gone};
+
+fn put_and_delete(node: &Node, value: &str) {
+    put(node, "key", value);
+    node.etcdctl(&["del", "key"]);
+}
+
+#[test]
+fn unreadable_or_missing_segment_is_refused_until_it_is_accepted() {
+    let mut node = Node::new(&Etcd::usual());
+    start_archiving(&mut node);
+    put_and_delete(&node, "outdated");
+    put(&node, "key", "outdated");
+    node.quorate(&["backup"]).succeeds();
+    put_and_delete(&node, "last");
+    flush(&node);
+    let missing = segments(&archive_dir(&node)).pop().unwrap();
+    put(&node, "other", "later");
+    flush(&node);
+
+    fs::remove_file(&missing).unwrap();
+    fs::create_dir(&missing).unwrap();
+    node.quorate(&["etcd-snapshot", "changes"]).fails(ErrorCode::ReadFailed, &["may be intact"]);
+    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ReadFailed, &["--accept-gap"]);
+    fs::remove_dir(&missing).unwrap();
+    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ArchiveGap, &["--accept-gap"]);
+    node.quorate(&["revert", "key", "--dry-run"]).fails(ErrorCode::ArchiveGap, &["--accept-gap"]);
+    assert!(node.quorate(&["undelete", "key", "--dry-run", "--accept-gap"]).succeeds().contains("outdated"));
+    assert_eq!(crate::archive::json(&node, &["changes"])["gaps"].as_array().unwrap().len(), 1);
+    assert_eq!(value(&node, "key"), "");
+
+    // A snapshot has etcd's history since the last compaction.
+    node.quorate(&["backup"]).succeeds();
+    node.quorate(&["undelete", "key", "--yes"]).succeeds();
+    assert_eq!(value(&node, "key"), "last");
+    node.stop();
+}
+
+#[test]
+fn reset_archives_the_writes_before_a_crash() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("etcd-archive-interval: 1h\n"));
+    start_archiving(&mut node);
+    put_and_delete(&node, "outdated");
+    flush(&node);
+    put_and_delete(&node, "last");
+    let (last, etcd) = (revision(&node), node.child_pid().unwrap());
+    node.kill_launcher();
+    let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(etcd), Signal::SIGKILL);
+    assert!(eventually_gone(etcd));
+    node.run_server_with(&["--cluster-reset"]).succeeds();
+    assert_eq!(crate::archive::value_at(&node, &format!("@{}", last - 1), "key"), "last");
+    node.start_ready();
+    node.quorate(&["undelete", "key", "--yes"]).succeeds();
+    assert_eq!(value(&node, "key"), "last");
+    node.stop();
+}
+
+#[test]
+fn server_with_a_gap_names_the_servers_that_have_the_changes() {
+    let mut cluster = three_servers();
+    put(&cluster[0], "other", "first");
+    put_and_delete(&cluster[0], "outdated");
+    flush(&cluster[2]);
+    cluster[2].stop();
+    put(&cluster[0], "config", "good");
+    put_and_delete(&cluster[0], "last");
+    let (time, bad) = (time_of(&cluster[0], "key"), put(&cluster[0], "config", "bad"));
+    let restore = ["restore", "--to", &time, "--dry-run"];
+    let refusals = |node: &Node| {
+        node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ArchiveGap, &["node1", "node2"]);
+        node.quorate(&["revert", "config", "--to", &time, "--yes"]).fails(ErrorCode::ArchiveGap, &["node1"]);
+        node.quorate(&restore).fails(ErrorCode::ArchiveGap, &["node1"]);
+        node.quorate(&["etcd-snapshot", "changes"]).exits(0, &["missing", "node1"]);
+    };
+
+    // The server catches up, but has no times for the changes that it has missed.
+    cluster[2].start_ready();
+    cluster[2].quorate(&restore).fails(ErrorCode::ArchiveGap, &["outdated", "node1"]);
+    cluster[2].quorate(&[&restore[..], &["--accept-loss"]].concat()).exits(0, &["outdated"]);
+    cluster[2].quorate(&["revert", "config", "--to", &(bad - 1).to_string(), "--dry-run"]).succeeds();
+
+    // On a new disk, it has neither the changes nor etcd's history.
+    cluster[0].etcdctl(&["compact", "--physical", &put(&cluster[0], "other", "later").to_string()]);
+    cluster[2].stop();
+    delete_dir(cluster[2].server_dir().join("db/snapshots"));
+    cluster[2].start_ready();
+    wait_restorable(&cluster[2]);
+    refusals(&cluster[2]);
+    assert_eq!([value(&cluster[0], "key"), value(&cluster[0], "config")], ["", "bad"]);
+    restored(&cluster[0], &["--to", &time], "online");
+    assert_eq!(value(&cluster[2], "config"), "good");
+    cluster.stop();
+}

@@ -1,0 +1,74 @@
+//! `quorate revert`, which must return keys to their earlier values and change nothing else.
+
+use std::process::Stdio;
+
+use quorate_base::error::ErrorCode;
+
+use super::undelete::{keys, put_leased};
+use super::{json, value};
+use crate::archive::{archiving, put, start_archiving};
+use crate::kit::{Etcd, FaultHold, Node, Ran};
+
+fn values(node: &Node) -> [String; 5] {
+    ["/app/a", "/app/gone", "/app/new", "/app/lock", "/other"].map(|key| value(node, key))
+}
+
+#[test]
+fn bad_writes_are_reverted_and_the_revert_is_undone() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    put(&node, "/app/a", "good");
+    put_leased(&node, "/app/lock", "first");
+    let good = put(&node, "/app/gone", "good").to_string();
+    node.etcdctl(&["del", "/app/gone"]);
+    put(&node, "/app/new", "created");
+    let bad = put(&node, "/app/a", "bad");
+    put_leased(&node, "/app/lock", "second");
+    put(&node, "/other", "later");
+    put_leased(&node, "/app/expired", "held");
+    node.etcdctl(&["del", "/app/expired"]);
+
+    node.quorate(&["undelete", "/app/a"]).fails(ErrorCode::KeyNotFound, &["quorate revert"]);
+    node.quorate(&["revert", "/app/", "--yes"]).fails(ErrorCode::Usage, &["--to"]);
+    node.quorate(&["revert", "--prefix=", "--to", &good, "--yes"]).fails(ErrorCode::Usage, &[]);
+    node.quorate(&["revert", "/app/*", "--to", &good]).fails(ErrorCode::KeyNotFound, &["wildcard"]);
+    node.quorate(&["revert", "/app/"]).fails(ErrorCode::Usage, &["/app/a", &format!("--to={}:", bad - 1)]);
+    let restore = json(&node.quorate(&["restore", "--to", &good, "--dry-run", "-ojson"]));
+    let discards = serde_json::json!([{ "prefix": "/app/", "changes": 6 }, { "prefix": "/other", "changes": 1 }]);
+    assert_eq!(restore["discards"]["prefixes"], discards);
+
+    let done = json(&node.quorate(&["revert", "--prefix", "/app/", "--to", &good, "--yes", "-ojson"]));
+    let lists = ["overwrite", "copy_back", "skipped_created", "skipped_leased"].map(|list| keys(&done[list]));
+    assert_eq!(lists, [["/app/a"], ["/app/gone"], ["/app/new"], ["/app/lock"]]);
+    assert_eq!(values(&node), ["good", "good", "created", "second", "later"]);
+    assert_eq!(json(&node.quorate(&["revert", "/app/", "--to", &good, "--yes", "-ojson"]))["reverted"], 0);
+    put(&node, "/app/later", "kept");
+    node.type_hint(&format!("{} --yes", done["undo"].as_str().unwrap()))[0].succeeds();
+    assert_eq!(values(&node), ["bad", "", "created", "second", "later"]);
+    assert_eq!(value(&node, "/app/later"), "kept");
+    node.stop();
+}
+
+#[test]
+fn key_that_changes_after_the_plan_is_left_alone() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("datastore-endpoint: sqlite\n"));
+    start_archiving(&mut node);
+    let good = ["/app/a", "/app/gone", "/app/lock"].map(|key| put(&node, key, "good"))[2].to_string();
+    node.etcdctl(&["del", "/app/gone"]);
+    for key in ["/app/a", "/app/lock", "/app/new", "/app/surplus"] {
+        put(&node, key, "bad");
+    }
+    let hold = FaultHold::new();
+    let mut command = node.quorate_command(&["revert", "/app/", "--to", &good, "--delete-created", "--yes", "-ojson"]);
+    command.env("FAILPOINTS", hold.at("copy_back::transaction")).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let reverting = command.spawn().unwrap();
+    hold.wait_reached();
+    for key in ["/app/a", "/app/gone", "/app/new"] {
+        put(&node, key, "fixed");
+    }
+    hold.release();
+    Ran::of(&reverting.wait_with_output().unwrap()).fails(ErrorCode::KeysChanged, &["3 keys", "/app/new"]);
+    assert_eq!(values(&node), ["fixed", "fixed", "fixed", "good", ""]);
+    assert_eq!(value(&node, "/app/surplus"), "");
+    node.stop();
+}
