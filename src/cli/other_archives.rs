@@ -52,7 +52,8 @@ fn change_query(filter: &ChangeFilter) -> ChangeQuery {
     }
 }
 
-/// Returns the servers that have the changes in `gap`. If it has no start, they must have a change that `filter` selects.
+/// Returns the servers that have the changes in `gap`. If it has no start, they must have a change that `filter`
+/// selects.
 pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilter) -> Vec<String> {
     let mut request = ArchiveSearchRequest::default();
     match gap.kind {
@@ -77,7 +78,8 @@ pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &Chan
     servers_where(data, &request, has_gap).await
 }
 
-/// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such change.
+/// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such
+/// change.
 pub(super) async fn missing_changes(
     data: &DataDir,
     filter: &ChangeFilter,

@@ -17,8 +17,9 @@ use quorate_snapshot::protection::keyring::BackupKeys;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::confirm;
+use crate::cli::etcd_snapshot::backups_list;
+use crate::cli::etcd_snapshot::context::absolute_dir;
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
-use crate::cli::etcd_snapshot::{InvalidDirOption, backups_list};
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
 use crate::cli::output::{self, OutputFormat};
@@ -116,7 +117,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
         given = crate::cli::restore::with_bucket_url(&given, url).ok_or(NotABucketUrl)?;
     }
     let config = load_config(&given, if args.verb.is_some() { CommandAccess::Write } else { CommandAccess::Read })?;
-    let dir = args.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
+    let dir = absolute_dir(args.dir.as_deref())?;
     let context = SnapshotContext::load(&config, &given, dir)?;
     if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {
         output::print_note("quorate: warning: the bucket is not searched, because etcd-s3 is off; add --s3\n");

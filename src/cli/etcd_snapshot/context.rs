@@ -54,6 +54,18 @@ const ACCESS_KEY_OPTION: &str = "etcd-s3-access-key";
 /// The label in the name of a temporary download directory.
 const DOWNLOAD_DIR_LABEL: &str = "quorate-download";
 
+/// A relative `--dir` cannot be resolved, because the working directory is unknown.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot make --dir absolute")]
+struct InvalidDirOption(#[source] std::io::Error);
+
+diagnostic!(InvalidDirOption => Usage);
+
+/// Resolves `--dir` against the command's working directory, which is not the server's.
+pub(in crate::cli) fn absolute_dir(dir: Option<&Path>) -> Result<Option<PathBuf>, AppError> {
+    Ok(dir.map(std::path::absolute).transpose().map_err(InvalidDirOption)?)
+}
+
 /// Selects the stores. By default, these are the local directory and, if uploads are enabled, the bucket.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(in crate::cli) struct StoreSelection {

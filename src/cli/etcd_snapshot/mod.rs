@@ -100,13 +100,6 @@ enum SnapshotVerb {
     CopyBack(copy_back::CopyBackArgs),
 }
 
-/// A relative `--dir` cannot be resolved, because the working directory is unknown.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot make --dir absolute")]
-struct InvalidDirOption(#[source] std::io::Error);
-
-diagnostic!(InvalidDirOption => Usage);
-
 impl SnapshotVerb {
     fn command_access(&self) -> CommandAccess {
         match self {
@@ -152,8 +145,7 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
     if args.stores.quiet {
         output::set_quiet();
     }
-    // Resolve `--dir` against the command's working directory, not the server's.
-    let dir = args.stores.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
+    let dir = context::absolute_dir(args.stores.dir.as_deref())?;
     let mut repeated = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
     if matches!(args.verb, SnapshotVerb::Save(_)) {
         repeated += &context::s3_flags(&given);

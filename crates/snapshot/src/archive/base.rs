@@ -114,6 +114,17 @@ impl ArchiveReader {
         later.min_by_key(|base| (base.revision, !base.is_local, base.created_ms)).cloned()
     }
 
+    /// Verifies and opens `base`. Returns `None` if it is damaged. This blocks.
+    pub(super) async fn open_base(
+        &mut self,
+        base: &BaseSnapshot,
+        options: &ReplayOptions,
+        progress: &mut ReplayProgress<'_>,
+    ) -> Result<Option<OpenBase>, AppError> {
+        let Some(file) = self.open_base_file(base, options, progress).await? else { return Ok(None) };
+        Ok(Some(OpenBase::new(base.clone(), file)?))
+    }
+
     /// Opens the data at `point`, for reading its keys. `shown` names the moment in errors.
     pub async fn open_state(
         &mut self,

@@ -20,13 +20,13 @@ use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::archive::users::AuthVersion;
 
-use crate::archive::base::OpenBase;
 use crate::archive::describe::zoned_time;
 use crate::archive::error::ArchiveError;
 use crate::archive::protect::SegmentOpenError;
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::replay::{DEFAULT_LEASE_TTL, Replay, ReplayError, ReplayFacts, SegmentFile, check_space};
 use crate::archive::segment::{RevisionDigest, RevisionTime};
+use crate::file::SnapshotFile;
 use crate::inspect::ProgressCallback;
 use crate::inspect::summary::DatabaseSummary;
 use crate::manifest::{Manifest, VerificationResult};
@@ -228,12 +228,12 @@ impl ArchiveReader {
     }
 
     /// Verifies and opens `base`, or drops it from the index and returns `None` if it is damaged. This blocks.
-    pub(super) async fn open_base(
+    pub(super) async fn open_base_file(
         &mut self,
         base: &BaseSnapshot,
         options: &ReplayOptions,
         progress: &mut ReplayProgress<'_>,
-    ) -> Result<Option<OpenBase>, AppError> {
+    ) -> Result<Option<SnapshotFile>, AppError> {
         let open = async {
             let (found, signed_sha256) = self.provide_base(base, options, progress).await?;
             let verified = verify_base(&found.path, base.revision, signed_sha256.as_ref(), &mut |done, all| {
@@ -252,7 +252,7 @@ impl ArchiveReader {
         match open.await {
             Ok((file, unsigned)) => {
                 self.add_signature_note(unsigned);
-                Ok(Some(OpenBase::new(base.clone(), file)?))
+                Ok(Some(file))
             }
             Err(AttemptError::Base(failure)) => {
                 self.discard_base(base, failure.to_report().message);

@@ -13,6 +13,7 @@ use quorate_config::{Config, RawOptions};
 use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_recovery::copy_back::KeysToWrite;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, HistoryQuery};
@@ -23,16 +24,15 @@ use quorate_snapshot::archive::restore::{ReplayHistory, ReplayOptions};
 use super::selection::{KeySelection, parse_namespace_name};
 use super::transfer;
 use crate::cli::command_config::{CommandAccess, load_config};
-use crate::cli::etcd_snapshot::InvalidDirOption;
 use crate::cli::etcd_snapshot::changes::selection_arguments;
-use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection, temporary_dir};
+use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection, absolute_dir, temporary_dir};
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::key_argument::{KeyArgument, shortened_key};
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
-use crate::cli::output::OutputFormat;
+use crate::cli::output::{self, OutputFormat};
 use crate::cli::progress::ProgressDisplay;
-use crate::cli::{interrupt, other_archives};
+use crate::cli::{confirm, interrupt, other_archives};
 
 /// How long to wait for the record and the first base of a timeline that has just begun.
 const NEW_TIMELINE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -153,9 +153,28 @@ impl HistoryFlags {
         let config = load_config(&given, CommandAccess::Write)?;
         interrupt::listen();
         interrupt::set_message("no key was written");
-        let dir = self.dir.as_deref().map(std::path::absolute).transpose().map_err(InvalidDirOption)?;
+        let dir = absolute_dir(self.dir.as_deref())?;
         let context = SnapshotContext::load(&config, &given, dir)?;
         Ok((given, context))
+    }
+
+    /// Shows `plan`, and fails unless the operator confirms it.
+    pub(super) fn review(
+        &self,
+        plan: &str,
+        question: &str,
+        writer: &KeyWriter<'_>,
+        wanted: &KeysToWrite,
+    ) -> Result<(), AppError> {
+        let will_prompt = confirm::will_prompt(self.yes);
+        if will_prompt || self.output == OutputFormat::Table {
+            output::print_stderr(plan);
+        }
+        transfer::warn_if_external(writer, wanted);
+        if !self.yes && !will_prompt {
+            return Err(HistoryError::Unconfirmed.into());
+        }
+        confirm::confirm(question, self.yes)
     }
 
     /// Connects to the etcd that the keys are written to.

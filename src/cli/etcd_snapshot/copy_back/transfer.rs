@@ -1,5 +1,5 @@
-//! The steps that `copy-back`, `undelete` and `revert` share: opening the source, connecting to etcd, listing the keys, and
-//! writing them.
+//! The steps that `copy-back`, `undelete` and `revert` share: opening the source, connecting to etcd, and writing the
+//! keys.
 
 use std::ops::ControlFlow;
 
@@ -14,13 +14,12 @@ use quorate_snapshot::browse::ValueSource;
 use quorate_snapshot::file::{self, SnapshotFile};
 use quorate_snapshot::verify::{self, VerifyOptions};
 
-use super::history::{HistoryError, HistoryFlags};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
-use crate::cli::output::{self, OutputFormat, plural};
+use crate::cli::output::{self, plural};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::runtime;
-use crate::cli::{confirm, interrupt, status};
+use crate::cli::{interrupt, status};
 
 /// The reasons why a copy has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -78,25 +77,6 @@ pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> 
         );
     }
     true
-}
-
-/// Shows `plan`, and fails unless the operator confirms it.
-pub(super) fn review(
-    plan: &str,
-    question: &str,
-    flags: &HistoryFlags,
-    writer: &KeyWriter<'_>,
-    wanted: &KeysToWrite,
-) -> Result<(), AppError> {
-    let will_prompt = confirm::will_prompt(flags.yes);
-    if will_prompt || flags.output == OutputFormat::Table {
-        output::print_stderr(plan);
-    }
-    warn_if_external(writer, wanted);
-    if !flags.yes && !will_prompt {
-        return Err(HistoryError::Unconfirmed.into());
-    }
-    confirm::confirm(question, flags.yes)
 }
 
 /// Writes the keys, and counts them in `summary`. If some are not written, the inner error says why, and suggests the

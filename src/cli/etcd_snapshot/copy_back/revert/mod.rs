@@ -3,6 +3,7 @@
 //!
 //! `target` finds the earlier data, and `quorate_recovery::copy_back::revert` compares it with etcd.
 
+mod args;
 mod target;
 
 use quorate_api::copy_back::CopyBackSummary;
@@ -17,8 +18,9 @@ use quorate_snapshot::browse::{self, ValueDetail};
 use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
 use serde::Serialize;
 
+pub(in crate::cli) use self::args::RevertArgs;
 use self::target::RevertTarget;
-use super::history::{HistoryCommand, HistoryError, HistoryFlags, KeyScope};
+use super::history::{HistoryCommand, HistoryError};
 use super::key_list::{KeyItems, PlanText};
 use super::{deletion_check, transfer};
 use crate::cli::etcd_snapshot::browse::browse_error;
@@ -27,36 +29,6 @@ use crate::cli::output::{self, plural};
 
 /// The number of changed keys that an error names.
 const MAX_NAMED_KEYS: usize = 5;
-
-/// Return overwritten keys to their earlier values while the cluster runs
-///
-/// This returns the keys under PREFIX to the values that they had at a time or revision, including keys that have been
-/// deleted since. Without --to, it undoes the last revision that changed any of them. It lists the keys and asks before
-/// it writes them, and then prints the command that undoes the revert.
-///
-/// No other key is changed. Keys that have been created since are kept, and keys with a lease are skipped. A key that a
-/// client writes in the meantime is never overwritten.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  quorate revert /config/db
-  quorate revert /config/ --to 14:03 --dry-run
-  quorate revert /config/ --to -10m --delete-created")]
-pub(in crate::cli) struct RevertArgs {
-    #[command(flatten)]
-    scope: KeyScope,
-    /// Return to the values at this time or revision, such as -5m, 14:03 or 8812043. --yes requires it
-    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true)]
-    to: Option<String>,
-    /// Only revert the changes up to this time or revision, and skip the keys that have changed again since
-    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true, requires = "to")]
-    until: Option<String>,
-    /// Also delete the keys that have been created since
-    #[arg(long)]
-    delete_created: bool,
-    #[command(flatten)]
-    flags: HistoryFlags,
-}
 
 #[derive(Debug, thiserror::Error)]
 enum RevertError {
@@ -255,7 +227,7 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         return Ok(AppExitCode::Done);
     }
     let question = format!("Revert {}?", plural(revert.summary.keys, "key"));
-    transfer::review(&revert.to_text(), &question, flags, &writer, &revert.plan.writes).map_err(|failure| {
+    flags.review(&revert.to_text(), &question, &writer, &revert.plan.writes).map_err(|failure| {
         let confirmed = command.command(&format!("{again} --yes"));
         let is_usage = failure.code() == ErrorCode::Usage;
         if is_usage && args.to.is_none() { RevertError::Unconfirmed { command: confirmed }.into() } else { failure }

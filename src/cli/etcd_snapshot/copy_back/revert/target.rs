@@ -16,7 +16,7 @@ use quorate_snapshot::archive::gap::GapKind;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
 
-use super::RevertArgs;
+use super::args::RevertArgs;
 use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
 use crate::cli::other_archives::{self, ArchiveEndsEarly};
 use crate::cli::progress::ProgressDisplay;

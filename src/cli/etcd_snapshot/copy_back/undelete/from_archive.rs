@@ -16,7 +16,8 @@ use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::browse::{self, ValueDetail, ValueSource};
 use quorate_snapshot::kubernetes;
 
-use super::{DeletionItem, UndeleteArgs, UndeletePlan};
+use super::args::UndeleteArgs;
+use super::plan::{DeletionItem, UndeletePlan};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::changes::{exact_limits, period_warnings};
 use crate::cli::etcd_snapshot::copy_back::deletion_check;

@@ -10,7 +10,7 @@ use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::browse::{self, ValueDetail};
 
-use super::UndeletePlan;
+use super::plan::UndeletePlan;
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::StoreSelection;
 use crate::cli::etcd_snapshot::copy_back::history::HistoryCommand;

@@ -1,0 +1,33 @@
+//! The command line of `quorate revert`.
+
+use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyScope};
+
+/// Return overwritten keys to their earlier values while the cluster runs
+///
+/// This returns the keys under PREFIX to the values that they had at a time or revision, including keys that have been
+/// deleted since. Without --to, it undoes the last revision that changed any of them. It lists the keys and asks before
+/// it writes them, and then prints the command that undoes the revert.
+///
+/// No other key is changed. Keys that have been created since are kept, and keys with a lease are skipped. A key that a
+/// client writes in the meantime is never overwritten.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  quorate revert /config/db
+  quorate revert /config/ --to 14:03 --dry-run
+  quorate revert /config/ --to -10m --delete-created")]
+pub(in crate::cli) struct RevertArgs {
+    #[command(flatten)]
+    pub(super) scope: KeyScope,
+    /// Return to the values at this time or revision, such as -5m, 14:03 or 8812043. --yes requires it
+    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true)]
+    pub(super) to: Option<String>,
+    /// Only revert the changes up to this time or revision, and skip the keys that have changed again since
+    #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true, requires = "to")]
+    pub(super) until: Option<String>,
+    /// Also delete the keys that have been created since
+    #[arg(long)]
+    pub(super) delete_created: bool,
+    #[command(flatten)]
+    pub(super) flags: HistoryFlags,
+}
