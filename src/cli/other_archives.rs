@@ -75,7 +75,19 @@ pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &Chan
             }),
         }
     };
-    servers_where(data, &request, has_gap).await
+    let mut responses = search(data, &request).await;
+    responses.retain(|(_, response)| has_gap(response));
+    if gap.kind == GapKind::Start {
+        // To reach a change on an earlier timeline, a server needs the current timeline from its very beginning.
+        let start = |response: &ArchiveSearchResponse| {
+            response.windows.iter().filter(|one| one.timeline == gap.timeline).map(|one| one.first_revision).min()
+        };
+        let earliest = responses.iter().filter_map(|(_, response)| start(response)).min();
+        responses.retain(|(_, response)| {
+            start(response) == earliest || response.changes.iter().all(|change| change.timeline == gap.timeline)
+        });
+    }
+    responses.into_iter().map(|(node, _)| node).collect()
 }
 
 /// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such
@@ -105,9 +117,10 @@ pub(super) fn referral(servers: &[String]) -> Option<String> {
     (!names.is_empty()).then(|| format!("{} {has} those changes, so run this command there", listed(&names)))
 }
 
-/// If `failure` is a gap in this server's archive, adds the servers that can restore `moment` to its next step.
+/// If `failure` is a gap in this server's archive, or in its place an unreachable bucket, adds the servers that can
+/// restore `moment` to its next step.
 pub(super) fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) -> AppError {
-    if failure.code() != ErrorCode::ArchiveGap {
+    if ![ErrorCode::ArchiveGap, ErrorCode::S3Unreachable].contains(&failure.code()) {
         return failure;
     }
     let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: None };

@@ -285,7 +285,9 @@ async fn undo_command(
 }
 
 fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> {
-    let mut text = format!("{:<30}  {:>10}  CHANGE\n", "TIME", "REVISION");
+    let digits = list.revisions.iter().map(|one| one.point.revision.to_string().len() + 1);
+    let width = digits.max().unwrap_or(0).max(10);
+    let mut text = format!("{:<30}  {:>width$}  CHANGE\n", "TIME", "REVISION");
     for one in &list.revisions {
         let (time, mark) = (zoned_time(one.time.ms), if one.time.is_late { '*' } else { ' ' });
         let discarded = if one.is_discarded { " (discarded by a restore)" } else { "" };
@@ -294,7 +296,7 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
                 1 => shortened_key(first),
                 _ => format!("{count} keys, from {} to {}", shortened_key(first), shortened_key(last)),
             };
-            let _ = writeln!(text, "{time} {mark}{:>10}  {} {keys}{discarded}", one.point.revision, kind.word());
+            let _ = writeln!(text, "{time} {mark}{:>width$}  {} {keys}{discarded}", one.point.revision, kind.word());
         }
     }
     output::print_stdout(&text)?;

@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use context::{RemoteUsageError, SnapshotContext};
 use quorate_api::client::ControlTarget;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic, repeat_snapshot_flag};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, repeat_snapshot_flag};
 use quorate_base::shell;
 use quorate_config::options::ETCD_SERVER;
 use quorate_config::{Config, RawOptions};

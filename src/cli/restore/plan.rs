@@ -116,8 +116,7 @@ impl RestoreSummary {
             let replaced = old.reason.map_or("replaced", |reason| reason.words());
             (
                 format!("the data that was {replaced} at {}", time_and_age(old.second)),
-                "all writes since then. The status reports any such writes until you delete the data that keeps them"
-                    .to_owned(),
+                "all writes since then. They stay in an old data directory, which `quorate status` reports".to_owned(),
             )
         } else {
             // A server that has lost its data responds, but cannot say which writes it had.

@@ -33,6 +33,10 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     node.quorate(&["revert", "--prefix=", "--to", &good, "--yes"]).fails(ErrorCode::Usage, &[]);
     node.quorate(&["revert", "/app/*", "--to", &good]).fails(ErrorCode::KeyNotFound, &["wildcard"]);
     node.quorate(&["revert", "/app/"]).fails(ErrorCode::Usage, &["/app/a", &format!("--to={}:", bad - 1)]);
+    node.quorate(&["revert", "/app/", "--to=1798686808"]).fails(ErrorCode::Usage, &["2026-12-31T03:13:28Z"]);
+    let skipped = node.quorate(&["revert", "/app/lock", "--to", &good, "--yes"]).out;
+    let get = skipped.split_once("run:").unwrap().1.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(node.type_hint(&get)[0].out.trim(), "first");
     let restore = json(&node.quorate(&["restore", "--to", &good, "--dry-run", "-ojson"]));
     let discards = serde_json::json!([{ "prefix": "/app/", "changes": 6 }, { "prefix": "/other", "changes": 1 }]);
     assert_eq!(restore["discards"]["prefixes"], discards);
@@ -46,6 +50,11 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     node.type_hint(&format!("{} --yes", done["undo"].as_str().unwrap()))[0].succeeds();
     assert_eq!(values(&node), ["bad", "", "created", "second", "later"]);
     assert_eq!(value(&node, "/app/later"), "kept");
+
+    put(&node, "/app/later2", "good");
+    put(&node, "/app/later2", "bad");
+    let sibling = json(&node.quorate(&["revert", "/app/later", "--dry-run", "-ojson"]));
+    assert!(sibling["notes"].to_string().contains("/app/later2"), "{sibling}");
     node.stop();
 }
 

@@ -150,3 +150,35 @@ fn only_the_current_history_is_read() {
     assert_eq!(value(&node, "key"), "bad");
     node.stop();
 }
+
+#[test]
+fn printed_time_selects_the_whole_deletion_and_a_partial_period_is_reported() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let names = ["/users/1", "/users/2", "/users/3"];
+    for key in names {
+        put(&node, key, "old");
+    }
+    let deleted = node.access().ask(async |client| {
+        let mut revisions = Vec::new();
+        for key in names {
+            revisions.push(client.delete(key, None).await.ok()?.header()?.revision().to_string());
+        }
+        Some(revisions)
+    });
+    let deleted = deleted.unwrap();
+    let plan =
+        |period: &[&str]| json(&node.quorate(&[&["undelete", "/users/", "--dry-run", "-ojson"], period].concat()));
+
+    let text = node.quorate(&["undelete", "/users/", "--dry-run"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
+    let (time, _) = text.split_once("deleted at ").unwrap().1.split_once(" (").unwrap();
+    let whole = plan(&["--until", time]);
+    assert_eq!((keys(&whole["keys"]), &whole["notes"]), (names.to_vec(), &serde_json::json!([])));
+
+    let part = plan(&["--since", &deleted[1], "--until", &deleted[1]]);
+    assert_eq!(keys(&part["keys"]), ["/users/2"]);
+    for left_out in [&deleted[0], &deleted[2]] {
+        assert!(part["notes"].to_string().contains(&format!("revision {left_out} ")), "{part}");
+    }
+    node.stop();
+}

@@ -60,7 +60,7 @@ diagnostic! { ParseMomentError {
     ),
     Self::Ambiguous { .. } => Usage("use one of these two times"),
     Self::ZoneName { local, .. } => Usage(
-        "if it is this machine's time zone, omit it: '{local}'. Otherwise, replace it with its offset, as in '{local} +01:00'"
+        "if it is this machine's time zone, omit it: '{local}'. Otherwise, replace it with its offset from UTC, as +HH:MM or -HH:MM"
     ),
     Self::Skipped(_) => Usage("add the offset from UTC, as in 2026-03-29T02:30:00+01:00"),
     Self::Future { .. } => Usage("check the time zone, or add the day, as in 'yesterday 23:58'. For the newest archived change, use @latest"),

@@ -62,6 +62,8 @@ pub struct FoundChange {
 pub struct DeletedKeys {
     /// The selected revisions. Their keys all had leases if no other keys were deleted.
     pub selected: Option<Deletion>,
+    /// True if the last selected revision was recorded late, so that it was made before its recorded time.
+    pub is_late: bool,
     /// The timeline of each deleting revision, newest first, with the last such revision.
     timelines: Vec<(Timeline, i64)>,
     /// The name of the Kubernetes namespace, if that is what `selected` has deleted.
@@ -412,8 +414,10 @@ impl DeletionSearch<'_> {
                 Some(gap.clone())
             },
         );
+        let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
             late,
+            is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
             last_change: self.last_change(),
             lost: lost.sum(),
             has_later_expiries: self.revisions.first().is_some_and(|newest| !listed.contains(newest.revision)),

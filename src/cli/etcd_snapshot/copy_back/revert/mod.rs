@@ -9,6 +9,7 @@ mod target;
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_base::job::JobControl;
+use quorate_base::shell::quote;
 use quorate_config::RawOptions;
 use quorate_plan::archive::name::Timeline;
 use quorate_recovery::copy_back::revert::{RevertPlan, RevertScope};
@@ -24,6 +25,7 @@ use super::history::{HistoryCommand, HistoryError};
 use super::key_list::{KeyItems, PlanText};
 use super::{deletion_check, transfer};
 use crate::cli::etcd_snapshot::browse::browse_error;
+use crate::cli::etcd_snapshot::changes::selection_arguments;
 use crate::cli::key_argument::shortened_key;
 use crate::cli::output::{self, plural};
 
@@ -58,11 +60,24 @@ struct Revert {
     undo: Option<String>,
 }
 
+/// Returns a note if the plan changes a longer key, although the operator seems to have named a single key.
+fn longer_key_note(command: &HistoryCommand<'_>, plan: &RevertPlan) -> Option<String> {
+    let named = command.scope.prefix();
+    let longer = plan.writes.keys.keys().chain(plan.writes.surplus.keys()).find(|key| *key != named)?;
+    let unchanged = if plan.writes.keys.contains_key(named) { "" } else { ", and is itself not changed by this plan" };
+    Some(format!(
+        "{} also selects longer keys, such as {}{unchanged}. To revert a single write, pass the revision before it to \
+         --to, and its own revision to --until",
+        shortened_key(named),
+        shortened_key(longer)
+    ))
+}
+
 impl Revert {
     fn plan(
         command: &HistoryCommand<'_>,
         args: &RevertArgs,
-        target: RevertTarget,
+        mut target: RevertTarget,
         writer: &mut KeyWriter<'_>,
     ) -> Result<Self, AppError> {
         let (ArchivedState { file, revision }, selection) = (&target.state, command.scope.selection());
@@ -76,6 +91,7 @@ impl Revert {
         });
         let until = until.transpose()?;
         let had_keys = !earlier.is_empty() || until.as_ref().is_some_and(|keys| !keys.is_empty());
+        let is_key_named = earlier.contains_key(command.scope.prefix());
         let scope = RevertScope {
             prefix: if selection.namespaces.is_empty() { command.scope.prefix() } else { REGISTRY_PREFIX.as_bytes() },
             is_selected: &|key| selection.contains(key),
@@ -98,7 +114,26 @@ impl Revert {
             keys: plan.writes.keys.len() + plan.writes.surplus.len(),
             ..CopyBackSummary::default()
         };
+        target.notes.extend(is_key_named.then(|| longer_key_note(command, &plan)).flatten());
         Ok(Self { target, plan, summary, undo: None })
+    }
+
+    /// Describes the result if no key is written.
+    fn empty_result(&self, command: &HistoryCommand<'_>) -> String {
+        let RevertPlan { leased, changed, .. } = &self.plan;
+        let skipped = plural(leased.len() + changed.len(), "key");
+        match leased.first() {
+            None if changed.is_empty() => "There is nothing to revert.".to_owned(),
+            None => format!("Nothing was written, and {skipped} could not be reverted."),
+            Some(key) => format!(
+                "Nothing was written, and {skipped} could not be reverted. To see an earlier value and put it back \
+                 yourself, run: {}{} {} {}",
+                command.context.config.invocation.command("etcd-snapshot get"),
+                command.context.store_flags,
+                quote(&self.target.point.to_string()),
+                selection_arguments(key, None)
+            ),
+        }
     }
 
     fn recreated(&self) -> impl Iterator<Item = &Vec<u8>> + Clone {
@@ -219,7 +254,7 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         revert.plan.writes.count_dry_run(&mut revert.summary);
         if !output::print_structured(&revert.to_json(), flags.output)? {
             let result = match revert.summary.keys {
-                0 => "There is nothing to revert.".to_owned(),
+                0 => revert.empty_result(&command),
                 _ => format!("Dry run: nothing was written. To carry out this plan, run: {}", command.command(&again)),
             };
             output::print_stdout(&(revert.to_text() + &output::format_advice(&result, 0)))?;

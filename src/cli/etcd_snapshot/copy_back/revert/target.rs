@@ -4,7 +4,7 @@
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::text::{escape_control, format_ago};
-use quorate_plan::archive::moment::ArchivePosition;
+use quorate_plan::archive::moment::{ArchivePosition, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
@@ -56,6 +56,8 @@ enum TargetError {
     ArchiveOff,
     #[error("--until is not after --to, so there are no changes to revert")]
     EmptyPeriod,
+    #[error("revision {revision} does not exist yet; the current revision is {current}")]
+    FutureRevision { revision: i64, current: i64 },
 }
 
 diagnostic! { TargetError {
@@ -64,6 +66,10 @@ diagnostic! { TargetError {
         "choose another moment: quorate etcd-snapshot changes. To bring the discarded values back, run: {command}"
     ),
     Self::EmptyPeriod => Usage("pass the moment before the bad writes to --to, and the moment after them to --until"),
+    Self::FutureRevision { revision, .. } => Usage(
+        "{}To list the recent revisions, run: quorate etcd-snapshot changes",
+        unix_time_hint(*revision).map(|hint| format!("{hint}. ")).unwrap_or_default()
+    ),
     Self::ArchiveOff => NoArchive(
         "copy the values from a snapshot instead: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX --overwrite"
     ),
@@ -122,8 +128,12 @@ async fn at_moment(
     let point = if let ArchivePosition::Revision(revision) = moment.position {
         // A revision can be on several timelines, or only be in the history of a later base.
         let history = reader.select(moment.timeline.as_ref(), &shown)?;
-        let timelines = reader.timelines_with(&history, revision).await?;
-        let points: Vec<_> = timelines.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
+        let timelines = reader.timelines_with(&history, revision).await;
+        let current = command.live.revision;
+        if revision > current && moment.timeline.is_none() && !timelines.as_ref().is_ok_and(|found| !found.is_empty()) {
+            return Err(TargetError::FutureRevision { revision, current }.into());
+        }
+        let points: Vec<_> = timelines?.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
         let current = points.iter().find(|point| !is_discarded(reader, point)).or(points.first()).cloned();
         current.unwrap_or(ArchivePoint { timeline: history.head, revision })
     } else {

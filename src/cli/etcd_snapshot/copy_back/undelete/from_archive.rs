@@ -3,14 +3,14 @@
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::format_ago;
-use quorate_plan::archive::deletions::Deletion;
+use quorate_plan::archive::deletions::{Deletion, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{DeletedKeys, FoundChange, SearchGoal};
-use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::archive::describe::{zoned_second, zoned_time};
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::browse::{self, ValueDetail, ValueSource};
@@ -63,7 +63,7 @@ struct ArchivedDeletion {
 /// Returns the error for a search without a result. `start` is where the archive has ended the search.
 async fn nothing_found(
     command: &HistoryCommand<'_>,
-    reader: &ArchiveReader,
+    reader: &mut ArchiveReader,
     filter: &ChangeFilter,
     found: &DeletedKeys,
 ) -> AppError {
@@ -75,15 +75,16 @@ async fn nothing_found(
     if let Some((gap, advice)) = start.zip(referral) {
         return HistoryError::Gap { gap: Box::new(gap.clone()), advice }.into();
     }
-    let is_limited =
-        filter.has_start() || *filter.times.end() < u64::MAX || filter.revisions != ChangeFilter::default().revisions;
+    let is_limited = filter.has_start() || has_end(filter);
     let keys = format!("{}{}", command.scope.describe(), if is_limited { " in that period" } else { "" });
     if let Some((key, change)) = &found.last_update {
         let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), command.revert_command(change));
         return NothingFound::Overwritten { keys, key, time, revert }.into();
     }
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
-    let earlier = earlier.map(|timeline| {
+    let newest = reader.changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
+    let discarded = newest.and_then(|list| list.revisions.into_iter().find(|change| change.is_discarded));
+    let earlier = discarded.map(|change| change.point.timeline).or(earlier).map(|timeline| {
         let search = command.command(&format!(" --until=latest:{timeline} --dry-run"));
         format!(
             ". To search the data from before the last reset or restore, which may have been discarded, run: {search}"
@@ -105,6 +106,49 @@ async fn check_times(
             Ok(format!("{late}, so the list may combine unrelated deletions. To narrow it, pass a revision to --since"))
         }
     }
+}
+
+/// Returns a note for each limit of the period that has cut off a part of `deletion`.
+async fn cut_off_notes(
+    reader: &mut ArchiveReader,
+    filter: &ChangeFilter,
+    timeline: &Timeline,
+    deletion: &Deletion,
+) -> Vec<String> {
+    let near = |revisions, times| ChangeFilter {
+        revisions,
+        times,
+        timeline: Some(timeline.clone()),
+        limit: 1,
+        ..filter.clone()
+    };
+    let Deletion { first_revision, last_revision, first_ms, last_ms, .. } = *deletion;
+    let earlier = near(1..=first_revision - 1, first_ms.saturating_sub(MAX_PAUSE_MS)..=first_ms);
+    let later = near(
+        last_revision + 1..=*ChangeFilter::default().revisions.end(),
+        last_ms..=last_ms.saturating_add(MAX_PAUSE_MS),
+    );
+    let mut notes = Vec::new();
+    for (is_limited, outside, place) in
+        [(filter.has_start(), earlier, "before --since"), (has_end(filter), later, "after --until")]
+    {
+        if is_limited
+            && let Ok(list) = reader.changes(&outside).await
+            && let Some(change) = list.revisions.first()
+            && !(filter.revisions.contains(&change.point.revision) && filter.times.contains(&change.time.ms))
+        {
+            notes.push(format!(
+                "more keys were deleted just {place}, in revision {} at {}. To include them, extend the period",
+                change.point.revision,
+                zoned_time(change.time.ms)
+            ));
+        }
+    }
+    notes
+}
+
+fn has_end(filter: &ChangeFilter) -> bool {
+    *filter.times.end() < u64::MAX || filter.revisions.end() != ChangeFilter::default().revisions.end()
 }
 
 async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<ArchivedDeletion, AppError> {
@@ -146,6 +190,7 @@ async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<Arc
         Some(_) => Some(Box::pin(reader.open_state(&before, &before.to_string(), options, progress)).await?),
         None => None,
     };
+    notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion).await);
     notes.extend(reader.notes());
     Ok(ArchivedDeletion { found, deletion, timeline, before, state, notes })
 }
@@ -169,7 +214,7 @@ fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &A
             plural(found.others.len(), "earlier deletion"),
             plural(found.others.iter().map(|other| other.keys).sum(), "key"),
             if args.period.has_start() { "in that period" } else { "in the hour before" },
-            zoned_second(newest.last_ms),
+            zoned_time(newest.last_ms),
             command.command(&format!("{limits} --dry-run"))
         ));
     }
@@ -207,6 +252,7 @@ pub(super) fn find(
     let archived = block_on(search(command, args))??;
     let related = related_notes(command, args, &archived);
     let ArchivedDeletion { mut found, deletion, timeline, before, state, mut notes } = archived;
+    let is_late = found.is_late;
     notes.extend(count_keys_outside_namespace(command, &mut found)?);
     let selection = found.namespace.as_deref().map_or_else(|| command.scope.selection(), KeySelection::of_namespace);
     let whole_namespace = state.as_ref().filter(|_| found.namespace.is_some());
@@ -235,12 +281,16 @@ pub(super) fn find(
     let Deletion { first_revision: first, last_revision: last, last_ms, .. } = deletion;
     let revisions = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
     let age = format_ago(last_ms / 1000, clock::unix_seconds(clock::now()));
-    let since =
-        if args.all_deletions { format!("between {} and", zoned_second(deletion.first_ms)) } else { "at".to_owned() };
+    // The times have their milliseconds, so that they select the whole deletion if they are passed as its period.
+    let since = match (args.all_deletions, is_late) {
+        (true, _) => format!("between {} and", zoned_time(deletion.first_ms)),
+        (false, true) => "before".to_owned(),
+        (false, false) => "at".to_owned(),
+    };
     Ok(UndeletePlan {
-        heading: format!("{since} {} ({age}), in {revisions}", zoned_second(last_ms)),
+        heading: format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms)),
         limits: exact_limits(&timeline, &deletion) + if args.all_deletions { " --all-deletions" } else { "" },
-        deletion: Some(DeletionItem::new(timeline, &deletion)),
+        deletion: Some(DeletionItem::new(timeline, &deletion, is_late)),
         source: format!("@{}", before.revision),
         others: found.others,
         notes,

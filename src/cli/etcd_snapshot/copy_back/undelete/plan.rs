@@ -21,12 +21,14 @@ pub(super) struct DeletionItem {
     first_revision: i64,
     last_revision: i64,
     time: String,
+    /// True if the deletion was recorded late, so that it was made before `time`.
+    is_late: bool,
 }
 
 impl DeletionItem {
-    pub(super) fn new(timeline: Timeline, deletion: &Deletion) -> Self {
+    pub(super) fn new(timeline: Timeline, deletion: &Deletion, is_late: bool) -> Self {
         let time = to_utc(deletion.last_ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
-        Self { timeline, first_revision: deletion.first_revision, last_revision: deletion.last_revision, time }
+        Self { timeline, first_revision: deletion.first_revision, last_revision: deletion.last_revision, time, is_late }
     }
 }
 
