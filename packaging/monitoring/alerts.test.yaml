@@ -84,8 +84,8 @@ tests:
             exp_annotations:
               summary: "The cluster cannot lose another server. Currently down: node3."
               description: >-
-                If one more of the 3 voters fails, clients will be unable to write. Start the servers that are down. To
-                see why they are unreachable, run `quorate member list` on another server.
+                If one more of the 3 voters fails, clients will be unable to write. Start any servers that are down. To
+                see the cause, run `quorate status` on a running server.
               runbook: docs/recover/lost-servers.md#one-server-is-lost
 
   - name: certificates expire
@@ -372,3 +372,22 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'ALERTS{alertname="QuorateClockOffset", alertstate="firing", severity="warning", cluster="prod", node="node3"}', value: 1}
+
+  - name: a server stays degraded
+    interval: 1m
+    input_series:
+      - {series: 'quorate_health{cluster="prod", instance="node1", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_health{cluster="prod", instance="node2", condition="degraded"}', values: '1x50 0x20'}
+      # Another alert explains this server's problem.
+      - {series: 'quorate_health{cluster="prod", instance="node3", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_snapshot_drill_failed{cluster="prod", instance="node3"}', values: '1x70'}
+      - {series: 'quorate_health{cluster="two", instance="node1", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_cluster_voters{cluster="two", instance="node1"}', values: '2x70'}
+      - {series: 'quorate_cluster_failures_tolerated{cluster="two", instance="node1"}', values: '0x70'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing", alertname="QuorateServerDegraded"}', eval_time: 59m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 65m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateServerDegraded", alertstate="firing", severity="warning", cluster="prod", instance="node1", condition="degraded"}', value: 1}
+          - {labels: 'ALERTS{alertname="QuorateDrillFailed", alertstate="firing", severity="warning", cluster="prod", instance="node3"}', value: 1}

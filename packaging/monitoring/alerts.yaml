@@ -43,10 +43,10 @@ groups:
           summary: >-
             The cluster cannot lose another server. Currently down:
             {{ range $i, $server := query (printf "quorate:server_down{cluster=%q}" $labels.cluster) | sortByLabel "instance" -}}
-            {{ if $i }}, {{ end }}{{ $server.Labels.instance }}{{ else }}unknown{{ end }}.
+            {{ if $i }}, {{ end }}{{ $server.Labels.instance }}{{ else }}no server, but a member may be stalled or cut off{{ end }}.
           description: >-
-            If one more of the {{ $value }} voters fails, clients will be unable to write. Start the servers that are
-            down. To see why they are unreachable, run `quorate member list` on another server.
+            If one more of the {{ $value }} voters fails, clients will be unable to write. Start any servers that are
+            down. To see the cause, run `quorate status` on a running server.
           runbook: docs/recover/lost-servers.md#one-server-is-lost
 
       # Comparing with the member count prevents an alert for a server that was removed from the cluster.
@@ -346,3 +346,21 @@ groups:
             The leader changed {{ printf "%.0f" $value }} times in the last hour, and each change interrupts writes. To
             check round-trip times and other problems, run `quorate status`.
           runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
+
+      # This covers the problems that have no alert of their own. A cluster of two voters is always degraded.
+      - alert: QuorateServerDegraded
+        expr: |
+          quorate_health{condition="degraded"} == 1
+            unless on (cluster, instance) (quorate_cluster_voters == 2 and quorate_cluster_failures_tolerated == 0)
+            unless on (cluster, instance) ALERTS{alertname=~"Quorate.+", alertname!="QuorateServerDegraded"}
+            unless on (cluster) ALERTS{alertname=~"Quorate.+", instance=""}
+            unless on (cluster) ALERTS{alertname="QuorateServerDown"}
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is degraded."
+          description: >-
+            The server has had a problem for an hour. To see the problem and the next step, run `quorate status` on
+            {{ $labels.instance }}.
+          runbook: docs/operate/monitoring.md#problems
