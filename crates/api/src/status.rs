@@ -15,6 +15,7 @@ use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::etcd_advisories::SecurityWarning;
+use quorate_plan::member_faults::MemberFaults;
 use quorate_snapshot::manifest::{EncryptionKey, ManifestEncryption};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +40,7 @@ pub struct ServerStatus {
     /// The current problems, most severe first.
     #[serde(default)]
     pub problems: Vec<HealthProblem>,
-    /// Warnings about security and the token, which do not affect `health`.
+    /// Warnings about security, the token and ignored settings, which do not affect `health`.
     #[serde(default)]
     pub warnings: Vec<SecurityWarning>,
     /// The node name of the responding server.
@@ -99,6 +100,9 @@ pub struct ServerStatus {
     /// This server's last check of the bucket. Only the response for the other servers has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket_check: Option<BucketCheck>,
+    /// The faults of the local member. Only the response for the other servers has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_faults: Option<MemberFaults>,
     pub certificates: Vec<CertificateValidity>,
     /// The cluster's maintenance mode, while it is on.
     #[serde(default)]
@@ -210,6 +214,8 @@ pub struct PolledStatus {
     pub archive: Option<ArchiveStatus>,
     #[serde(default)]
     pub bucket_check: Option<BucketCheck>,
+    #[serde(default)]
+    pub member_faults: MemberFaults,
 }
 
 impl PolledStatus {

@@ -128,6 +128,7 @@ pub(super) fn build(
             quota_backend_bytes: builder
                 .parse_single(&options::ETCD_QUOTA_BACKEND_BYTES, parse_bytes)
                 .unwrap_or_default(),
+            is_quota_set: builder.resolved.is_set(&options::ETCD_QUOTA_BACKEND_BYTES),
         },
         snapshot: SnapshotConfig {
             dir: builder.path(&options::ETCD_SNAPSHOT_DIR),

@@ -12,6 +12,7 @@ use quorate_base::text::escape_control;
 use crate::layers::{LoadPurpose, OptionParser, ResolvedOptions};
 use crate::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS};
 use crate::options::{OptionKind, OptionSpec};
+use crate::overridden::{OverriddenOption, overridden_options};
 use crate::problem::{ConfigProblem, ProblemKind};
 use crate::value_types::{EtcdArg, parse_millis};
 use crate::{dashboard_password, options, rke1_nodes, shared_database};
@@ -223,6 +224,17 @@ pub(super) fn node_name_warning(
 /// Warns about `etcd-arg` entries that etcd accepts, but that do not have the intended effect.
 pub(super) fn etcd_arg_warning(resolved: &ResolvedOptions, config: &Config) -> Option<ConfigProblem> {
     Some(ConfigProblem::new(resolved.origin(&options::ETCD_ARG), compaction_mistake(&config.etcd.args)?))
+}
+
+/// Warns about each option that `etcd-arg` overrides, and names the origins of both settings.
+pub(super) fn overridden_option_warnings(resolved: &ResolvedOptions, config: &Config) -> Vec<ConfigProblem> {
+    let warning = |found: OverriddenOption| {
+        let flag = found.argument.split('=').next().unwrap_or_default();
+        let entry = resolved.all(&options::ETCD_ARG).iter().rfind(|(text, _)| text.contains(flag));
+        let origin = entry.map_or_else(|| resolved.origin(&options::ETCD_ARG), |(_, origin)| origin.clone());
+        ConfigProblem::new(resolved.origin(found.option), format!("{found} ({origin}); keep one of them"))
+    };
+    overridden_options(&config.etcd).into_iter().map(warning).collect()
 }
 
 /// Returns a warning if the arguments would silently disable compaction.

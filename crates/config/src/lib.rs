@@ -54,6 +54,7 @@ mod merge;
 mod model;
 mod normalize;
 pub mod options;
+pub mod overridden;
 pub mod print;
 mod problem;
 mod raw_options;

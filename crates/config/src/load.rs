@@ -129,6 +129,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
             warnings.extend(foreign_variables::ignored_etcd_variables(environment::vars()));
         }
         warnings.extend(checks::etcd_arg_warning(&resolved, config));
+        warnings.extend(checks::overridden_option_warnings(&resolved, config));
         warnings.extend(checks::node_name_warning(&resolved, config, host));
     }
     problems.sort_by_key(|problem| problem.origin.sort_key());

@@ -60,6 +60,8 @@ pub struct EtcdConfig {
     /// The database quota from `etcd-quota-backend-bytes`. `etcd-arg` can override it, so see
     /// [`Self::effective_quota`].
     pub quota_backend_bytes: u64,
+    /// True if `etcd-quota-backend-bytes` is set explicitly.
+    pub is_quota_set: bool,
 }
 
 /// The options for taking, storing and pruning snapshots.

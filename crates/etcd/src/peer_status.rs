@@ -13,8 +13,18 @@ use crate::peer::{ProbeError, get_with_headers};
 
 /// Returns the IDs of the peers that a member's metrics page lists as inactive. The page also has removed members.
 pub fn inactive_peers(metrics_page: &str) -> impl Iterator<Item = &str> {
-    metrics_page.lines().filter_map(|line| {
-        let labels = line.strip_prefix("etcd_network_active_peers{")?.strip_suffix("} 0")?;
+    peers_with_gauge(metrics_page, "} 0")
+}
+
+/// Returns the IDs of the peers that a member's metrics page lists as active. A peer that has never connected is
+/// neither active nor inactive.
+pub fn active_peers(metrics_page: &str) -> impl Iterator<Item = &str> {
+    peers_with_gauge(metrics_page, "} 1")
+}
+
+fn peers_with_gauge<'a>(metrics_page: &'a str, line_end: &'static str) -> impl Iterator<Item = &'a str> {
+    metrics_page.lines().filter_map(move |line| {
+        let labels = line.strip_prefix("etcd_network_active_peers{")?.strip_suffix(line_end)?;
         labels.split(',').find_map(|label| label.strip_prefix("Remote=\"")?.strip_suffix('"'))
     })
 }
@@ -50,5 +60,6 @@ etcd_network_active_peers{Local="a1",Remote="c3"} 0
 etcd_network_disconnected_peers_total{Local="a1",Remote="d4"} 0
 "#;
         assert_eq!(inactive_peers(page).collect::<Vec<_>>(), ["c3"]);
+        assert_eq!(active_peers(page).collect::<Vec<_>>(), ["b2"]);
     }
 }

@@ -464,6 +464,7 @@ mod tests {
                 heartbeat_millis: None,
                 election_millis: None,
                 quota_backend_bytes: 1 << 33,
+                is_quota_set: false,
             },
             snapshot: quorate_config::SnapshotConfig::default(),
             maintenance: quorate_config::MaintenanceConfig::default(),

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, Diagnostic as _, ErrorCode, ServiceVerb};
+use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 
 use crate::command::advise;
 use crate::command::{CliInvocation, listed, on};
 use crate::condition::{HealthCondition, HealthProblem, problem};
-use crate::membership::{ClusterSize, Member, check_names};
+use crate::membership::{BlockedLink, ClusterSize, Member, blocked_links, check_names};
 
 /// A larger difference between two servers' clocks is reported as a problem.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
@@ -144,7 +145,9 @@ pub fn assess(servers: &[ObservedServer], heartbeat: Duration, invocation: &CliI
         return vec![local_fault_problem(own, invocation)];
     }
     let others = || servers.iter().filter(|server| !server.member.is_self);
-    let mut problems = Vec::from_iter(quorum_problem(servers, invocation));
+    let mut problems: Vec<_> = servers.iter().filter_map(|server| stall_problem(server, invocation)).collect();
+    problems.extend(blocked_links(servers.iter().map(|server| &server.member)).into_iter().map(blocked_link_problem));
+    problems.extend(quorum_problem(servers, invocation));
     problems.extend(
         others().filter(|server| !server.member.serves()).map(|server| unreachable_member_problem(server, invocation)),
     );
@@ -178,7 +181,7 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
     if size.shares_database {
         return None;
     }
-    let ClusterSize { voters, reachable, .. } = size;
+    let ClusterSize { voters, reachable, dependable, .. } = size;
     let down: Vec<&ObservedServer> = servers
         .iter()
         .filter(|server| server.member.votes() && !server.member.serves() && !server.member.is_self)
@@ -226,6 +229,14 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
             ),
             restore_redundancy_step(&down, invocation),
         ),
+        (_, None) if dependable < reachable => (
+            format!(
+                "the cluster cannot tolerate a failure: quorum requires {} of {voters} voting members, and only \
+                 {dependable} can be relied on to commit writes",
+                size.quorum()
+            ),
+            "do not stop a working server until the stalled member or the blocked link is fixed".into(),
+        ),
         (_, None) => (
             format!(
                 "the cluster cannot tolerate another failure: {reachable} of {voters} voting members are serving, \
@@ -235,6 +246,25 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
         ),
     };
     Some(problem(HealthCondition::Degraded, ErrorCode::NoFailureTolerated, message, next))
+}
+
+fn stall_problem(server: &ObservedServer, invocation: &CliInvocation) -> Option<HealthProblem> {
+    let (node, stall) = (server.node(), server.member.faults.stall.filter(|_| server.member.serves())?);
+    let remove = invocation.action(&["member", "remove", node]).when(ActionCondition::ServersLost);
+    let text = format!(
+        "check the data disk of {node}, for example with dmesg and iostat -x. If the disk cannot be repaired, remove \
+         that server: {remove}"
+    );
+    let message = format!("{node} cannot persist writes: {}", stall.evidence());
+    Some(problem(HealthCondition::Degraded, ErrorCode::MemberStalled, message, Advice::new(text, [remove])).about(node))
+}
+
+fn blocked_link_problem(link: BlockedLink<'_>) -> HealthProblem {
+    let (from, to, url) = (link.from.name(), link.to.name(), escape_control(&link.failure.url));
+    let reason = escape_control(&link.failure.reason);
+    let message = format!("{from} cannot connect to the peer port of {to} at {url}: {reason}");
+    let next = format!("check the firewalls and routes between {from} and {to}");
+    problem(HealthCondition::Degraded, ErrorCode::PeerLinkBlocked, message, next).about(to)
 }
 
 fn check_service(node: &str) -> AdvisedAction {

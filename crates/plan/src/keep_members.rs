@@ -1,6 +1,6 @@
 //! Plans `quorate member keep`, which removes every member that is not named.
 
-use crate::membership::{Member, RemovalRefusal, plan_removal, select};
+use crate::membership::{Member, RemovalRefusal, blocked_links, plan_removal, select};
 
 /// Why the cluster cannot be reduced to the named members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,11 @@ pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Membe
     let is_joining = |member: &Member| member.node.is_empty() && !member.votes();
     let mut surplus: Vec<&Member> =
         members.iter().filter(|member| !is_named(member, names) && !is_joining(member)).collect();
-    surplus.sort_by_key(|member| (member.is_self, member.serves(), member.votes(), member.id()));
+    let blocked = blocked_links(members);
+    surplus.sort_by_key(|member| {
+        let has_no_faults = member.faults.stall.is_none() && !blocked.iter().any(|link| link.to.id() == member.id());
+        (member.is_self, member.serves(), has_no_faults, member.votes(), member.id())
+    });
     let unknown = names.iter().find(|name| !members.iter().any(|member| is_named(member, std::slice::from_ref(name))));
     if let Some((name, member)) = unknown.zip(surplus.iter().find(|member| member.serves())) {
         return Err(KeepRefusal::UnknownName { name: name.clone(), removed: member.name().to_owned() });

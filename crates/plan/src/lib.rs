@@ -60,6 +60,7 @@ pub mod incarnation;
 pub mod initial_backup;
 pub mod join;
 pub mod keep_members;
+pub mod member_faults;
 pub mod membership;
 mod multipart;
 mod orphan;

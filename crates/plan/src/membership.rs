@@ -10,6 +10,7 @@ use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_record::ServerRecord;
+use crate::member_faults::{MemberFaults, UnreachablePeer, largest_connected};
 
 /// A member that is at most this many entries behind counts as caught up when choosing the next leader. Smaller
 /// differences change with every write.
@@ -110,6 +111,8 @@ pub struct Member {
     pub lag: Option<u64>,
     /// True if the members use a shared database, so that each can serve without the others.
     pub shares_database: bool,
+    /// The faults that the member's own server reports. It is empty if that server was not asked or did not respond.
+    pub faults: MemberFaults,
 }
 
 impl Member {
@@ -134,6 +137,12 @@ impl Member {
     #[must_use]
     pub fn serves(&self) -> bool {
         self.role != MemberRole::Unreachable
+    }
+
+    /// Returns true if the member votes and serves, and is not stalled.
+    #[must_use]
+    pub fn can_commit(&self) -> bool {
+        self.votes() && self.serves() && self.faults.stall.is_none()
     }
 
     /// Returns the member's etcd version, if it reported one.
@@ -176,6 +185,28 @@ pub fn assign_roles(members: &mut [Member]) -> u64 {
     leader
 }
 
+/// Two voters that could both commit writes, although `from` cannot connect to `to`.
+#[derive(Clone, Copy, Debug)]
+pub struct BlockedLink<'a> {
+    pub from: &'a Member,
+    pub to: &'a Member,
+    pub failure: &'a UnreachablePeer,
+}
+
+/// Returns the blocked links among `members`, with one entry for each pair. A failure at an address that the peer no
+/// longer has is ignored.
+#[must_use]
+pub fn blocked_links<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<BlockedLink<'a>> {
+    let voters: Vec<&Member> = members.into_iter().filter(|member| member.can_commit()).collect();
+    let link = |from: &'a Member, to: &'a Member| {
+        let is_it = |peer: &&UnreachablePeer| peer.id == to.listed.id && to.listed.peer_urls.contains(&peer.url);
+        Some(BlockedLink { from, to, failure: from.faults.unreachable_peers.iter().find(is_it)? })
+    };
+    let pairs =
+        voters.iter().enumerate().flat_map(|(at, one)| voters[at + 1..].iter().map(move |other| (*one, *other)));
+    pairs.filter_map(|(one, other)| link(one, other).or_else(|| link(other, one))).collect()
+}
+
 /// Returns the number of voters that form a majority.
 #[must_use]
 pub const fn quorum(voters: usize) -> usize {
@@ -197,6 +228,8 @@ pub struct ClusterSize {
     pub voters: usize,
     /// The number of voters that are serving.
     pub reachable: usize,
+    /// The size of the largest group of serving voters that can all persist writes and reach each other.
+    pub dependable: usize,
     /// True if the members use a shared database, so that a single member is a quorum.
     pub shares_database: bool,
 }
@@ -205,14 +238,17 @@ impl ClusterSize {
     /// Counts the given members.
     #[must_use]
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
-        let mut size = Self { members: 0, voters: 0, reachable: 0, shares_database: false };
-        for member in members {
-            size.members += 1;
-            size.voters += usize::from(member.votes());
-            size.reachable += usize::from(member.votes() && member.serves());
-            size.shares_database |= member.shares_database;
+        let members: Vec<&Member> = members.into_iter().collect();
+        let committing: Vec<u64> = members.iter().filter(|member| member.can_commit()).map(|one| one.id()).collect();
+        let blocked = blocked_links(members.iter().copied());
+        let blocked: Vec<_> = blocked.iter().map(|link| [link.from.id(), link.to.id()]).collect();
+        Self {
+            members: members.len(),
+            voters: members.iter().filter(|member| member.votes()).count(),
+            reachable: members.iter().filter(|member| member.votes() && member.serves()).count(),
+            dependable: largest_connected(&committing, &blocked),
+            shares_database: members.iter().any(|member| member.shares_database),
         }
-        size
     }
 
     /// Returns the number of voters that must be serving.
@@ -229,7 +265,7 @@ impl ClusterSize {
     /// Returns how many more voters can fail without losing the quorum.
     #[must_use]
     pub const fn failures_tolerated(self) -> usize {
-        self.reachable.saturating_sub(self.quorum())
+        self.dependable.saturating_sub(self.quorum())
     }
 }
 
@@ -245,7 +281,7 @@ pub struct RemovalEffect {
 pub enum RemovalRefusal {
     /// The cluster has no quorum, so its membership cannot be changed.
     QuorumLost(ClusterSize),
-    /// The remaining reachable voters would not form a quorum.
+    /// The remaining voters would not form a quorum, because some are down, stalled or cut off from each other.
     QuorumWouldBeLost(RemovalEffect),
     /// No voter would be left.
     LastVoter,
@@ -266,7 +302,9 @@ pub fn plan_removal(members: &[Member], id: u64) -> Result<RemovalEffect, Remova
         return Err(RemovalRefusal::QuorumLost(now));
     }
     let effect = RemovalEffect { now, after };
-    if after.has_quorum() { Ok(effect) } else { Err(RemovalRefusal::QuorumWouldBeLost(effect)) }
+    // A cluster that already depends on a faulty member may still remove a member that it cannot rely on.
+    let is_safe = after.has_quorum() && (after.dependable >= after.quorum() || after.dependable == now.dependable);
+    if is_safe { Ok(effect) } else { Err(RemovalRefusal::QuorumWouldBeLost(effect)) }
 }
 
 /// Chooses the voter to which the member `own` should transfer leadership.
@@ -276,7 +314,7 @@ pub fn plan_removal(members: &[Member], id: u64) -> Result<RemovalEffect, Remova
 #[must_use]
 pub fn successor(members: &[Member], own: u64) -> Option<&Member> {
     let own_version = members.iter().find(|member| member.id() == own).and_then(Member::version);
-    let can_lead = |member: &&Member| member.id() != own && member.votes() && member.serves();
+    let can_lead = |member: &&Member| member.id() != own && member.can_commit();
     members.iter().filter(can_lead).min_by_key(|member| {
         let lag = member.lag.unwrap_or(u64::MAX);
         (lag > MAX_SUCCESSOR_LAG_ENTRIES, member.version() != own_version, lag, member.id())
@@ -471,6 +509,37 @@ mod tests {
             };
             assert_eq!(planned, expected, "{text}");
         }
+    }
+
+    #[test]
+    fn stalled_members_and_blocked_links_reduce_the_tolerated_failures() {
+        let all_removable = |count: u64| (1..=count).collect::<Vec<_>>();
+        for (text, links, tolerated, removable) in [
+            ("VVV", vec![], 1, all_removable(3)),
+            ("VVs", vec![], 0, vec![3]),
+            ("VVV", vec![[2, 3]], 0, vec![2, 3]),
+            ("VVV", vec![[2, 3], [3, 2]], 0, vec![2, 3]),
+            ("VVV", vec![[1, 3], [2, 3]], 0, vec![3]),
+            ("VVv", vec![[1, 3], [2, 3]], 0, vec![3]),
+            ("VVv", vec![[1, 2]], 0, vec![3]),
+            ("VVVL", vec![[1, 4], [4, 2]], 1, all_removable(4)),
+            ("VVVVs", vec![], 1, all_removable(5)),
+            ("VVVVV", vec![[1, 2], [3, 4]], 0, vec![1, 2, 3, 4]),
+            ("VVVss", vec![], 0, vec![4, 5]),
+            ("VVss", vec![], 0, vec![3, 4]),
+        ] {
+            let all = crate::fixtures::with_blocked_links(members(text), &links);
+            assert_eq!(ClusterSize::of(&all).failures_tolerated(), tolerated, "{text} {links:?}");
+            let allowed: Vec<u64> = all.iter().map(Member::id).filter(|id| plan_removal(&all, *id).is_ok()).collect();
+            assert_eq!(allowed, removable, "{text} {links:?}");
+        }
+    }
+
+    #[test]
+    fn failure_at_a_former_address_is_no_blocked_link() {
+        let mut all = crate::fixtures::with_blocked_links(members("VVV"), &[[2, 3]]);
+        all[2].listed.peer_urls = vec!["https://moved:2380".into()];
+        assert_eq!(ClusterSize::of(&all).failures_tolerated(), 1);
     }
 
     #[test]

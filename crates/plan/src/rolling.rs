@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::membership::Member;
+use crate::membership::{Member, blocked_links};
 
 /// How far a member may be behind the leader while another member is disrupted.
 const MAX_LAG_ENTRIES: u64 = 1000;
@@ -126,12 +126,19 @@ pub fn answer(own: &RespondingServer<'_>, request: &DisruptionRequest) -> Disrup
     }
 }
 
-/// Returns why the member `own` must not be disrupted, or `None` if all other members are serving and have caught up.
+/// Returns why the member `own` must not be disrupted, or `None` if all other members are serving, have caught up, and
+/// reach each other.
 #[must_use]
 pub fn obstacle(members: &[Member], own: u64) -> Option<String> {
     let others = || members.iter().filter(|member| member.id() != own);
     if let Some(gone) = others().find(|member| !member.serves()) {
         return Some(format!("member {} is not serving", gone.name()));
+    }
+    if let Some((stalled, stall)) = others().find_map(|member| Some((member, member.faults.stall?))) {
+        return Some(format!("member {} cannot persist writes: {}", stalled.name(), stall.evidence()));
+    }
+    if let Some(link) = blocked_links(others()).first() {
+        return Some(format!("member {} cannot connect to the peer port of {}", link.from.name(), link.to.name()));
     }
     let is_behind = |member: &&Member| member.lag.is_none_or(|lag| lag > MAX_LAG_ENTRIES);
     others().find(is_behind).map(|behind| format!("member {} has not caught up", behind.name()))
@@ -161,6 +168,14 @@ mod tests {
 
     use super::*;
     use crate::fixtures::members;
+
+    #[test]
+    fn only_a_faulty_member_may_be_disrupted() {
+        let blocked = crate::fixtures::with_blocked_links(members("VVV"), &[[2, 3]]);
+        for (all, allowed) in [(members("VVs"), [false, false, true]), (blocked, [false, true, true])] {
+            assert_eq!([1, 2, 3].map(|own| obstacle(&all, own).is_none()), allowed);
+        }
+    }
 
     #[test]
     fn a_server_allows_one_disruption_at_a_time() {

@@ -15,6 +15,7 @@ use quorate_etcd::cluster::record_file::RecordInput;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::token_holder::TokenHolder;
+use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ListedMember, node_name};
 use tokio::sync::{mpsc, watch};
 
@@ -23,6 +24,7 @@ use crate::etcd_health::{EtcdHealth, MonitorSignals};
 use crate::etcd_metrics::EtcdMetrics;
 use crate::external::ExternalService;
 use crate::on_event::EventHook;
+use crate::own_faults::OwnFaults;
 use crate::scheduler::Scheduler;
 use crate::token_copy::CopiedTokens;
 
@@ -58,6 +60,7 @@ pub struct ServerContext {
     /// The result of the latest health check.
     pub health: watch::Receiver<EtcdHealth>,
     pub metrics: EtcdMetrics,
+    pub faults: OwnFaults,
     /// Triggers health checks, and shows whether a defragmentation is running.
     pub defragmentation: Arc<MonitorSignals>,
     /// Sends events to the operator's `on-event` command.
@@ -87,6 +90,11 @@ impl ServerContext {
     /// Returns the local member's status from the last health check, or the reason why it is not serving.
     pub fn facts(&self) -> Result<MemberHealth, String> {
         self.health.borrow().facts().cloned().map_err(str::to_owned)
+    }
+
+    /// Returns the faults that keep the local member from helping to form a quorum.
+    pub async fn member_faults(&self) -> MemberFaults {
+        self.faults.current(&self.child, &self.health, &self.metrics).await
     }
 
     /// Connects to the local etcd.

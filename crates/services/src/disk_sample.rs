@@ -103,6 +103,12 @@ impl DiskSampler {
         s3: S3Config,
     ) -> Arc<DiskSample> {
         let _ = tokio::time::timeout(SAMPLE_TIMEOUT, self.refresh(context, snapshots, s3)).await;
+        self.latest()
+    }
+
+    /// Returns the previous sample, without touching the disk.
+    #[must_use]
+    pub fn latest(&self) -> Arc<DiskSample> {
         self.last.lock().clone()
     }
 

@@ -304,8 +304,9 @@ impl DisruptionService {
 
     /// Returns the current members, and refreshes their control URLs in case one has just joined.
     async fn refreshed_members(&self) -> Result<MembershipView, AppError> {
-        let seen = self.members.view().await?;
+        let mut seen = self.members.view().await?;
         self.cluster.current_members(&self.cluster.facts()?).await?;
+        seen.load_faults(&self.cluster.context).await;
         Ok(seen)
     }
 

@@ -124,9 +124,9 @@ impl HealthMonitor {
         config: &Config,
         data: &DataDir,
         member_name: &str,
-        handle: SupervisorHandle,
-        certificates: watch::Receiver<Vec<CertificateExpiry>>,
-        defragmentation: Arc<MonitorSignals>,
+        handle: &SupervisorHandle,
+        certificates: &watch::Receiver<Vec<CertificateExpiry>>,
+        defragmentation: &Arc<MonitorSignals>,
     ) -> (Self, watch::Receiver<EtcdHealth>) {
         let (health, seen) = watch::channel(EtcdHealth::Unknown);
         let is_shared = data.datastore().is_some_and(Datastore::is_shared);
@@ -138,9 +138,9 @@ impl HealthMonitor {
             database: endpoint.map(Arc::new),
             database_status_at: ListenAddresses::of(config).metrics.first().copied().filter(|_| is_shared),
             child: handle.watch(),
-            handle,
-            certificates,
-            defragmentation,
+            handle: handle.clone(),
+            certificates: certificates.clone(),
+            defragmentation: defragmentation.clone(),
             health,
         };
         (prober, seen)

@@ -42,6 +42,7 @@ pub mod maintenance;
 pub mod maintenance_mode;
 pub mod members;
 pub mod on_event;
+pub mod own_faults;
 pub mod recovery;
 pub mod rescue;
 pub mod restore_all;

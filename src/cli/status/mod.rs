@@ -254,6 +254,11 @@ mod tests {
             o.servers[0].has_leader = Some(true);
         },
         |o| o.servers = servers("VxV"),
+        |o| o.servers = servers("VVs"),
+        |o| {
+            let members = quorate_plan::fixtures::with_blocked_links(quorate_plan::fixtures::members("VVV"), &[[2, 3]]);
+            o.servers.iter_mut().zip(members).for_each(|(server, member)| server.member = member);
+        },
         |o| o.servers = with_launcher("VxV", LauncherReachability::Unknown),
         |o| o.servers = with_launcher("VVV", LauncherReachability::Silent("late".into())),
         |o| o.servers = with_launcher("VxV", LauncherReachability::Foreign("UnknownIssuer".into())),

@@ -244,7 +244,7 @@ fn members_are_listed_with_their_roles_and_what_may_fail() {
     node.quorate(&["member", "move-leader", "third"]).fails(ErrorCode::MembershipRefused, &["third"]);
     // Without the second, nothing would be left that is a quorum. The third is what removal is for.
     node.quorate(&["member", "remove", "second", "--yes"])
-        .fails(ErrorCode::QuorumWouldBeLost, &["second", "quorate member list"]);
+        .fails(ErrorCode::QuorumWouldBeLost, &["second", "quorate status"]);
     node.quorate(&["member", "leave", "--yes"]).fails(ErrorCode::QuorumWouldBeLost, &["node"]);
     let removed = json(&node.quorate(&["member", "remove", "third", "--no-snapshot", "-o", "json"]));
     assert_eq!((&removed["done"], &removed["snapshot"]), (&true.into(), &serde_json::Value::Null));

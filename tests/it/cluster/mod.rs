@@ -29,6 +29,7 @@ mod restore;
 mod snapshots;
 mod status;
 mod token;
+mod tolerance;
 mod upgrade;
 mod upkeep;
 mod waits;

@@ -22,7 +22,7 @@ pub(super) fn clients(cluster: &Cluster) -> Vec<Access> {
     cluster.nodes().iter().map(|node| Access { tls: tls.clone(), ..node.access() }).collect()
 }
 
-fn leader_of(cluster: &Cluster) -> usize {
+pub(super) fn leader_of(cluster: &Cluster) -> usize {
     eventually("a leader on which all agree", || {
         let name = &cluster.leader()?.name;
         cluster.nodes().iter().position(|node| node.name == *name)

@@ -154,6 +154,12 @@ pub fn create_anonymous(dir: &Path) -> Result<File, WriteError> {
     }
 }
 
+/// Writes one byte to an unnamed file in `dir` and syncs it, to find out whether the disk responds.
+pub fn probe(dir: &Path) -> Result<(), WriteError> {
+    let file = create_anonymous(dir)?;
+    file.write_all_at(&[0], 0).and_then(|()| file.sync_data()).on("write to", dir)
+}
+
 /// Removes a file durably. Returns true if it existed.
 pub fn remove_file(path: &Path) -> Result<bool, WriteError> {
     faults::point("durable::unlink").on("remove", path)?;

@@ -433,8 +433,8 @@ codes! {
         remaining server.";
     QuorumWouldBeLost "quorum-would-be-lost" Refused
         "Removing this member would make the cluster lose quorum, because too few of the remaining voting members are \
-        reachable.",
-        "First start the unreachable servers, or remove them. Then remove this member.";
+        serving, can persist writes and reach each other.",
+        "First start or repair the faulty servers, or remove them. Then remove this member.";
     MembersUnfit "members-unfit" Refused
         "A member cannot be defragmented or restarted safely, because another member is not serving or has not caught \
         up. The cluster could lose quorum.",
@@ -1158,4 +1158,18 @@ codes! {
         which suggests packet loss.",
         "Check for packet loss with `ip -s link`. If the servers are far apart, set `etcd-heartbeat-interval` to at \
         least the round-trip time, and `etcd-election-timeout` to ten times that value, on every server.";
+    MemberStalled "member-stalled" Failed
+        "A member responds, but cannot persist writes. Either a test write to its disk has failed or has not \
+        returned for 10 seconds, or it makes no progress although it has a leader. It does not count towards the \
+        tolerated failures.",
+        "Check that server's disk, for example with `dmesg` and `iostat -x`. Do not stop another server until the \
+        member has recovered or been removed.";
+    PeerLinkBlocked "peer-link-blocked" Failed
+        "Two members are serving, but one cannot connect to the peer port of the other. They could not form a quorum \
+        together, so only one of them counts towards the tolerated failures.",
+        "Check the firewalls and routes between the two servers. Every server must reach `etcd-peer-port` on every \
+        other server.";
+    SettingOverridden "setting-overridden" Failed
+        "An option has no effect, because `etcd-arg` sets the same etcd flag to another value.",
+        "Remove one of the two settings, and restart the server.";
 }

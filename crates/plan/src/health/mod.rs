@@ -208,8 +208,8 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         } else if !seen.others_serve || seen.shares_database {
             advise("diagnose the problem", seen.invocation.action(&["doctor"]))
         } else if seen.is_running {
-            let text =
-                "the other servers are serving clients. Check the network connection to them, and this server's log";
+            let text = "the other servers are serving clients. Check this server's disk, its network connection to \
+                        them, and its log";
             advise(text, log)
         } else {
             let text = "the other servers are serving clients. If etcd keeps exiting because its data is damaged, this \

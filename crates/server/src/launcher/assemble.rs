@@ -26,7 +26,7 @@ use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::cluster::service::ClusterService;
 use quorate_services::cluster::timing::TimingRestart;
 use quorate_services::cluster::view::ViewService;
-use quorate_services::cluster::{inactive_peers, moved, promotion, publish, reset_watch, timing, view};
+use quorate_services::cluster::{fault_check, moved, promotion, publish, reset_watch, timing, view};
 use quorate_services::condition::LoggedProblems;
 use quorate_services::context::ServerContext;
 use quorate_services::database_lock::DatabaseLock;
@@ -40,6 +40,7 @@ use quorate_services::maintenance::MaintenanceService;
 use quorate_services::maintenance_mode::MaintenanceModeService;
 use quorate_services::members::MembersService;
 use quorate_services::on_event::EventHook;
+use quorate_services::own_faults::OwnFaults;
 use quorate_services::restore_all::decide;
 use quorate_services::restore_all::service::RestoreService;
 use quorate_services::rolling::{LauncherControls, RollingService};
@@ -105,10 +106,9 @@ pub(super) fn assemble(
     let until_others = others_to_wait_for(&config, binary.datastore, &prepared.identity);
     let (certificates, certificates_seen) = watch::channel(prepared.expiries);
     let (maintenance_settings, maintenance_seen) = watch::channel(config.maintenance.clone());
-    let defragmentation = Arc::<MonitorSignals>::default();
+    let signals = Arc::<MonitorSignals>::default();
     let (name, remembered) = (&prepared.identity.name, prepared.remembered.as_ref());
-    let (monitor, health) =
-        HealthMonitor::new(&config, &data, name, handle.clone(), certificates_seen.clone(), defragmentation.clone());
+    let (monitor, health) = HealthMonitor::new(&config, &data, name, &handle, &certificates_seen, &signals);
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
     let (snapshot_settings, snapshot_seen) = watch::channel(first_settings(&config, &data, remembered));
     let (storage_watch, storage) = StorageMonitor::new(&data, prepared.lock, snapshot_seen.clone(), handle.watch());
@@ -121,7 +121,7 @@ pub(super) fn assemble(
         copied_tokens: CopiedTokens::load(&config, &data),
         events,
         started: clock::now(),
-        defragmentation: defragmentation.clone(),
+        defragmentation: signals.clone(),
         member_name: prepared.identity.name.clone(),
         epoch: prepared.epoch,
         directory: ServerDirectory::from_record(remembered.or(prepared.intended.as_ref())),
@@ -133,6 +133,7 @@ pub(super) fn assemble(
         health: health.clone(),
         stopping: stopping_seen,
         scheduler: Scheduler::default(),
+        faults: OwnFaults::default(),
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
@@ -148,7 +149,7 @@ pub(super) fn assemble(
         remembered,
         is_listening: prepared.remote.is_some(),
         is_undecided: prepared.undecided.is_some(),
-        defragmentation,
+        defragmentation: signals,
         seal,
         snapshot_settings: snapshot_seen,
         maintenance_settings: maintenance_seen,
@@ -373,7 +374,7 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     tasks.spawn("client-certificates", client_certs::run(state.client_certs.clone(), state.certificates.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
     tasks.spawn_finite("moved", moved::run(state.context.clone()));
-    tasks.spawn("inactive-peers", inactive_peers::run(state.context.clone()));
+    tasks.spawn("fault-check", fault_check::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));

@@ -26,6 +26,7 @@ use quorate_services::etcd_health::EtcdHealth;
 use quorate_services::etcd_metrics::EtcdMetrics;
 use quorate_services::external::{ExternalService, monitor};
 use quorate_services::on_event::EventHook;
+use quorate_services::own_faults::OwnFaults;
 use quorate_services::rolling::LauncherControls;
 use quorate_services::scheduler::Scheduler;
 use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, uploads};
@@ -143,6 +144,7 @@ fn assemble(
         defragmentation: Arc::default(),
         events,
         scheduler: Scheduler::default(),
+        faults: OwnFaults::default(),
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         host_not_switched: None,

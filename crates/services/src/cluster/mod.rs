@@ -9,15 +9,16 @@
 //! | After a join | `timing` restarts the first member with the settings for a multi-server cluster |
 //! | Discovery | `publish` stores addresses in etcd, `directory` caches them, `roster` lists stopped servers too |
 //! | Moves | `moved` registers a new address, and `inactive_peers` corrects etcd's view of a restarted peer |
-//! | Monitoring | `poll` queries all servers once, and `view` keeps the latest result |
+//! | Monitoring | `fault_check` checks the local member, `poll` queries all servers, and `view` keeps the result |
 //! | Surveys | `survey` tells another server whether its data is still current |
 //! | Divergence | `reset_watch` detects a reset on another server, and `corruption` a member whose data differs |
 
 pub mod corruption;
 pub mod directory;
 pub mod error;
+pub mod fault_check;
 pub mod founders;
-pub mod inactive_peers;
+mod inactive_peers;
 pub mod join;
 pub mod join_check;
 pub mod moved;

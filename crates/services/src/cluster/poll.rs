@@ -22,6 +22,7 @@ use quorate_plan::cluster_health::{
 };
 use quorate_plan::command::CliInvocation;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
+use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberRole, member_number};
 
 use crate::cluster::directory::REFRESH_TIMEOUT;
@@ -77,7 +78,7 @@ impl ServersView {
         self.servers.iter().map(|server| &server.member)
     }
 
-    /// Returns true if every member votes and every launcher responds without delays.
+    /// Returns true if every member votes and has no faults, and every launcher responds without delays.
     pub(super) fn is_steady(&self) -> bool {
         self.servers.iter().all(|server| {
             matches!(server.member.role, MemberRole::Leader | MemberRole::Voter)
@@ -86,6 +87,7 @@ impl ServersView {
                     LauncherReachability::Silent(_) | LauncherReachability::Foreign(_) | LauncherReachability::Waits
                 )
                 && server.requests.late == 0
+                && server.member.faults == MemberFaults::default()
         })
     }
 
@@ -174,6 +176,7 @@ pub(super) async fn poll_servers(
         MembershipView::query(&service.context, member_number(&known.own), known.members.clone(), STATUS_TIMEOUT);
     let ids: Vec<String> = others().map(|member| member.id.clone()).collect();
     let (MembershipView { members, .. }, mut launchers) = tokio::join!(etcds, poll_launchers(service, ids));
+    let own_faults = service.context.member_faults().await;
     // Check for a leader only now, because a leader may have stepped down while the poll waited for unreachable
     // servers.
     let has_leader = if ClusterSize::of(&members).has_quorum() { None } else { has_leader(service).await };
@@ -190,7 +193,10 @@ pub(super) async fn poll_servers(
             ..ObservedServer::default()
         };
         match launchers.remove(&id) {
-            None if server.member.is_self => complete_own_entry(&mut server, has_leader),
+            None if server.member.is_self => {
+                server.member.faults = own_faults.clone();
+                complete_own_entry(&mut server, has_leader);
+            }
             None => {}
             Some(Ok(report)) if runs_other_member(&report.status, &id, &known.members) => {
                 server.launcher = LauncherReachability::Silent("another server is using its address".into());
@@ -244,6 +250,7 @@ fn apply_launcher_report(service: &ClusterService, server: &mut ObservedServer, 
     server.own_problem = unhealthy_reason(&report.status);
     (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
     let member = &mut server.member;
+    member.faults = report.status.member_faults.clone();
     // A launcher only reports its member ID while its etcd is serving.
     let said = report.status.member.as_ref().filter(|said| said.id == member.listed.id);
     if said.is_some() || member.node.is_empty() {

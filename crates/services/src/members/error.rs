@@ -25,9 +25,9 @@ pub enum MembersError {
     )]
     QuorumLost(ClusterSize),
     #[error(
-        "without {node}, the cluster would lose quorum: {} of the {} remaining voting members are reachable, and {} \
-         are needed",
-        effect.after.reachable, effect.after.voters, effect.after.quorum()
+        "without {node}, the cluster would lose quorum: {} of the {} remaining voting members can commit writes, and \
+         {} are needed",
+        effect.after.dependable, effect.after.voters, effect.after.quorum()
     )]
     QuorumWouldBeLost { node: String, effect: RemovalEffect },
     #[error("{node} is the cluster's last voting member")]
@@ -72,7 +72,7 @@ diagnostic! { MembersError [Membership] {
              quorate restore")
     ),
     Self::QuorumWouldBeLost { .. } => QuorumWouldBeLost(
-        "start the unreachable servers, or remove them first. To see which they are: quorate member list"
+        "start or repair the faulty servers, or remove them first. To see which they are: quorate status"
     ),
     Self::LastVoter { .. } => LastVoter("stop the server instead: systemctl stop quorate-server"),
     Self::Changed | Self::Busy => Busy("try again"),

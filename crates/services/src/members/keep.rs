@@ -23,7 +23,8 @@ pub async fn keep(
 ) -> Result<KeepMembersResponse, MembersError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     service.check_changeable()?;
-    let (view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
+    let (mut view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
+    view.load_faults(&service.context).await;
     let surplus = plan_removals(&view, &request)?;
     let outdated = outdated_removals(&mut client, &view, &request.nodes).await?;
     let nodes_that = |may_return: bool| {

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 pub use error::MembersError;
 use futures_util::future::join_all;
+use quorate_api::client::{ControlCredentials, RemoteConnection, with_timeout};
+use quorate_api::endpoints;
 use quorate_api::members::{MemberItem, MemberList, MemberRef, QuorumSummary};
 use quorate_base::text::escape_control;
 use quorate_base::{clock, random};
@@ -102,7 +104,9 @@ pub async fn list(service: &MembersService) -> Result<MemberList, MembersError> 
             stopped: Vec::new(),
         });
     }
-    let members = service.view().await?.members;
+    let mut view = service.view().await?;
+    view.load_faults(&service.context).await;
+    let members = view.members;
     let listed: Vec<ListedMember> = members.iter().map(|member| member.listed.clone()).collect();
     // Use a timeout, so that the members can be listed even while a shared database is down.
     let stopped = tokio::time::timeout(members::STATUS_TIMEOUT, roster::stopped_nodes(&service.context, &listed)).await;
@@ -134,6 +138,29 @@ impl MembershipView {
         };
         let mut members = join_all(listed.into_iter().map(ask)).await;
         Self { own, leader: membership::assign_roles(&mut members), members }
+    }
+
+    /// Asks the launcher of each serving member for that member's faults. A decision that depends on the number of
+    /// tolerated failures needs them.
+    pub async fn load_faults(&mut self, context: &ServerContext) {
+        if !context.binary.datastore.is_etcd() || self.members.len() < 2 {
+            return;
+        }
+        let credentials = ControlCredentials::of_launcher(&context.data).await.ok();
+        let ask = async |member: &Member| {
+            if member.is_self {
+                return Some(context.member_faults().await);
+            }
+            let url = context.directory.control_url(&member.listed.id).filter(|_| member.serves())?;
+            let credentials = credentials.as_ref()?;
+            let get = async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
+            Some(with_timeout(members::STATUS_TIMEOUT, &url, get).await.ok()?.member_faults)
+        };
+        let asked: Vec<_> = self.members.iter().map(ask).collect();
+        let answers = join_all(asked).await;
+        for (member, faults) in self.members.iter_mut().zip(answers) {
+            member.faults = faults.unwrap_or_default();
+        }
     }
 
     /// Returns the member with this ID.

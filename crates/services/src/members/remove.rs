@@ -60,7 +60,8 @@ pub async fn remove(
         return remove_stopped_from_roster(service, &request).await;
     }
     service.check_changeable()?;
-    let (view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
+    let (mut view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
+    view.load_faults(&service.context).await;
     let member = match target {
         RemovalTarget::Own => view.select(&format!("{:x}", view.own))?,
         RemovalTarget::Named => match view.select(&request.node) {
@@ -173,7 +174,8 @@ pub(super) async fn remove_now(
     may_return: bool,
 ) -> Result<(Option<String>, bool), MembersError> {
     let context = &service.context;
-    let (view, own) = query_members(context, STATUS_TIMEOUT).await?;
+    let (mut view, own) = query_members(context, STATUS_TIMEOUT).await?;
+    view.load_faults(context).await;
     let mut client = client_for_removal(service, &view, own, member).await?;
     // Use a linearizable read, because the local member list may be stale.
     let listed = client.linearizable_member_list().await.map_err(MembersError::List)?;

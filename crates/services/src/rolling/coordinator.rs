@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// Fails without starting anything if a member is not serving or another operation is in progress.
 pub async fn start(service: &RollingService, request: &RollingRequest) -> Result<RollingStatus, AppError> {
-    let view = settled_view(service).await?;
+    let mut view = settled_view(service).await?;
+    view.load_faults(&service.cluster.context).await;
     // The cluster must be able to serve without each of its members in turn.
     if let Some(why) = view.members.iter().find_map(|member| obstacle(&view.members, member.id())) {
         return Err(RollingError::Unfit(why).into());

@@ -40,7 +40,7 @@ pub(super) fn add_to_status(status: &mut ServerStatus, state: &ServerState, view
 fn quorum_summary(state: &ServerState, view: Option<&ServersView>) -> QuorumSummary {
     let single = || {
         let count = usize::from(state.context.facts().ok().is_some());
-        ClusterSize { members: count, voters: count, reachable: count, shares_database: false }
+        ClusterSize { members: count, voters: count, reachable: count, dependable: count, shares_database: false }
     };
     members::quorum_summary(view.map_or_else(single, |view| cluster_health::size(&view.servers)))
 }

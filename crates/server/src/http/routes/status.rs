@@ -13,6 +13,7 @@ use quorate_api::status::{
 };
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
+use quorate_config::overridden::{OverriddenOption, overridden_options};
 use quorate_config::{ClientUrl, Config, Datastore};
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::child::output;
@@ -20,7 +21,9 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::cluster_health;
 use quorate_plan::cluster_health::QuorumStatus;
 use quorate_plan::condition::HealthCondition;
+use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::health::HealthAssessment;
+use quorate_plan::member_faults::MemberStall;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_services::client_certs::ClientCertStatus;
 use quorate_services::cluster::poll::ServersView;
@@ -47,7 +50,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
             state.context.defragmentation.check_and_wait(EXTERNAL_POLL_TIMEOUT).await;
         }
         users::observe(&state.snapshots, is_for_person).await;
-        let mut status = build_own_status(&state).await;
+        let mut status = build_own_status(&state, &*sample_disk(&state).await).await;
         let warning = auth_bypass::check_external(external, auth_bypass::versions_in(&status), is_for_person).await;
         status.warnings.extend(warning);
         return stream::respond(Ok(status));
@@ -70,13 +73,17 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
 /// `GET /v1/status/own`: returns the status without information about the other servers. Those servers use this route
 /// to poll this server.
 pub async fn own_status(State(state): State<Arc<ServerState>>) -> JsonResponse<ServerStatus> {
-    let status = build_own_status(&state).await;
-    stream::respond(Ok(ServerStatus { bucket_check: state.snapshots.bucket.own_check(), ..status }))
+    let faults = state.context.member_faults().await;
+    // Waiting for a disk that hangs could make the poll time out, which would hide the fault.
+    let is_hanging = faults.stall == Some(MemberStall::Disk);
+    let sample = if is_hanging { state.disk_sampler.latest() } else { sample_disk(&state).await };
+    let status = build_own_status(&state, &sample).await;
+    let bucket_check = state.snapshots.bucket.own_check();
+    stream::respond(Ok(ServerStatus { bucket_check, member_faults: Some(faults), ..status }))
 }
 
-async fn build_own_status(state: &ServerState) -> ServerStatus {
-    let sample = sample_disk(state).await;
-    let mut status = build_status(state, &sample, condition::assess_own(state));
+async fn build_own_status(state: &ServerState, sample: &DiskSample) -> ServerStatus {
+    let mut status = build_status(state, sample, condition::assess_own(state));
     status.encryption = Some(encryption_status(state).await);
     if let Some(external) = &state.context.external {
         external_status::describe_external(&mut status, external);
@@ -166,6 +173,7 @@ fn build_status(
         archive,
         at_risk: Some(at_risk(&state.snapshots, &state.view)),
         bucket_check: None,
+        member_faults: None,
         certificates: certificate_validities(state),
         maintenance: None,
         rolling: state.rolling.current_step(),
@@ -174,8 +182,19 @@ fn build_status(
             fsync_p99_ms: Some((state.context.fsync_p99.as_secs_f64() * 100_000.0).round() / 100.0),
         },
         problems,
-        warnings: sample.outdated_token.iter().cloned().collect(),
+        warnings: sample.outdated_token.iter().cloned().chain(overridden_settings(state)).collect(),
     }
+}
+
+fn overridden_settings(state: &ServerState) -> Vec<SecurityWarning> {
+    let warning = |overridden: OverriddenOption| SecurityWarning {
+        code: ErrorCode::SettingOverridden,
+        message: overridden.to_string(),
+        next: "remove one of the two settings, and restart this server: systemctl restart quorate-server".to_owned(),
+    };
+    let context = &state.context;
+    let runs_etcd = context.external.is_none() && context.binary.datastore.is_etcd();
+    overridden_options(&context.config.etcd).into_iter().filter(|_| runs_etcd).map(warning).collect()
 }
 
 fn client_listeners(state: &ServerState) -> Vec<ClientListenerStatus> {

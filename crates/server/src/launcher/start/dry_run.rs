@@ -20,10 +20,12 @@ use crate::launcher::start::{clone_detection, ports, separate_cluster, token_fil
 
 /// The database is larger than the quota, so etcd would start but reject the first write.
 #[derive(Debug, thiserror::Error)]
-#[error("the database is {} but `etcd-quota-backend-bytes` is only {}, so etcd would reject all writes", format_bytes(*.size), format_bytes(*.quota))]
+#[error("the database is {} but `{setting}` is only {}, so etcd would reject all writes", format_bytes(*.size), format_bytes(*.quota))]
 struct QuotaTooSmall {
     size: u64,
     quota: u64,
+    /// The setting that determines the quota.
+    setting: &'static str,
 }
 
 diagnostic!(QuotaTooSmall => InvalidConfiguration("increase the quota, or reclaim space in the database first: quorate space --free"));
@@ -71,5 +73,7 @@ pub async fn check(config: &Config, data: &DataDir, running: Option<&ServerStatu
     }
     let size = std::fs::metadata(data.etcd_bolt()).map_or(0, |found| found.len());
     let quota = config.etcd.effective_quota();
-    if quota > 0 && size > quota { Err(QuotaTooSmall { size, quota }.into()) } else { Ok(()) }
+    let is_argument = config.etcd.argument("quota-backend-bytes").is_some();
+    let setting = if is_argument { "etcd-arg: quota-backend-bytes" } else { "etcd-quota-backend-bytes" };
+    if quota > 0 && size > quota { Err(QuotaTooSmall { size, quota, setting }.into()) } else { Ok(()) }
 }

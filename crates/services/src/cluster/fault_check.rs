@@ -1,0 +1,132 @@
+//! Checks whether the local member can persist writes and reach its peers, and records the result in
+//! [`crate::own_faults`]. The checks write nothing to etcd, repair nothing, and do not affect readiness.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_base::error::causes;
+use quorate_base::random::with_jitter;
+use quorate_etcd::child::handle::{ChildState, RaftRole};
+use quorate_etcd::client::MemberHealth;
+use quorate_etcd::{peer, peer_status};
+use quorate_plan::member_faults::UnreachablePeer;
+use quorate_plan::membership::ListedMember;
+
+use crate::cluster::inactive_peers;
+use crate::cluster::poll::METRICS_PAGE_TIMEOUT;
+use crate::context::ServerContext;
+use crate::etcd_metrics::MAX_SAMPLE_AGE;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A follower notices a lost leader within two election timeouts, and a read times out after five seconds. One more
+/// read is therefore needed for each this many milliseconds of the election timeout.
+const ELECTION_MILLIS_PER_READ: u32 = 2500;
+
+/// Checks the local member until the server stops. A single server has no quorum to protect, and is not checked.
+pub async fn run(context: Arc<ServerContext>) {
+    if !context.binary.datastore.is_etcd() {
+        return std::future::pending().await;
+    }
+    // The last known members are kept, because a blocked link or a stall can make the local member unhealthy.
+    let mut known = None;
+    loop {
+        tokio::time::sleep(with_jitter(CHECK_INTERVAL)).await;
+        known = context.facts().ok().or(known);
+        let Some(own) = known.as_ref().filter(|own| own.member_list.len() > 1) else { continue };
+        context.faults.probe_disk(context.data.clone());
+        let generation = context.child.borrow().generation;
+        let (is_stalled, unreachable) = tokio::join!(is_stalled(&context), check_peers(&context, own));
+        // A check without a result leaves the previous result in place.
+        if let Some(is_stalled) = is_stalled {
+            context.faults.record_stall(is_stalled.then_some(generation));
+        }
+        if let Some(unreachable) = unreachable {
+            context.faults.record_unreachable(unreachable);
+        }
+    }
+}
+
+/// Checks whether linearizable reads time out, and the member applies nothing although it keeps its leader. etcd
+/// answers such reads from the loop that also writes the WAL, so they stop as soon as a sync hangs. Returns `None` if
+/// etcd's metrics are unavailable.
+async fn is_stalled(context: &ServerContext) -> Option<bool> {
+    let should_serve = || {
+        context.child.borrow().state == ChildState::Running(RaftRole::Voter)
+            && !context.defragmentation.is_running.load(Ordering::Relaxed)
+    };
+    if context.facts().is_ok() || !should_serve() {
+        return Some(false);
+    }
+    let before = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
+    if !has_leader(&before) {
+        return Some(false);
+    }
+    let mut etcd = context.etcd().await.ok()?;
+    for _ in 0..=context.config.cluster_timing().1 / ELECTION_MILLIS_PER_READ {
+        if !etcd.revision().await.is_err_and(|error| error.is_timeout()) {
+            return Some(false);
+        }
+    }
+    let after = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
+    Some(is_standing_still(&before, &after) && should_serve())
+}
+
+fn has_leader(page: &str) -> bool {
+    page.lines().any(|line| line == "etcd_server_has_leader 1")
+}
+
+/// Checks whether two metrics pages show a member that keeps its leader, but is not catching up.
+fn is_standing_still(before: &str, after: &str) -> bool {
+    let is_unchanged = |name: &str| {
+        let [one, other] = [before, after].map(|page| page.lines().find(|line| line.starts_with(name)));
+        one == other
+    };
+    let is_receiving =
+        |line: &str| line.starts_with("etcd_network_snapshot_receive_inflights_total") && !line.ends_with(" 0");
+    has_leader(after)
+        && is_unchanged("etcd_server_leader_changes_seen_total ")
+        && is_unchanged("etcd_server_proposals_applied_total ")
+        && !after.lines().any(is_receiving)
+}
+
+/// Probes the peers to which etcd has no connection, and returns those that are unreachable. Returns `None` if etcd's
+/// metrics are unavailable.
+async fn check_peers(context: &ServerContext, own: &MemberHealth) -> Option<Vec<UnreachablePeer>> {
+    let page = context.metrics.page(MAX_SAMPLE_AGE, METRICS_PAGE_TIMEOUT).await?;
+    let is_suspect =
+        |peer: &&ListedMember| peer.id != own.member_id && !peer_status::active_peers(&page).any(|id| id == peer.id);
+    let check = async |peer: &ListedMember| {
+        let url = peer.peer_urls.first()?;
+        let Err(error) = peer::probe_etcd(&context.data, url).await else {
+            inactive_peers::reconnect(context, &peer.id, url).await;
+            return None;
+        };
+        let reason = causes(&error).last().map_or_else(|| error.to_string(), ToString::to_string);
+        Some(UnreachablePeer { id: peer.id.clone(), url: url.clone(), reason })
+    };
+    let checks: Vec<_> = own.member_list.iter().filter(is_suspect).map(check).collect();
+    Some(join_all(checks).await.into_iter().flatten().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn elections_and_catching_up_are_no_stall() {
+        let page = |[leader, changes, applied, receiving]: [u32; 4]| {
+            format!(
+                "etcd_server_has_leader {leader}\netcd_server_leader_changes_seen_total {changes}\n\
+                 etcd_server_proposals_applied_total {applied}\n\
+                 etcd_network_snapshot_receive_inflights_total{{From=\"a1\"}} {receiving}\n"
+            )
+        };
+        let before = page([1, 2, 70, 0]);
+        assert!(is_standing_still(&before, &before));
+        for after in [[0, 2, 70, 0], [1, 3, 70, 0], [1, 2, 71, 0], [1, 2, 70, 1]] {
+            assert!(!is_standing_still(&before, &page(after)), "{after:?}");
+        }
+    }
+}

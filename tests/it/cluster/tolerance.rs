@@ -1,0 +1,106 @@
+//! A member that responds, but cannot persist writes or reach a peer, does not count towards the tolerated failures.
+
+use std::process::{Child, Command, Stdio};
+
+use quorate_base::error::ErrorCode;
+
+use super::partitions::{leader_of, voters};
+use crate::kit::{Cluster, Node, eventually};
+
+/// Makes every `fdatasync` of a process hang until this is dropped.
+struct HangingSyncs(Child);
+
+impl HangingSyncs {
+    fn of(pid: i32) -> Self {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync", "-p", &pid.to_string()]);
+        Self(strace.args(["-e", "inject=fdatasync:delay_enter=600s"]).stdin(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for HangingSyncs {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Waits until `node` reports the problem `code`, and that no server may fail. Returns the problem's message.
+fn wait_for_fault(node: &Node, code: ErrorCode) -> String {
+    eventually(code.name(), || {
+        let status = node.status_json();
+        let found = status["problems"].as_array()?.iter().find(|problem| problem["code"] == code.name())?;
+        assert_eq!(status["failures_tolerated"], 0, "{status}");
+        Some(found["message"].as_str()?.to_owned())
+    })
+}
+
+fn wait_for_tolerance(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        eventually("one tolerated failure", || {
+            let status = node.status_json();
+            (status["failures_tolerated"] == 1 && status["health"] == "healthy").then_some(())
+        });
+    }
+}
+
+/// Checks that the other commands and the metric on `node` agree that the server `needed` must not be lost.
+fn assert_needed(node: &Node, needed: &Node) {
+    eventually("the metric", || {
+        node.http_get("/metrics")?.1.contains("quorate_cluster_failures_tolerated 0\n").then_some(())
+    });
+    let listed: serde_json::Value = serde_json::from_str(&node.quorate(&["member", "list", "-o", "json"]).out).unwrap();
+    assert_eq!(listed["size"]["failures_tolerated"], 0, "{listed}");
+    node.quorate(&["member", "remove", &needed.name, "--yes"]).fails(ErrorCode::QuorumWouldBeLost, &[&needed.name]);
+}
+
+#[test]
+fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
+    let Some(mut cluster) = voters(3) else { return };
+    wait_for_tolerance(&cluster);
+    let leader = leader_of(&cluster);
+    let (stalled, good) = ((leader + 1) % 3, (leader + 2) % 3);
+    let hanging = HangingSyncs::of(cluster[stalled].child_pid().unwrap());
+    eventually("a write that hangs on the follower", || {
+        cluster[leader].access().put("key");
+        (!cluster[stalled].is_serving()).then_some(())
+    });
+    for node in cluster.nodes() {
+        assert!(wait_for_fault(node, ErrorCode::MemberStalled).starts_with(&cluster[stalled].name));
+    }
+    assert_needed(&cluster[leader], &cluster[good]);
+    let restart = cluster[leader].quorate(&["rolling-restart", "--dry-run"]);
+    restart.fails(ErrorCode::MembersUnfit, &[&cluster[stalled].name]);
+    assert!(cluster[leader].is_serving() && cluster[good].is_serving());
+    cluster[leader].quorate(&["member", "remove", &cluster[stalled].name, "--dry-run"]).succeeds();
+    drop(hanging);
+    wait_for_tolerance(&cluster);
+    cluster.stop();
+}
+
+#[test]
+fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
+    let Some(mut cluster) = voters(3) else { return };
+    wait_for_tolerance(&cluster);
+    let leader = leader_of(&cluster);
+    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let revision = cluster[leader].status_revision();
+
+    cluster.network().partition(one, other);
+    let message = wait_for_fault(&cluster[leader], ErrorCode::PeerLinkBlocked);
+    assert!([one, other].iter().all(|node| message.contains(&cluster[*node].name)), "{message}");
+    assert_needed(&cluster[leader], &cluster[leader]);
+    cluster.network().heal();
+    wait_for_tolerance(&cluster);
+
+    let hanging = HangingSyncs::of(cluster[one].launcher_pid());
+    assert!(wait_for_fault(&cluster[other], ErrorCode::MemberStalled).starts_with(&cluster[one].name));
+    assert_eq!(cluster.all(Node::is_serving), [true; 3], "the checks do not affect readiness");
+    drop(hanging);
+    wait_for_tolerance(&cluster);
+    assert_eq!(cluster[leader].status_revision(), revision);
+
+    cluster[leader].stop();
+    eventually("a write without the leader", || super::partitions::clients(&cluster)[one].put("key"));
+    cluster.stop();
+}
