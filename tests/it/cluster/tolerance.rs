@@ -1,18 +1,23 @@
 //! A member that responds, but cannot persist writes or reach a peer, does not count towards the tolerated failures.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use quorate_base::error::ErrorCode;
 
 use super::partitions::{leader_of, voters};
-use crate::kit::{Cluster, Node, eventually};
+use crate::kit::{Cluster, Node, eventually, files_under};
 
-/// Makes every `fdatasync` of a process hang until this is dropped.
+/// Makes `fdatasync` hang in a process until this is dropped.
 struct HangingSyncs(Child);
 
 impl HangingSyncs {
-    fn of(pid: i32) -> Self {
+    /// Affects only the given files, or every file if there are none.
+    fn of(pid: i32, files: &[PathBuf]) -> Self {
         let mut strace = Command::new("strace");
+        for file in files {
+            strace.arg("-P").arg(file);
+        }
         strace.args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync", "-p", &pid.to_string()]);
         Self(strace.args(["-e", "inject=fdatasync:delay_enter=600s"]).stdin(Stdio::null()).spawn().unwrap())
     }
@@ -60,7 +65,9 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
     wait_for_tolerance(&cluster);
     let leader = leader_of(&cluster);
     let (stalled, good) = ((leader + 1) % 3, (leader + 2) % 3);
-    let hanging = HangingSyncs::of(cluster[stalled].child_pid().unwrap());
+    // If a commit of the database hangs too, etcd stops responding, and the member is simply unreachable.
+    let wal = files_under(&cluster[stalled].etcd_dir().join("member/wal"));
+    let hanging = HangingSyncs::of(cluster[stalled].child_pid().unwrap(), &wal);
     eventually("a write that hangs on the follower", || {
         cluster[leader].access().put("key");
         (!cluster[stalled].is_serving()).then_some(())
@@ -93,7 +100,7 @@ fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
     cluster.network().heal();
     wait_for_tolerance(&cluster);
 
-    let hanging = HangingSyncs::of(cluster[one].launcher_pid());
+    let hanging = HangingSyncs::of(cluster[one].launcher_pid(), &[]);
     assert!(wait_for_fault(&cluster[other], ErrorCode::MemberStalled).starts_with(&cluster[one].name));
     assert_eq!(cluster.all(Node::is_serving), [true; 3], "the checks do not affect readiness");
     drop(hanging);
