@@ -291,6 +291,7 @@ mod tests {
             let is_needed = |argument: &&Arg| {
                 argument.is_required_set()
                     || ["names", "name", "snapshot", "data_dir_out", target].contains(&argument.get_id().as_str())
+                    || (command.get_name() == "revert" && argument.get_id() == "to")
             };
             let selects = ["delete", "prune", "hold", "release", "restore", "snapshot-restore"]
                 .contains(&path.last().map_or("", String::as_str));
