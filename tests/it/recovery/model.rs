@@ -163,12 +163,11 @@ impl Model {
     fn restore(&mut self) {
         let at = self.history.len().saturating_sub(1 + self.pick(6));
         let (revision, mut expected) = (self.history[at].revision, self.history[at].keys.clone());
-        if self.run(&["restore", &format!("--to={revision}")]).is_ok() {
+        if self.run(&["restore", &format!("--to={revision}"), "--allow-empty"]).is_ok() {
             self.history.retain(|state| state.revision <= revision);
             wait_restorable(&self.node);
+            // A restore deletes the keys with leases, which hides any earlier deletion of those keys.
             self.record();
-            // A restore drops the keys with leases, but does not record their deletion.
-            self.history.last_mut().unwrap().deleted.clear();
             expected.retain(|_, entry| !entry.is_leased);
             assert_eq!(self.now(), expected);
         }
