@@ -57,7 +57,8 @@ impl EtcdClient {
 }
 
 /// Returns the end of the range of keys that start with `prefix`. etcd treats a single zero byte as no end.
-fn range_end(prefix: &[u8]) -> Vec<u8> {
+#[must_use]
+pub fn range_end(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
         None => vec![0],
@@ -70,7 +71,9 @@ mod tests {
 
     #[test]
     fn range_ends_after_the_last_key_with_the_prefix() {
-        for (prefix, end) in [(&b"/a/"[..], &b"/a0"[..]), (b"a\xff\xff", b"b"), (b"\xff", b"\0"), (b"", b"\0")] {
+        for (prefix, end) in
+            [(&b"/a/"[..], &b"/a0"[..]), (b"a\xff", b"b"), (b"a\xff\xff", b"b"), (b"\xff", b"\0"), (b"", b"\0")]
+        {
             assert_eq!(range_end(prefix), end);
         }
     }

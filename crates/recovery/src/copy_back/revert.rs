@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::AppError;
+use quorate_etcd::browse::range_end;
 use quorate_plan::revert::{self, KeyState, RevertAction};
 
 use super::namespaces::SelectedKeys;
@@ -38,12 +39,6 @@ const fn state_of(lease: i64) -> KeyState {
     if lease == 0 { KeyState::Present } else { KeyState::Leased }
 }
 
-/// Returns the end of the range of keys with `prefix`, in etcd's notation.
-fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
-    last.map_or_else(|| vec![0], |last| [&prefix[..last], &[prefix[last] + 1]].concat())
-}
-
 impl RevertPlan {
     /// `earlier` must have all keys in `scope`, with the digests of their values.
     pub fn compare(
@@ -53,7 +48,7 @@ impl RevertPlan {
     ) -> Result<Self, AppError> {
         let (mut surplus, mut kept_created, mut leased) = (BTreeMap::new(), Vec::new(), Vec::new());
         let until = |key: &[u8]| Some(scope.until?.get(key).map_or(0, |later| later.mod_revision));
-        writer.each_in_range(scope.prefix, &prefix_end(scope.prefix), false, |live| {
+        writer.each_in_range(scope.prefix, &range_end(scope.prefix), false, |live| {
             let key = live.key();
             if (scope.is_selected)(key) && !earlier.contains_key(key) && until(key) != Some(0) {
                 match revert::decide(KeyState::Missing, state_of(live.lease()), false, scope.deletes_created) {
@@ -86,17 +81,5 @@ impl RevertPlan {
         writes.differing.retain(|key, _| writes.keys.contains_key(key));
         writes.surplus = surplus;
         Ok(Self { writes, kept_created, leased, changed, unchanged: summary.existing })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn range_ends_after_the_last_key_with_the_prefix() {
-        for (prefix, end) in [(&b"/a/"[..], &b"/a0"[..]), (b"a\xff", b"b"), (b"\xff", b"\0"), (b"", b"\0")] {
-            assert_eq!(prefix_end(prefix), end);
-        }
     }
 }

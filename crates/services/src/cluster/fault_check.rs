@@ -1,5 +1,6 @@
 //! Checks whether the local member can persist writes and reach its peers, and records the result in
-//! [`crate::own_faults`]. The checks write nothing to etcd, repair nothing, and do not affect readiness.
+//! [`crate::own_faults`]. The checks write nothing to etcd, and do not affect readiness. A peer that turns out to be
+//! reachable is passed to `inactive_peers`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

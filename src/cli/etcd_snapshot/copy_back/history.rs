@@ -44,7 +44,7 @@ pub(super) struct KeyScope {
     /// A key, or the prefix of some keys. `\xNN` stands for a byte that cannot be typed
     #[arg(value_name = "PREFIX", required_unless_present_any = ["prefix_flag", "namespace", "all"], conflicts_with = "all")]
     prefix: Option<KeyArgument>,
-    /// The same as PREFIX. As for etcdctl, it may also follow the prefix
+    /// Select the keys with this prefix. As in etcdctl, the flag may also follow the prefix
     #[arg(
         long = "prefix",
         value_name = "PREFIX",
