@@ -74,16 +74,20 @@ impl ValueSpool {
         &self,
         is_selected: impl Fn(i64) -> bool,
     ) -> Result<BTreeMap<Vec<u8>, SnapshotValue>, BrowseError> {
-        let mut keys = Vec::new();
+        // Appending fills the map's nodes, which inserting would leave half empty. The batches grow with the map,
+        // because each append rebuilds it.
+        let (mut keys, mut batch) = (BTreeMap::new(), BTreeMap::new());
         self.each(|deleted_in, change| {
             if is_selected(deleted_in) {
-                keys.push((change.record.key.to_vec(), SnapshotValue::from_change(change, ValueDetail::Length)));
+                batch.insert(change.record.key.to_vec(), SnapshotValue::from_change(change, ValueDetail::Length));
+            }
+            if batch.len() > keys.len() / 8 {
+                keys.append(&mut batch);
             }
             CONTINUE
         })?;
-        // A map that is built at once has full nodes, so it needs half the memory.
-        keys.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        Ok(keys.into_iter().collect())
+        keys.append(&mut batch);
+        Ok(keys)
     }
 }
 
