@@ -1,9 +1,12 @@
 //! A server whose archive lacks changes must get them elsewhere or refuse, and never answer with outdated values.
 
 use std::fs;
+use std::process::Command;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
+use quorate_plan::archive::deletions::MAX_PAUSE_MS;
 
 use super::{restored, three_servers, value};
 use crate::archive::{
@@ -14,6 +17,51 @@ use crate::kit::{Etcd, Node, delete_dir, eventually_gone};
 fn put_and_delete(node: &Node, value: &str) {
     put(node, "key", value);
     node.etcdctl(&["del", "key"]);
+}
+
+fn crash(node: &mut Node) {
+    let etcd = node.child_pid().unwrap();
+    node.kill_launcher();
+    let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(etcd), Signal::SIGKILL);
+    assert!(eventually_gone(etcd));
+}
+
+#[test]
+fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("etcd-archive-interval: 1h\n"));
+    start_archiving(&mut node);
+    put(&node, "keys/unwanted", "value");
+    put(&node, "keys/wanted", "value");
+    flush(&node);
+    node.etcdctl(&["del", "keys/unwanted"]);
+    std::thread::sleep(Duration::from_millis(MAX_PAUSE_MS + 1000));
+    node.etcdctl(&["del", "keys/wanted"]);
+    let since = format!("--since={}", revision(&node));
+    crash(&mut node);
+    node.start_ready();
+    node.quorate(&["undelete", "keys/", "--yes"]).fails(ErrorCode::ArchiveGap, &[&since]);
+    node.quorate(&["undelete", "keys/", &since, "--yes"]).succeeds();
+    assert_eq!([value(&node, "keys/unwanted"), value(&node, "keys/wanted")], ["", "value"]);
+    node.stop();
+}
+
+#[test]
+fn failed_read_of_a_segment_is_not_reported_as_damage() {
+    let mut node = Node::new(&Etcd::usual());
+    start_archiving(&mut node);
+    put_and_delete(&node, "value");
+    flush(&node);
+    let (segment, undelete) = (segments(&archive_dir(&node)).pop().unwrap(), ["undelete", "key", "--yes"]);
+    for (errno, code) in [("ENOMEM", ErrorCode::OutOfMemory), ("EIO", ErrorCode::ReadFailed)] {
+        let (plain, mut strace) = (node.quorate_command(&undelete), Command::new("strace"));
+        strace.args(["-f", "-qq", "-o/dev/null", "-e", &format!("inject=read:error={errno}"), "-P"]).arg(&segment);
+        strace.envs(plain.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let output = strace.arg(plain.get_program()).args(plain.get_args()).output().unwrap();
+        let report = String::from_utf8_lossy(&output.stderr);
+        assert!(report.contains(&format!("code: {code}")) && report.contains("intact"), "{report}");
+    }
+    node.quorate(&undelete).succeeds();
+    node.stop();
 }
 
 #[test]
@@ -54,10 +102,8 @@ fn reset_archives_the_writes_before_a_crash() {
     put_and_delete(&node, "outdated");
     flush(&node);
     put_and_delete(&node, "last");
-    let (last, etcd) = (revision(&node), node.child_pid().unwrap());
-    node.kill_launcher();
-    let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(etcd), Signal::SIGKILL);
-    assert!(eventually_gone(etcd));
+    let last = revision(&node);
+    crash(&mut node);
     node.run_server_with(&["--cluster-reset"]).succeeds();
     assert_eq!(crate::archive::value_at(&node, &format!("@{}", last - 1), "key"), "last");
     node.start_ready();

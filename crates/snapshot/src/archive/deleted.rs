@@ -27,8 +27,6 @@ use crate::kubernetes;
 
 /// If the period has no start, the other deletions are counted for this many milliseconds before the selected one.
 const RELATED_DELETION_MS: u64 = 3_600_000;
-/// Revisions whose times are uncertain by more than this many milliseconds count as a gap. A crash stays below that.
-const MAX_UNCERTAINTY_MS: u64 = 600_000;
 
 /// What to search the current history for.
 #[derive(Clone, Copy, Debug)]
@@ -76,9 +74,6 @@ pub struct DeletedKeys {
     pub has_later_expiries: bool,
     /// The gaps that can affect the result. Unless gaps are accepted, the search has stopped at the first gap.
     pub gaps: Vec<HistoryGap>,
-    /// Revisions whose times are a few minutes uncertain, which can affect the selection. A greater uncertainty counts
-    /// as a gap.
-    pub late: Option<HistoryGap>,
     /// The number of selected keys whose values are lost in a gap.
     pub lost: usize,
     /// The selected key without a lease that was overwritten last.
@@ -140,8 +135,6 @@ struct LateRun {
     gap: HistoryGap,
     /// True until the walk has reached an earlier revision with an exact time.
     is_open: bool,
-    /// True if some of the revisions come from a base.
-    has_no_times: bool,
 }
 
 /// Identifies a key in 80 bits, so that long keys need no more memory than short keys.
@@ -272,11 +265,10 @@ impl DeletionSearch<'_> {
         if self.late.last().is_none_or(|run| !run.is_open) {
             let (kind, timeline) = (GapKind::Late, chunk.timeline.clone());
             let gap = HistoryGap { kind, timeline, first: None, last: revision, from_ms: 0, to_ms: ms };
-            self.late.push(LateRun { gap, is_open: true, has_no_times: false });
+            self.late.push(LateRun { gap, is_open: true });
         }
         if let Some(run) = self.late.last_mut() {
             (run.gap.first, run.gap.from_ms) = (Some(revision), began_ms.min(ms));
-            run.has_no_times |= chunk.is_from_base();
         }
     }
 
@@ -405,18 +397,9 @@ impl DeletionSearch<'_> {
         if let Some((_, whole)) = &namespace {
             others.retain(|other| other.last_revision < whole.first_revision);
         }
-        let late = self.late_run(selected.filter(|_| namespace.is_none())).and_then(
-            |LateRun { gap, has_no_times, .. }| {
-                if *has_no_times || gap.to_ms - gap.from_ms > MAX_UNCERTAINTY_MS {
-                    gaps.push(gap.clone());
-                    return None;
-                }
-                Some(gap.clone())
-            },
-        );
+        gaps.extend(self.late_run(selected.filter(|_| namespace.is_none())).map(|run| run.gap.clone()));
         let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
-            late,
             is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
             last_change: self.last_change(),
             lost: lost.sum(),

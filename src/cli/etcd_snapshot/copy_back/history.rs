@@ -312,22 +312,33 @@ impl HistoryCommand<'_> {
         filter: &ChangeFilter,
     ) -> Result<Vec<String>, AppError> {
         let Some(gap) = gaps.first().filter(|_| !self.flags.accept_gap) else {
-            return Ok(gaps
-                .iter()
-                .map(|gap| format!("{gap}, so keys may be missing or have outdated values"))
-                .collect());
+            let note = |gap: &HistoryGap| match gap.kind {
+                GapKind::Late => format!("{gap}, so the list may include unrelated changes"),
+                _ => format!("{gap}, so keys may be missing or have outdated values"),
+            };
+            return Ok(gaps.iter().map(note).collect());
         };
+        let unusable = reader.unusable_files().map(|error| ErrorReport::of(&error));
         let advice = match self.referral(gap, filter).await {
             Some(referral) => referral,
             None if self.scope.prefix().ends_with(b"*") => self.spelling_advice(""),
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
             }
+            None if gap.kind == GapKind::Late => format!(
+                "select the changes by revision, such as with {}={}. To list the revisions, run: quorate etcd-snapshot \
+                 changes",
+                if self.verb == "undelete" { "--since" } else { "--to" },
+                gap.last
+            ),
+            None if unusable.as_ref().is_some_and(|unusable| unusable.code == ErrorCode::ReadFailed) => {
+                "the file may be intact, so fix the cause of the read error, and try again".to_owned()
+            }
             None => "no other server that responds has those changes".to_owned(),
         };
         let mut report = ErrorReport::of(&HistoryError::Gap { gap: Box::new(gap.clone()), advice });
         report.because.extend(reader.catalog.bucket_failure.iter().map(ErrorReport::message_with_causes));
-        if let Some(unusable) = reader.unusable_files().map(|error| ErrorReport::of(&error)) {
+        if let Some(unusable) = unusable {
             let ErrorReport { message, mut because, next, actions, .. } = report;
             because.push(unusable.message.clone());
             report = ErrorReport { message, because, next, actions, ..unusable };

@@ -94,20 +94,6 @@ async fn nothing_found(
     NothingFound::NoDeletion { keys, since, advice: command.spelling_advice("") + &earlier.unwrap_or_default() }.into()
 }
 
-/// Returns a note if unknown times may have affected the selection, or fails if another server has the times.
-async fn check_times(
-    command: &HistoryCommand<'_>,
-    late: &HistoryGap,
-    filter: &ChangeFilter,
-) -> Result<String, AppError> {
-    match if command.flags.accept_gap { None } else { command.referral(late, filter).await } {
-        Some(advice) => Err(HistoryError::Gap { gap: Box::new(late.clone()), advice }.into()),
-        None => {
-            Ok(format!("{late}, so the list may combine unrelated deletions. To narrow it, pass a revision to --since"))
-        }
-    }
-}
-
 /// Returns a note for each limit of the period that has cut off a part of `deletion`.
 async fn cut_off_notes(
     reader: &mut ArchiveReader,
@@ -169,9 +155,6 @@ async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<Arc
         |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
     let gaps: Vec<HistoryGap> = found.gaps.iter().filter(is_relevant).cloned().collect();
     let mut notes = command.check_gaps(reader, &gaps, &filter).await?;
-    if let Some(late) = &found.late {
-        notes.push(check_times(command, late, &filter).await?);
-    }
     let timeline_of = |revision| found.timeline_of(revision).cloned();
     let selected =
         found.selected.and_then(|one| Some((one, timeline_of(one.last_revision)?, timeline_of(one.first_revision)?)));
