@@ -22,7 +22,7 @@
 //! |---|---|
 //! | Starting a server | [`start`], [`founding`], [`join`], [`rejoin`], [`clone`] |
 //! | Running etcd | [`child`], [`defrag`], [`rolling`], [`roster`], [`timeout`] |
-//! | Health and checks | [`health`], [`cluster_health`], [`disk_space`], [`condition`], [`check_row`] |
+//! | Health and checks | [`health`], [`cluster_health`], [`disk_space`], [`condition`], [`check_row`], [`incident`] |
 //! | Taking snapshots | [`schedule`], [`stagger`], [`snapshot_name`], [`uploads`], [`at_risk`] |
 //! | Choosing backups | [`history`], [`archive`], [`retention`], [`snapshot_owner`], [`snapshot_select`] |
 //! | Reset and restore | [`restore`], [`reset_check`], [`restore_vote`], [`revision`] |
@@ -57,6 +57,7 @@ pub mod founding;
 pub mod health;
 pub mod history;
 pub mod incarnation;
+pub mod incident;
 pub mod initial_backup;
 pub mod join;
 pub mod keep_members;

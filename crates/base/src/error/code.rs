@@ -476,7 +476,7 @@ codes! {
         "This server and other servers have conflicting data. Either the cluster was reset on more than one server, or \
         the servers belong to different clusters. Nothing was changed.",
         "Decide which data to keep. To compare the data, use `quorate etcd-snapshot diff`, which accepts both \
-        snapshots and the old data that `quorate status` lists. To replace a server's data with the other servers' \
+        snapshots and the old data that `quorate status -v` lists. To replace a server's data with the other servers' \
         data, run `quorate server --rejoin` on it. If a server was reset by mistake, run `quorate server \
         --undo-reset` on it. Both commands keep the data that they replace. For details, see docs/recover/restore.md.";
     MemberRemoved "member-removed" Refused
@@ -1172,4 +1172,19 @@ codes! {
     SettingOverridden "setting-overridden" Failed
         "An option has no effect, because `etcd-arg` sets the same etcd flag to another value.",
         "Remove one of the two settings, and restart the server.";
+    DiskSlow "disk-slow" Failed
+        "etcd's syncs on a server have taken more than 100 ms on average for about 30 seconds, and still do. Writes \
+        are slow, and the server may cause elections.",
+        "Check what else is using that server's disk, for example with `iostat -x`, or move the data to a faster disk.";
+    FrequentElections "frequent-elections" Failed
+        "This server has seen three unplanned elections within 10 minutes. Writes pause during each election.",
+        "Run `quorate status --verbose` to see their causes. The problem ends by itself once the elections stop.";
+    ExportedCertificateExpiring "exported-certificate-expiring" Failed
+        "A certificate from `quorate certificate client` expires within 30 days, or has expired within the last 7 \
+        days. quorate cannot renew it. This is a warning, and does not affect the server's health.",
+        "Run `quorate certificate client` again with the same name, and give the new files to the program.";
+    TokenFileMismatch "token-file-mismatch" Failed
+        "`token-file` does not contain this cluster's token, so it has no effect. The server works, but could not \
+        rejoin if it lost its data. This is a warning, and does not affect the server's health.",
+        "Replace the contents of the file with the output of `quorate token show`.";
 }

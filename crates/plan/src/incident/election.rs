@@ -1,0 +1,177 @@
+//! Explains why the leader of a Raft term has lost its leadership.
+//!
+//! The servers' evidence is matched by term. A fault only counts if the same server has observed it right before its
+//! own end of that term, so the clocks need not agree. Missing evidence never proves anything.
+
+use crate::command::listed;
+use crate::incident::evidence::{FaultKind, KnownLeader, Observation, ObservedEvent, ServerEvidence};
+use crate::incident::finding::{Finding, IncidentCause, main_fault};
+use crate::membership::quorum;
+
+/// A sync that is noticed this soon after the loss of leadership was already in progress.
+const MAX_NOTICE_DELAY_MS: u64 = 600;
+
+/// One server's part in a term.
+#[derive(Clone, Copy)]
+pub(super) struct Participant<'a> {
+    pub server: &'a ServerEvidence,
+    pub is_leader: bool,
+    /// The event with which the term has ended for this server, if it has.
+    pub end: Option<&'a Observation>,
+}
+
+impl<'a> Participant<'a> {
+    pub fn of(server: &'a ServerEvidence, term: u64) -> Option<Self> {
+        let leader = server.leaders().rfind(|leader| leader.term == term)?;
+        Some(Self { server, is_leader: leader.is_own, end: server.end_of(&leader) })
+    }
+
+    fn end_ms(&self) -> u64 {
+        self.end.map_or(self.server.taken_ms, |end| end.from_ms)
+    }
+
+    fn ended_with(&self, event: &ObservedEvent) -> bool {
+        self.end.is_some_and(|end| end.event == *event)
+    }
+
+    fn process_end(&self) -> Option<&'a Observation> {
+        self.end.filter(|end| matches!(end.event, ObservedEvent::Stop | ObservedEvent::Exit { .. }))
+    }
+
+    /// Returns the fault, exit or stop that has kept the server from taking part until the end of the term.
+    fn obstacle(&self) -> Option<&'a Observation> {
+        let (end_ms, timeout_ms) = (self.end_ms(), self.server.election_ms);
+        // After a fault, a member needs up to two election timeouts to notice that the term is over.
+        let slack_ms = if self.process_end().is_some() { MAX_NOTICE_DELAY_MS } else { timeout_ms.saturating_mul(2) };
+        let is_long = |ms: u64| ms >= timeout_ms / 10 * 7;
+        let explains = |seen: &&Observation| {
+            let has_begun = match seen.fault() {
+                Some(FaultKind::BlockedSync) => seen.from_ms <= end_ms.saturating_add(MAX_NOTICE_DELAY_MS),
+                Some(FaultKind::SlowSync | FaultKind::LateTimer | FaultKind::Suspended) => {
+                    is_long(end_ms.saturating_sub(seen.from_ms))
+                }
+                _ => false,
+            };
+            has_begun && is_long(seen.longest_ms()) && seen.to_ms.saturating_add(slack_ms) >= end_ms
+        };
+        main_fault(self.server.faults().filter(explains)).or(self.process_end())
+    }
+
+    /// Checks whether the server has noticed the end of the term by itself, without a fault anywhere near it.
+    fn was_running(&self) -> bool {
+        use ObservedEvent::{Leader, LeaderLost, QuorumLost};
+        let (end_ms, slack_ms) = (self.end_ms(), self.server.election_ms.saturating_mul(4));
+        let is_near =
+            |seen: &Observation| seen.fault() != Some(FaultKind::NotServing) && seen.is_near(end_ms, end_ms, slack_ms);
+        self.end.is_some_and(|end| matches!(end.event, Leader { .. } | LeaderLost | QuorumLost))
+            && !self.server.faults().any(is_near)
+    }
+
+    /// Checks whether the member `id` has closed its connections just before this server has lost its leader.
+    fn saw_close_by(&self, id: &str) -> bool {
+        let (end_ms, slack_ms) = (self.end_ms(), self.server.election_ms.saturating_mul(3));
+        let is_it = |seen: &Observation| {
+            matches!(&seen.event, ObservedEvent::PeerClosed { id: peer } if peer == id)
+                && (end_ms.saturating_sub(slack_ms)..end_ms).contains(&seen.from_ms)
+        };
+        self.was_running() && self.server.observations.iter().any(is_it)
+    }
+}
+
+/// The end of one term, as far as the servers that respond have observed it.
+pub(super) struct TermEnd<'a> {
+    pub leader: KnownLeader<'a>,
+    pub successor: Option<KnownLeader<'a>>,
+    pub participants: Vec<Participant<'a>>,
+    pub servers: &'a [ServerEvidence],
+    pub voters: usize,
+}
+
+/// Why a term has ended, and the observations that this explains.
+pub(super) struct ElectionFinding<'a> {
+    pub finding: Finding,
+    pub explained: Vec<(&'a ServerEvidence, &'a Observation)>,
+}
+
+impl<'a> TermEnd<'a> {
+    pub fn former_leader(&self) -> Option<&Participant<'a>> {
+        self.participants.iter().find(|one| one.is_leader)
+    }
+
+    fn followers(&self) -> impl Iterator<Item = &Participant<'a>> {
+        self.participants.iter().filter(|one| !one.is_leader)
+    }
+
+    /// Checks whether the successor has taken over at the leader's request. Until there is a successor, any request
+    /// counts.
+    pub fn is_transfer(&self) -> bool {
+        let is_request = |seen: &Observation| {
+            let ObservedEvent::Transfer { term, to } = &seen.event else { return false };
+            *term == self.leader.term
+                && self.successor.is_none_or(|next| next.id == to && next.term == term.saturating_add(1))
+        };
+        self.servers.iter().flat_map(|server| &server.observations).any(is_request)
+    }
+
+    /// Checks whether the successor's own evidence is available, which would show a transfer.
+    pub fn has_successor_reported(&self) -> bool {
+        let is_successor = |known: KnownLeader<'_>| self.successor.is_some_and(|next| known.term == next.term);
+        self.servers.iter().flat_map(ServerEvidence::leaders).any(|known| known.is_own && is_successor(known))
+    }
+
+    pub fn explain(&self) -> ElectionFinding<'a> {
+        let plain = |finding| ElectionFinding { finding, explained: Vec::new() };
+        if self.is_transfer() {
+            return plain(Finding::new(IncidentCause::Planned, "The transfer was planned."));
+        }
+        let leader = self.former_leader();
+        let has_crashed = leader.is_some_and(|leader| leader.ended_with(&ObservedEvent::Start));
+        let Some(leader) = leader.filter(|_| !has_crashed) else {
+            return plain(match self.followers().find(|one| one.saw_close_by(self.leader.id)) {
+                Some(witness) => Finding::new(
+                    IncidentCause::Exit,
+                    format!("Its etcd ended, which closed its connections to {}.", witness.server.node),
+                ),
+                None if has_crashed => Finding::unknown(", but that server did not shut down cleanly"),
+                None => Finding::unknown(", because no evidence from that server is available"),
+            });
+        };
+        if let Some(obstacle) = leader.obstacle() {
+            return ElectionFinding { finding: Finding::of(obstacle), explained: vec![(leader.server, obstacle)] };
+        }
+        if !leader.ended_with(&ObservedEvent::QuorumLost) {
+            return plain(Finding::unknown(""));
+        }
+        self.blame_followers().unwrap_or_else(|| plain(self.blame_network(leader)))
+    }
+
+    /// Explains a lost quorum by the followers' own faults, if they leave too few followers.
+    fn blame_followers(&self) -> Option<ElectionFinding<'a>> {
+        let explained: Vec<_> = self.followers().filter_map(|one| Some((one.server, one.obstacle()?))).collect();
+        if explained.len() <= self.voters.saturating_sub(quorum(self.voters)) {
+            return None;
+        }
+        let findings: Vec<_> = explained.iter().map(|(server, seen)| (&server.node, Finding::of(seen))).collect();
+        let mut unplanned = findings.iter().map(|(_, one)| one.cause).filter(|cause| *cause != IncidentCause::Planned);
+        let cause = match unplanned.next() {
+            Some(first) if unplanned.all(|other| other == first) => first,
+            Some(_) => IncidentCause::Unknown,
+            None => IncidentCause::Planned,
+        };
+        let sentences: Vec<_> = findings.iter().map(|(node, one)| format!("On {node}: {}", one.evidence)).collect();
+        let finding = Finding::new(cause, format!("Too few followers responded. {}", sentences.join(" ")));
+        Some(ElectionFinding { finding, explained })
+    }
+
+    /// Blames the network if the leader and enough followers for a quorum were running, but did not hear each other.
+    fn blame_network(&self, leader: &Participant<'_>) -> Finding {
+        let running: Vec<&str> =
+            self.followers().filter(|one| one.was_running()).map(|one| one.server.node.as_str()).collect();
+        if leader.was_running() && running.len() + 1 >= quorum(self.voters).max(2) {
+            let others = listed(&running);
+            Finding::new(IncidentCause::Network, format!("The network cut it off from {others}, which kept running."))
+        } else {
+            Finding::unknown(", but it no longer heard from a quorum")
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Explains elections and stalls from the evidence that the servers have kept. Start at [`explain`].
+//!
+//! A wrong cause is worse than none, so a cause is only named if a server has observed it directly. Incidents are not
+//! stored, so an unknown cause becomes known as soon as the server with the evidence responds again.
+
+mod election;
+mod evidence;
+mod finding;
+mod problems;
+mod slow_disk;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use self::election::{ElectionFinding, Participant, TermEnd};
+pub use self::evidence::{DiskActivity, FaultKind, Observation, ObservedEvent, ServerEvidence};
+use self::finding::{Finding, format_length, main_fault};
+pub use self::finding::{Incident, IncidentCause, IncidentKind};
+pub use self::problems::{ELECTION_WINDOW, problems};
+pub use self::slow_disk::{SlowDiskDetector, SyncTotals};
+
+/// A shorter fault is only mentioned if it has caused an election.
+const MIN_STALL_MS: u64 = 1000;
+/// The longest time by which a health check follows the event that makes it fail.
+const MAX_CHECK_DELAY_MS: u64 = 12_000;
+/// The number of incidents that are reported.
+const MAX_INCIDENTS: usize = 50;
+
+/// The evidence of all servers that respond.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterEvidence {
+    /// The local server comes first, so that its clock dates the elections.
+    pub servers: Vec<ServerEvidence>,
+    /// The node names, by member ID.
+    pub nodes: BTreeMap<String, String>,
+    pub voters: usize,
+    /// True if quorate does not run etcd, and so cannot see its log or its machines.
+    pub is_external: bool,
+}
+
+type ExplainedFaults<'a> = Vec<(&'a ServerEvidence, &'a Observation)>;
+
+/// Returns the incidents, newest first.
+#[must_use]
+pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
+    let mut leaders = BTreeMap::new();
+    for leader in cluster.servers.iter().flat_map(ServerEvidence::leaders) {
+        leaders.entry(leader.term).or_insert(leader);
+    }
+    let (mut incidents, mut explained) = (Vec::new(), Vec::new());
+    let mut leaders = leaders.into_values().peekable();
+    while let Some(leader) = leaders.next() {
+        let participants = cluster.servers.iter().filter_map(|server| Participant::of(server, leader.term)).collect();
+        let (successor, servers, voters) = (leaders.peek().copied(), &cluster.servers, cluster.voters);
+        incidents.extend(election(
+            cluster,
+            &TermEnd { leader, successor, participants, servers, voters },
+            &mut explained,
+        ));
+    }
+    for server in &cluster.servers {
+        incidents.extend(stalls(cluster, server, &explained));
+        incidents.extend(lost_contacts(cluster, server));
+    }
+    incidents.sort_by_key(|incident| std::cmp::Reverse((incident.at_ms, incident.term)));
+    incidents.truncate(MAX_INCIDENTS);
+    incidents
+}
+
+/// Describes the end of a term, unless the term is still going on or a sole member has merely restarted.
+fn election<'a>(cluster: &ClusterEvidence, end: &TermEnd<'a>, explained: &mut ExplainedFaults<'a>) -> Option<Incident> {
+    use ObservedEvent::{Exit, QuorumLost, Stop};
+    let own_end = end.former_leader().and_then(|leader| leader.end);
+    let own_end = own_end.filter(|seen| matches!(seen.event, Exit { .. } | QuorumLost | Stop));
+    let at_ms = own_end.map(|seen| seen.from_ms).or(end.successor.map(|next| next.at_ms))?;
+    let is_reelected = end.successor.is_none_or(|next| next.id == end.leader.id);
+    let has_lost_quorum = own_end.is_some_and(|seen| seen.event == QuorumLost);
+    if is_reelected && !has_lost_quorum && end.participants.iter().all(|one| one.is_leader) {
+        return None;
+    }
+    let name = |id: &str| {
+        let is_own = |server: &&ServerEvidence| server.leaders().any(|known| known.is_own && known.id == id);
+        let node = cluster.servers.iter().find(is_own).map(|server| &server.node).or(cluster.nodes.get(id));
+        node.cloned().unwrap_or_else(|| format!("member {id}"))
+    };
+    let (node, ElectionFinding { finding, explained: faults }) = (name(end.leader.id), end.explain());
+    explained.extend(faults);
+    let finding =
+        if cluster.is_external { Finding::unknown(", because quorate does not run this etcd") } else { finding };
+    let summary = match end.successor {
+        Some(next) if end.is_transfer() => format!("{node} handed leadership to {}.", name(next.id)),
+        _ => format!("{node} lost leadership."),
+    };
+    let is_unplanned_election = match finding.cause {
+        IncidentCause::Planned => false,
+        IncidentCause::Unknown => end.has_successor_reported(),
+        _ => true,
+    };
+    let (kind, term) = (IncidentKind::Election, Some(end.leader.term));
+    Some(Incident { kind, term, is_unplanned_election, ..Incident::stall(at_ms, &node, summary, finding) })
+}
+
+/// Describes the exits and faults of `server` that no election has explained.
+fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &ExplainedFaults<'_>) -> Vec<Incident> {
+    let is_explained = |seen: &Observation| {
+        explained.iter().any(|(of, fault)| std::ptr::eq(*of, server) && std::ptr::eq(*fault, seen))
+    };
+    let is_stall = |seen: &&Observation| {
+        let near = |slack_ms| {
+            let others = server.observations.iter().filter(|other| !std::ptr::eq(*other, *seen));
+            others.filter(move |other| other.is_near(seen.from_ms, seen.to_ms, slack_ms))
+        };
+        match seen.fault() {
+            None => matches!(seen.event, ObservedEvent::Exit { .. }),
+            Some(_) if seen.longest_ms() < MIN_STALL_MS => false,
+            Some(FaultKind::NotServing) => near(MAX_CHECK_DELAY_MS).all(|other| other.fault() == seen.fault()),
+            Some(_) => {
+                let together = || server.faults().filter(|other| other.is_near(seen.from_ms, seen.to_ms, 0));
+                !together().any(is_explained) && main_fault(together()).is_some_and(|main| std::ptr::eq(main, *seen))
+            }
+        }
+    };
+    let describe = |seen: &Observation| {
+        let node = &server.node;
+        let summary = match seen.fault() {
+            _ if cluster.is_external => format!("{node} could not use the external etcd."),
+            None => format!("{node} stopped serving."),
+            Some(_) => format!("{node} stalled."),
+        };
+        Incident::stall(seen.from_ms, node, summary, Finding::of(seen))
+    };
+    server.observations.iter().filter(is_stall).filter(|seen| !is_explained(seen)).map(describe).collect()
+}
+
+/// Describes the times when a follower has lost its leader, and has found it again in the same term.
+fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Incident> {
+    let describe = |(before, after): (evidence::KnownLeader<'_>, evidence::KnownLeader<'_>)| {
+        let lost = server.end_of(&before).filter(|end| end.event == ObservedEvent::LeaderLost)?;
+        let (length_ms, timeout_ms) = (after.at_ms.saturating_sub(lost.from_ms), server.election_ms);
+        let is_during = |seen: &&Observation| seen.is_near(lost.from_ms, after.at_ms, timeout_ms.saturating_mul(2));
+        let has_own_cause = server.observations.iter().filter(is_during).any(|seen| match seen.fault() {
+            Some(fault) => fault != FaultKind::NotServing,
+            None => matches!(seen.event, ObservedEvent::Start | ObservedEvent::Stop | ObservedEvent::Exit { .. }),
+        });
+        if before.term != after.term || has_own_cause || length_ms < MIN_STALL_MS {
+            return None;
+        }
+        // Another follower that has kept this leader throughout proves that the leader was running.
+        let is_leader_proven = |other: &ServerEvidence| {
+            let own_roles: Vec<_> = other.leaders().filter(|known| known.term == before.term).collect();
+            matches!(own_roles[..], [only] if !only.is_own)
+        };
+        let finding = if length_ms >= timeout_ms.saturating_mul(2) && cluster.servers.iter().any(is_leader_proven) {
+            Finding::new(IncidentCause::Network, "The network cut it off, while other followers kept their leader.")
+        } else {
+            Finding::unknown("")
+        };
+        let summary = format!("{} had no leader for {}.", server.node, format_length(length_ms));
+        Some(Incident::stall(lost.from_ms, &server.node, summary, finding))
+    };
+    server.leaders().zip(server.leaders().skip(1)).filter_map(describe).collect()
+}
