@@ -29,6 +29,7 @@ pub mod certificates;
 pub mod client_cert;
 mod client_gate;
 mod error;
+pub mod exported;
 pub mod kdf;
 pub mod leaf;
 pub mod login_key;

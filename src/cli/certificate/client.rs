@@ -3,13 +3,13 @@
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
-use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode, diagnostic, system_error};
 use quorate_base::text::escape_control;
+use quorate_base::{clock, host};
 use quorate_config::RawOptions;
-use quorate_pki::client_cert;
 use quorate_pki::client_cert::{ClientCertSpec, DEFAULT_KEY_MODE, DEFAULT_VALIDITY_DAYS, RenewalMode};
+use quorate_pki::{client_cert, exported};
 use serde::Serialize;
 
 use crate::cli::command_config::{CommandAccess, load_config};
@@ -22,7 +22,7 @@ use crate::cli::output::OutputFormat;
 /// again renews the certificate with the same key.
 ///
 /// Run the command on a server, which does not have to be running. If the program is on another machine, copy the
-/// directory there.
+/// directory there. `quorate status` warns 30 days before the certificate expires.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -85,6 +85,11 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         return print_archive(&config.data(), &wanted, args);
     }
     let provided = client_cert::provide(&DataDir::new(&config.data_dir), &wanted, RenewalMode::Now)?;
+    let is_renewed = config.client_certificates.iter().any(|listed| listed.certificate.dir == dir);
+    if !is_renewed {
+        let pem = host::read_small(&dir.join(client_cert::CERTIFICATE_FILE));
+        exported::record(&config.data(), &args.name, &pem.map_err(system_error("read the new certificate"))?)?;
+    }
     let made = IssuedClientCertificate {
         name: wanted.name,
         ca: dir.join(client_cert::AUTHORITY_FILE),
@@ -101,7 +106,7 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         );
         output::print_stdout(&text)?;
     }
-    if !config.client_certificates.iter().any(|listed| listed.certificate.dir == dir) {
+    if !is_renewed {
         let entry = renewal_config_entry(args, &dir);
         // The configuration is rejected if it contains `client-certificates` twice.
         let change = if config.client_certificates.is_empty() {
@@ -153,7 +158,8 @@ fn print_archive(
         return Err(ArchiveRefusal::Terminal.into());
     }
     let mut archive = tar::Builder::new(Vec::new());
-    for file in client_cert::issue_in_memory(data, wanted)? {
+    let files = client_cert::issue_in_memory(data, wanted)?;
+    for file in &files {
         let (mut header, contents) = (tar::Header::new_ustar(), file.pem.reveal().as_bytes());
         header.set_size(contents.len() as u64);
         header.set_mode(file.mode);
@@ -163,6 +169,9 @@ fn print_archive(
         archive.append_data(&mut header, file.name, contents).map_err(system_error("build the archive"))?;
     }
     output::write_stdout(&archive.into_inner().map_err(system_error("build the archive"))?)?;
+    if let Some(file) = files.iter().find(|file| file.name == client_cert::CERTIFICATE_FILE) {
+        exported::record(data, &wanted.name, file.pem.reveal().as_bytes())?;
+    }
     Ok(AppExitCode::Done)
 }
 
