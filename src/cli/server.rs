@@ -11,7 +11,7 @@ use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, system_
 use quorate_base::host::HostFacts;
 use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
-use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions};
+use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions, ResolvedOptions};
 use quorate_etcd::rehearsal;
 use quorate_plan::snapshot_select::is_latest;
 use quorate_recovery::offline::is_newest_state;
@@ -155,6 +155,15 @@ fn check_start(config: &Config) -> Result<AppExitCode, AppError> {
     Ok(AppExitCode::Done)
 }
 
+fn print_config(resolved: &ResolvedOptions, config: &Config) -> Result<AppExitCode, AppError> {
+    output::print_stdout(&quorate_config::print::print(resolved, config))?;
+    if let Some(mismatch) = block_on(quorate_etcd::binary::find_version_mismatch(config))? {
+        output::print_stderr(&format!("quorate: warning: {mismatch}\n"));
+    }
+    check_etcd_arguments(config)?;
+    Ok(AppExitCode::Done)
+}
+
 pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode, AppError> {
     let mut given = args.options.merged_over(global);
     if let Some((flag, name)) = args.moment.flag().zip(args.moment.name_or(None)?) {
@@ -175,11 +184,12 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         for warning in &warnings {
             output::print_stderr(&format!("quorate: warning: {warning}\n"));
         }
+        if let Some(warning) = quorate_services::token::setting::check(&config, &config.data()) {
+            output::print_stderr(&format!("quorate: warning: {}\n", warning.message));
+        }
     }
     if args.print_config {
-        output::print_stdout(&quorate_config::print::print(&resolved, &config))?;
-        check_etcd_arguments(&config)?;
-        return Ok(AppExitCode::Done);
+        return print_config(&resolved, &config);
     }
     let needs_reset = [
         args.skip_hash_check,

@@ -33,8 +33,8 @@ pub(super) fn role_word(role: MemberRole, datastore: Datastore) -> &'static str 
     if role == MemberRole::Voter && datastore.is_shared() { "follower" } else { role.word() }
 }
 
-/// Formats the servers in `status`. If the information is stale, the summary includes its age.
-pub(super) fn render_status(status: &ServerStatus, columns: usize) -> String {
+/// Returns the size of the cluster in `status`, and the failures that it tolerates. Stale information has its age.
+pub(super) fn status_summary(status: &ServerStatus) -> String {
     let seen = status.servers_seen.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
     let old = seen.and_then(|seen| staleness_prefix(seen, clock::unix_seconds(clock::now())));
     let is_lost = status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum);
@@ -47,7 +47,12 @@ pub(super) fn render_status(status: &ServerStatus, columns: usize) -> String {
     } else {
         format!("{}; this server cannot determine whether they have a quorum", format_member_counts(status.size))
     };
-    render_with_summary(&status.servers, status.datastore, &(old.unwrap_or_default() + &what), columns)
+    old.unwrap_or_default() + &what
+}
+
+/// Formats the servers in `status`, without a summary.
+pub(super) fn render_status(status: &ServerStatus, columns: usize) -> String {
+    render_with_summary(&status.servers, status.datastore, None, columns)
 }
 
 fn staleness_prefix(seen: u64, now: u64) -> Option<String> {
@@ -56,15 +61,20 @@ fn staleness_prefix(seen: u64, now: u64) -> Option<String> {
 
 /// Formats a table of servers that fits `columns`, followed by the number of failures that the cluster tolerates.
 pub(super) fn render(servers: &[ServerView], datastore: Datastore, size: QuorumSummary, columns: usize) -> String {
-    render_with_summary(servers, datastore, &size_summary(size, datastore), columns)
+    render_with_summary(servers, datastore, Some(size_summary(size, datastore)), columns)
 }
 
-fn render_with_summary(servers: &[ServerView], datastore: Datastore, summary: &str, columns: usize) -> String {
+fn render_with_summary(
+    servers: &[ServerView],
+    datastore: Datastore,
+    summary: Option<String>,
+    columns: usize,
+) -> String {
     let rows: Vec<_> = servers.iter().map(|server| server_row(server, datastore)).collect();
     // If the table does not fit even when truncated, print it in full.
     let fitted = table(&COLUMNS, &rows, true, Some(columns)).or_else(|| table(&COLUMNS, &rows, true, None));
     let mut text = format!("\n{}", fitted.unwrap_or_default());
-    for line in servers.iter().filter_map(server_note).chain([summary.to_owned()]) {
+    for line in servers.iter().filter_map(server_note).chain(summary) {
         text.push_str(&(output::wrap_text(&line, 2, columns) + "\n"));
     }
     text + "\n"

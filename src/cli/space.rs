@@ -52,7 +52,7 @@ pub(super) struct SpaceArgs {
     /// With --free, wait if a snapshot is being taken
     #[arg(long, requires = "free")]
     wait: bool,
-    /// Permanently delete old data directories that a reset or restore has replaced. `quorate status` lists them
+    /// Permanently delete old data directories that a reset or restore has replaced. `quorate status -v` lists them
     #[arg(long, value_name = "DIR", num_args = 1.., conflicts_with = "free")]
     delete_old: Vec<PathBuf>,
     /// Number of prefixes to show

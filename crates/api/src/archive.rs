@@ -19,6 +19,19 @@ pub struct ArchiveStatus {
     pub is_limited_by_size: bool,
     /// The same as `is_base_missing` in `local`.
     pub is_base_missing: bool,
+    /// The cluster's timelines from before its resets and restores.
+    pub earlier_timelines: Vec<Timeline>,
+}
+
+impl ArchiveStatus {
+    /// Returns the oldest time that `store` can restore from before the last reset or restore, in Unix milliseconds.
+    #[must_use]
+    pub fn earlier_start_ms(&self, store: &ArchiveStoreStatus) -> Option<u64> {
+        let is_current = |window: &&ArchiveWindow| Some(&window.timeline) == self.timeline.as_ref();
+        let current_ms = store.windows.iter().find(is_current).map_or(u64::MAX, |window| window.from_ms);
+        let earlier = store.windows.iter().filter(|window| self.earlier_timelines.contains(&window.timeline));
+        earlier.map(|window| window.from_ms).min().filter(|from_ms| *from_ms < current_ms)
+    }
 }
 
 /// The state of the archive on a server's disk or in the bucket.

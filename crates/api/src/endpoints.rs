@@ -19,6 +19,7 @@ use crate::cluster::{
     AbortJoinRequest, AddCheckResponse, BootstrapResponse, ClusterInfo, CopyProgress, JoinRequest, JoinResponse,
     JoinerProbeRequest, PeerProbeRequest, ServerTime,
 };
+use crate::diagnostics::ServerDiagnostics;
 use crate::endpoint::AccessRight::{Local, Operator, Public, Secrets, Server};
 use crate::endpoint::{Download, Get, GetText, Post, Stream, get, post};
 use crate::history::MetricsHistory;
@@ -73,6 +74,7 @@ pub const OWN_STATUS: Get<ServerStatus> = get("/v1/status/own", Operator);
 /// Reads only the fields that servers need from each other.
 pub const POLLED_STATUS: Get<PolledStatus> = OWN_STATUS.read_as();
 pub const TIME: Get<ServerTime> = get("/v1/time", Operator);
+pub const DIAGNOSTICS: Get<ServerDiagnostics> = get("/v1/diagnostics", Operator);
 pub const HISTORY: Get<MetricsHistory> = get("/v1/history", Operator);
 
 // Snapshots and the archive.

@@ -21,6 +21,7 @@ pub mod archive_search;
 pub mod client;
 pub mod cluster;
 pub mod copy_back;
+pub mod diagnostics;
 pub mod drills;
 pub mod endpoint;
 pub mod endpoints;

@@ -15,6 +15,7 @@ use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::etcd_advisories::SecurityWarning;
+use quorate_plan::incident::{Incident, ServerEvidence};
 use quorate_plan::member_faults::MemberFaults;
 use quorate_snapshot::manifest::{EncryptionKey, ManifestEncryption};
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,7 @@ pub struct ServerStatus {
     /// The current problems, most severe first.
     #[serde(default)]
     pub problems: Vec<HealthProblem>,
-    /// Warnings about security, the token and ignored settings, which do not affect `health`.
+    /// Warnings about security, the token, exported certificates and ignored settings, which do not affect `health`.
     #[serde(default)]
     pub warnings: Vec<SecurityWarning>,
     /// The node name of the responding server.
@@ -103,6 +104,12 @@ pub struct ServerStatus {
     /// The faults of the local member. Only the response for the other servers has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_faults: Option<MemberFaults>,
+    /// This server's evidence about elections and stalls. Only the response for the other servers has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<ServerEvidence>,
+    /// The recent elections and stalls of the cluster, newest first.
+    #[serde(default)]
+    pub incidents: Vec<Incident>,
     pub certificates: Vec<CertificateValidity>,
     /// The cluster's maintenance mode, while it is on.
     #[serde(default)]
@@ -216,6 +223,8 @@ pub struct PolledStatus {
     pub bucket_check: Option<BucketCheck>,
     #[serde(default)]
     pub member_faults: MemberFaults,
+    #[serde(default)]
+    pub evidence: Option<ServerEvidence>,
 }
 
 impl PolledStatus {

@@ -17,6 +17,7 @@ mod document;
 mod encryption;
 mod external;
 mod formatting;
+mod incidents;
 mod key_archive;
 mod key_copy;
 mod key_detail;

@@ -23,7 +23,7 @@ use super::layout::{
     health_label, parse_time, spell_count, spell_number, with_thousands_separators,
 };
 use super::sessions::BrowserSession;
-use super::{charts, timeline, undo};
+use super::{charts, incidents, timeline, undo};
 
 /// The refresh interval in seconds: first without issues, then with issues.
 const REFRESH_SECONDS: [u32; 2] = [10, 5];
@@ -60,6 +60,7 @@ pub async fn page(
         (render_key_figures(&status, uploads, now))
         (undo::render_section(&answering, now).await)
         (render_server_table(&status))
+        (incidents::render_section(&status.incidents, now))
         (charts::cached_charts(&dashboard, &status).await)
     };
     let frame = PageLayout {

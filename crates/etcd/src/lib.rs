@@ -47,6 +47,7 @@ pub mod orphan;
 mod payload;
 pub mod peer;
 pub mod peer_status;
+mod raft_events;
 pub mod rehearsal;
 mod root_user;
 pub mod settings;

@@ -111,7 +111,7 @@ pub struct Member {
     pub lag: Option<u64>,
     /// True if the members use a shared database, so that each can serve without the others.
     pub shares_database: bool,
-    /// The faults that the member's own server reports. It is empty if that server was not asked or did not respond.
+    /// The faults that the member's own server reports. If it does not respond, they come from a test read.
     pub faults: MemberFaults,
 }
 

@@ -336,7 +336,7 @@ pub fn delete_oldest(data: &DataDir, keep: usize) -> Result<Vec<RetiredData>, Di
 #[error("{} is not one of this server's old data directories; nothing was deleted", .0.display())]
 struct UnknownOldData(PathBuf);
 
-diagnostic!(UnknownOldData => Usage("use a name from the `old data` row of: quorate status"));
+diagnostic!(UnknownOldData => Usage("use a name from the `old data` row of: quorate status --verbose"));
 
 /// Deletes the retired directories with the given paths or names, even if they have missing writes, and returns them.
 /// The caller must check that no reset or restore is unfinished.

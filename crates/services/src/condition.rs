@@ -35,7 +35,7 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
 #[must_use]
 pub fn assess_now(state: &ServerState) -> HealthAssessment {
     let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
-    assess(&ServerFacts { servers: seen, ..collect_facts(state) })
+    assess(&ServerFacts { servers: seen, incident_problems: state.incidents.problems(), ..collect_facts(state) })
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.
@@ -130,6 +130,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),
+        incident_problems: Vec::new(),
         heartbeat: Duration::from_millis(state.context.config.cluster_timing().0.into()),
         etcd_dir: state.context.data.etcd(),
         data_dir: state.context.data.root().to_path_buf(),

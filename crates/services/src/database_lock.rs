@@ -22,6 +22,8 @@ pub type DatabaseGuard = OwnedMutexGuard<()>;
 pub struct DatabaseLock {
     mutex: Arc<tokio::sync::Mutex<()>>,
     operation: Mutex<&'static str>,
+    /// Cloned while a snapshot is being saved.
+    saving: Arc<()>,
     /// The job that holds the lock, if it gives way to other operations.
     background: Mutex<Option<JobControl>>,
 }
@@ -62,6 +64,15 @@ impl DatabaseLock {
 
     fn cancel_background_job(&self) -> bool {
         self.background.lock().as_ref().inspect(|job| job.cancel()).is_some()
+    }
+
+    /// Notes that the holder of the lock is saving a snapshot, until the result is dropped.
+    pub(crate) fn begin_snapshot(&self) -> Arc<()> {
+        self.saving.clone()
+    }
+
+    pub(crate) fn is_saving_snapshot(&self) -> bool {
+        Arc::strong_count(&self.saving) > 1
     }
 
     /// Waits until the lock is free.

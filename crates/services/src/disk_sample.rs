@@ -64,8 +64,9 @@ pub struct DiskSample {
     pub last_good: Option<Manifest>,
     /// The first missing file among the certificates and keys that etcd needs for new connections.
     pub lost_certificate: Option<PathBuf>,
-    /// The warning that the configured token is outdated.
-    pub outdated_token: Option<SecurityWarning>,
+    /// The warning that the configured token is outdated or wrong.
+    pub token_warning: Option<SecurityWarning>,
+    pub exported_certs: Vec<quorate_pki::exported::ExportedCert>,
 }
 
 /// What is using the disks that this server writes to.
@@ -202,7 +203,8 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
             .filter(|id| !id.is_empty()),
         old_data: retired::list(data),
         lost_certificate: lost_certificate(data),
-        outdated_token: token::setting::check(&context.config, data),
+        token_warning: token::setting::check(&context.config, data),
+        exported_certs: quorate_pki::exported::list(data),
         drills: DrillRecord::read(data),
         s3: match s3.target() {
             Ok(target) => Some(Ok(target.to_string())),

@@ -12,6 +12,7 @@ use quorate_api::client::{HttpResponse, request};
 use quorate_config::Config;
 use quorate_etcd::child::handle::ChildStatus;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::incident::SyncTotals;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -52,6 +53,20 @@ impl LatencyHistogram {
         let total = self.0.last().map(|(_, count)| *count).filter(|total| *total > 0.0)?;
         self.0.iter().find(|(_, count)| *count >= 0.99 * total).map(|(bound, _)| *bound)
     }
+}
+
+/// Returns whether a metrics page shows a leader, or `None` if it lacks that metric.
+pub(crate) fn has_leader(page: &str) -> Option<bool> {
+    Some(page.lines().find_map(|line| line.strip_prefix("etcd_server_has_leader "))?.trim() != "0")
+}
+
+/// Returns the number and the total duration of the WAL syncs on a metrics page.
+pub(crate) fn sync_totals(page: &str) -> Option<SyncTotals> {
+    let value =
+        |suffix| page.lines().find_map(|line| line.strip_prefix(FSYNC_METRIC)?.strip_prefix(suffix)?.parse().ok());
+    // Prometheus writes large counts with an exponent.
+    let count = Duration::try_from_secs_f64(value("_count ")?).ok()?.as_secs();
+    Some(SyncTotals { count, time: Duration::try_from_secs_f64(value("_sum ")?).ok()? })
 }
 
 #[derive(Debug)]

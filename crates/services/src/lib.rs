@@ -8,13 +8,14 @@
 //! |---|---|
 //! | Health | `etcd_health` polls etcd, `storage` watches its files, and `disk_sample` reads facts from the disk |
 //! | Problems | `condition` turns those observations into problems. `on_event` runs the operator's hook, and `heartbeat` requests a monitor's URL |
+//! | Troubleshooting | `incidents` records the evidence about elections and stalls, and `diagnostics` collects a report |
 //! | Snapshots | `snapshots` saves, uploads, prunes and drills. `rescue` saves data whose files were deleted |
 //! | Database | `maintenance` compacts and defragments, `space` measures, `database_lock` serializes operations |
 //! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members |
 //! | Token | `token` rotates the token and stores the sealed CAs in etcd |
 //! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
 //! | Safeguards | `disruption` lets one member at a time stop serving. `maintenance_mode` pauses automatic repairs |
-//! | Certificates | `client_certs` renews the client certificates of programs on this host |
+//! | Certificates | `client_certs` renews the client certificates of programs on this host, and `exported_certs` reports on those elsewhere |
 //! | Client URLs | `client_urls` decides whether clients without a certificate are served. `root_user` enables authentication |
 //! | Dashboard | `settings` saves the changed settings, and `history` samples the data for the charts |
 //! | Key browser | `keys` reads the live data and snapshots, and copies keys back |
@@ -29,14 +30,17 @@ pub mod cluster;
 pub mod condition;
 pub mod context;
 pub mod database_lock;
+pub mod diagnostics;
 pub mod disk_sample;
 pub mod disruption;
 pub mod etcd_health;
 pub mod etcd_metrics;
 pub mod exit_notes;
+pub mod exported_certs;
 pub mod external;
 pub mod heartbeat;
 pub mod history;
+pub mod incidents;
 pub mod keys;
 pub mod maintenance;
 pub mod maintenance_mode;

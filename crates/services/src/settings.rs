@@ -62,7 +62,7 @@ diagnostic! { SettingsError {
 #[derive(Debug)]
 pub struct SettingsService {
     /// The options from the command line and the environment, which determine the configuration files.
-    given: RawOptions,
+    pub(crate) given: RawOptions,
     commands: mpsc::Sender<LauncherCommand>,
     /// Signals each completed reload.
     applied: watch::Receiver<SnapshotConfig>,

@@ -18,6 +18,7 @@ use crate::disk_sample::DiskSampler;
 use crate::disruption::DisruptionService;
 use crate::exit_notes::ExitNotes;
 use crate::history::HistoryService;
+use crate::incidents::IncidentService;
 use crate::keys::service::KeyService;
 use crate::maintenance::MaintenanceService;
 use crate::maintenance_mode::MaintenanceModeService;
@@ -66,6 +67,8 @@ pub struct ServerState {
     pub settings: Arc<SettingsService>,
     /// The samples for the dashboard's charts.
     pub history: Arc<HistoryService>,
+    /// The evidence about elections and stalls.
+    pub incidents: Arc<IncidentService>,
     /// The value of `heartbeat-url`, which a reload can change.
     pub heartbeat_url: watch::Sender<Option<HeartbeatUrl>>,
     /// Tracks the streamed responses that are in progress. Each of them holds a receiver of this channel.

@@ -17,14 +17,19 @@ pub(super) fn lines(archive: &ArchiveStatus) -> Vec<String> {
 
 fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     let current = store.windows.iter().find(|window| Some(&window.timeline) == archive.timeline.as_ref());
+    let earlier = archive.earlier_start_ms(store).map(zoned_second);
     let Some(oldest) = current else {
         // A store that has failed may never have been listed.
         return match &store.last_failure {
             Some(why) => format!("nothing is known to be restorable: {}", escape_control(why)),
-            None => "nothing can be restored yet".to_owned(),
+            None => earlier.map_or_else(
+                || "nothing can be restored yet".to_owned(),
+                |from| format!("restorable from {from} to the last recovery; later changes cannot be restored yet"),
+            ),
         };
     };
-    let from = zoned_second(oldest.from_ms);
+    let since = if earlier.is_some() { " since the last recovery" } else { "" };
+    let from = earlier.unwrap_or_else(|| zoned_second(oldest.from_ms));
     let to = match store.seconds_behind() {
         0 if store.is_base_missing => "the last gap".to_owned(),
         0 => "now".to_owned(),
@@ -38,5 +43,5 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     let size = format_bytes(store.bytes);
     let failure = store.last_failure.as_ref().map(|why| format!("; last error: {}", escape_control(why)));
     let failure = failure.unwrap_or_default();
-    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}{failure}", store.revision)
+    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{since}{baseless}{failure}", store.revision)
 }

@@ -3,6 +3,7 @@
 
 mod archive;
 mod encryption;
+mod summary;
 mod table;
 
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::cli::request::{block_on, get_json, target};
 #[command(after_help = "\
 Examples:
   quorate status
+  quorate status --verbose
   quorate status -o json | jq .problems
   quorate status --etcd-server https://10.0.0.5:9345 --etcd-token-file token
   quorate status --ready && echo 'ready for clients'")]
@@ -37,6 +39,9 @@ pub(super) struct StatusArgs {
     /// Only report whether this server can serve clients. Exit 0 if it can, even if it is degraded
     #[arg(long)]
     ready: bool,
+    /// Also show the processes, URLs, IDs, old data and all incidents
+    #[arg(long, short)]
+    verbose: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
@@ -62,7 +67,7 @@ pub(super) fn run(given: &RawOptions, args: &StatusArgs) -> Result<AppExitCode, 
     let is_ready = status.condition() != HealthCondition::Unhealthy;
     if !output::print_structured(&status, args.output)? {
         let text = match (args.ready, is_ready) {
-            (false, _) => table::render(&status, output::terminal_width().unwrap_or(DEFAULT_WIDTH)),
+            (false, _) => table::render(&status, output::terminal_width().unwrap_or(DEFAULT_WIDTH), args.verbose),
             (true, true) => "ready\n".to_owned(),
             (true, false) => format!("not ready: {}\n", escape_control(status.reason.as_deref().unwrap_or("?"))),
         };
@@ -92,11 +97,13 @@ mod tests {
     use quorate_plan::client_access::{ClientAccess, ClientRefusal};
     use quorate_plan::cluster_health::{ClockDifference, LauncherReachability, ObservedServer, RecentRequests};
     use quorate_plan::command::CliInvocation;
+    use quorate_plan::condition::HealthProblem;
     use quorate_plan::disk_space::{DiskContents, SnapshotGroup};
     use quorate_plan::fixtures::{running, servers};
     use quorate_plan::health::{
         ArchiveDelay, FailedDrill, FailingClientCert, FilePresence, RescueSnapshot, ServerFacts, WatchedDisk, assess,
     };
+    use quorate_plan::incident::{self, ClusterEvidence, Observation, ObservedEvent, ServerEvidence};
     use quorate_plan::rejoin::DivergedCluster;
 
     use super::*;
@@ -130,6 +137,16 @@ mod tests {
 
     fn moved() -> FilePresence {
         FilePresence::Moved { from: "/d/server/db".into(), to: "/x".into() }
+    }
+
+    fn incident_problems(invocation: &CliInvocation) -> Vec<HealthProblem> {
+        let mut server = ServerEvidence { node: "node2".into(), slow_sync_ms: Some(300), ..ServerEvidence::default() };
+        for term in 1..5 {
+            server.add(Observation::at(term * 9000, ObservedEvent::Leader { term, id: "2".into(), is_own: true }));
+            server.add(Observation::at(term * 9000 + 5000, ObservedEvent::QuorumLost));
+        }
+        let cluster = ClusterEvidence { servers: vec![server], voters: 3, ..ClusterEvidence::default() };
+        incident::problems(&cluster.servers, &incident::explain(&cluster), 0, invocation)
     }
 
     type Change = fn(&mut ServerFacts);
@@ -200,6 +217,7 @@ mod tests {
         |o| o.key_file_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| o.rotation_snapshot_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| o.recent_exits = 2,
+        |o| o.incident_problems = incident_problems(&o.invocation),
         |o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20),
         |o| o.snapshot_failures = 3,
         |o| o.failed_drill = Some(FailedDrill::default()),

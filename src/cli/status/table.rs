@@ -19,17 +19,23 @@ use quorate_plan::client_access::ClientAccess;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::external::problems::is_fragmented;
+use quorate_plan::incident::{Incident, IncidentCause};
 use quorate_plan::restore::{RetiredReason, lacking};
 use quorate_plan::rolling::StepState;
 use quorate_recovery::retired::RetiredData;
 use tracing::Level;
 
 use crate::cli::output::{DEFAULT_WIDTH, plural, wrap_text};
-use crate::cli::status::{archive, encryption};
+use crate::cli::status::{archive, encryption, summary};
 use crate::cli::{external_members, output, server_table};
 
 /// The maximum number of etcd's warnings and errors to show.
 const MAX_ETCD_LINES: usize = 5;
+/// Incidents are only added to a short status as long as it keeps within this many lines.
+const MAX_LINES: usize = 24;
+/// A short status only shows the incidents of this many seconds.
+const RECENT_INCIDENT_SECONDS: u64 = 86_400;
+const MAX_RECENT_INCIDENTS: usize = 3;
 /// The offset of the table's second column, in characters.
 const COLUMN: usize = 13;
 
@@ -47,21 +53,24 @@ fn past(rfc3339: &str) -> String {
     }
 }
 
-/// Formats a future timestamp, followed by the time remaining.
-fn future(rfc3339: &str) -> String {
-    let now = clock::unix_seconds(clock::now());
-    match clock::parse_rfc3339(rfc3339) {
-        Some(at) => {
-            format!("{} (in {})", output::timestamp(rfc3339), short_age(clock::unix_seconds(at).saturating_sub(now)))
-        }
-        None => escape_control(rfc3339),
-    }
+/// Formats the age of a past timestamp.
+fn age(rfc3339: &str) -> String {
+    let (at, now) = (clock::parse_rfc3339(rfc3339), clock::unix_seconds(clock::now()));
+    at.map_or_else(|| escape_control(rfc3339), |at| format_ago(clock::unix_seconds(at), now))
+}
+
+/// Formats the time that remains until a timestamp. A verbose status has the timestamp too.
+fn future(rfc3339: &str, is_verbose: bool) -> String {
+    let Some(at) = clock::parse_rfc3339(rfc3339) else { return escape_control(rfc3339) };
+    let left = short_age(clock::unix_seconds(at).saturating_sub(clock::unix_seconds(clock::now())));
+    if is_verbose { format!("{} (in {left})", output::timestamp(rfc3339)) } else { format!("in {left}") }
 }
 
 /// Formats the result of the last restore drill, and the time of the next drill.
-fn drilled(drill: &DrillsStatus) -> String {
+fn drilled(drill: &DrillsStatus, is_verbose: bool) -> String {
     let last = match &drill.last {
         None => "none yet".to_owned(),
+        Some(last) if last.passed && !is_verbose => format!("passed {}", age(&last.at)),
         Some(last) if last.passed => format!("passed {}: {}", past(&last.at), escape_control(&last.snapshot)),
         Some(last) => {
             let failed = painted("FAILED", &Style::new().red().bold());
@@ -71,7 +80,7 @@ fn drilled(drill: &DrillsStatus) -> String {
         }
     };
     match &drill.next {
-        Some(at) => format!("{last}; next {}", future(at)),
+        Some(at) => format!("{last}; next {}", future(at, is_verbose)),
         None => last,
     }
 }
@@ -115,6 +124,11 @@ fn return_command(old: &RetiredData, status: &ServerStatus) -> Option<String> {
     (!old.undo.is_empty()).then(|| format!("quorate server {}{then}", old.undo))
 }
 
+/// Checks whether etcd is running, but has no quorum.
+fn lacks_leader(status: &ServerStatus) -> bool {
+    status.etcd.pid.is_some() && status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum)
+}
+
 /// Checks whether there are several servers that each have their own etcd.
 fn is_etcd_cluster(status: &ServerStatus) -> bool {
     status.servers.len() > 1 && !status.datastore.is_shared()
@@ -155,14 +169,12 @@ impl StatusTable {
         let _ = writeln!(self.0, "{:COLUMN$}  {command}", "");
     }
 
-    /// Adds the problems with their codes and next steps, separated by blank lines. The first problem's message is left
-    /// out, because it is already in the health row.
+    /// Adds the problems with their codes and next steps, each after a blank line.
     fn problems(&mut self, problems: &[HealthProblem]) {
         for (index, problem) in problems.iter().enumerate() {
-            if index > 0 {
-                self.0.push('\n');
-                self.row("", format!("{}: {}", condition_label(problem.condition), escape_control(&problem.message)));
-            }
+            self.0.push('\n');
+            let text = format!("{}: {}", condition_label(problem.condition), escape_control(&problem.message));
+            self.row(if index == 0 { "problems" } else { "" }, text);
             self.row("", format!("code: {}", problem.code));
             // Print a next step only once, even if several problems share it.
             let is_new = problems[..index].iter().all(|before| before.next != problem.next);
@@ -176,15 +188,24 @@ impl StatusTable {
         }
     }
 
-    fn health(&mut self, status: &ServerStatus) {
-        let label = condition_label(status.condition());
-        if status.condition() == HealthCondition::Healthy {
-            self.row("health", label);
-        } else {
-            self.row("health", format!("{label}: {}", escape_control(status.reason.as_deref().unwrap_or("?"))));
+    fn summary(&mut self, status: &ServerStatus) {
+        self.row("health", condition_label(status.condition()) + summary::writes(status));
+        summary::servers(status).iter().for_each(|servers| self.row("servers", servers));
+        if let Some(risk) = &status.at_risk {
+            self.row("at risk", escape_control(&risk.to_string()));
+            risk.remedy().iter().for_each(|remedy| self.row("", remedy));
         }
+        summary::database(status).iter().for_each(|database| self.row("database", database));
+    }
+
+    fn findings(&mut self, status: &ServerStatus) {
         self.problems(&status.problems);
+        if let Some(reason) = status.reason.as_ref().filter(|_| status.problems.is_empty()) {
+            // Earlier versions only report a reason.
+            self.row("problems", escape_control(reason));
+        }
         for warning in &status.warnings {
+            self.0.push('\n');
             let label = painted("WARNING", &Style::new().yellow().bold());
             self.row("", format!("{label}: {}", escape_control(&warning.message)));
             self.row("", format!("code: {}", warning.code));
@@ -194,10 +215,6 @@ impl StatusTable {
 
     fn etcd(&mut self, status: &ServerStatus) {
         let etcd = &status.etcd;
-        let pid = etcd.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
-        let started = etcd.started.as_ref().filter(|_| etcd.pid.is_some());
-        let since = started.map(|at| format!(", since {}", past(at))).unwrap_or_default();
-        self.row("etcd", format!("{} {}{pid}{since}", etcd.version, etcd.state));
         let is_selected = status.pending_restart.iter().any(|option| option == "etcd-version");
         if let Some(newer) = etcd.available_upgrade.filter(|_| !is_selected) {
             let minor = newer.minor_text();
@@ -225,14 +242,24 @@ impl StatusTable {
         }
         self.row("clients", &status.client_url);
         status.client_listeners.iter().for_each(|listener| self.client_listener(listener));
-        self.row("peers", &status.peer_url);
         if !status.pending_restart.is_empty() {
             let options = escape_control(&status.pending_restart.join(", "));
             self.row("restart", format!("required, because the server is still using its old settings for {options}:"));
             self.command(&with_given_flags("quorate rolling-restart"));
         }
+    }
+
+    /// Adds the local etcd's process, URLs and IDs.
+    fn etcd_details(&mut self, status: &ServerStatus) {
+        let etcd = &status.etcd;
+        let pid = etcd.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
+        let started = etcd.started.as_ref().filter(|_| etcd.pid.is_some());
+        let since = started.map(|at| format!(", since {}", past(at))).unwrap_or_default();
+        let state = if lacks_leader(status) { "running, without a leader".to_owned() } else { etcd.state.to_string() };
+        self.row("etcd", format!("{} {state}{pid}{since}", etcd.version));
+        self.row("peers", &status.peer_url);
         let Some(member) = &status.member else { return };
-        let role = role(member.is_leader, datastore, &status.problems, &status.servers);
+        let role = role(member.is_leader, status.datastore, &status.problems, &status.servers);
         self.row("member", format!("{} ({}), {role}", member.name, member.id));
         let members = plural(member.members, "member");
         self.row("cluster", format!("{}, {members}, epoch {}", member.cluster_id, member.epoch));
@@ -241,12 +268,6 @@ impl StatusTable {
         if status.servers.len() <= 1 || !status.servers.iter().any(has_revision) {
             self.row("revision", member.revision.to_string());
         }
-        let quota = match member.db_quota {
-            0 => "no quota".to_owned(),
-            quota => format!("quota {}", format_bytes(quota)),
-        };
-        let size = |bytes: i64| format_bytes(u64::try_from(bytes).unwrap_or(0));
-        self.row("database", format!("{}, {} in use, {quota}", size(member.db_size), size(member.db_in_use)));
         if !member.alarms.is_empty() {
             self.row("alarms", member.alarms.join(", "));
         }
@@ -265,7 +286,7 @@ impl StatusTable {
         }
         let bytes = |size: Option<i64>| size.map_or(0, i64::unsigned_abs);
         if status.servers.iter().any(|member| is_fragmented(bytes(member.db_size), bytes(member.db_in_use))) {
-            self.row("database", "mostly free pages. To reclaim them, which pauses each member in turn:");
+            self.row("defrag", "the database is mostly free pages. To reclaim them, which pauses each member in turn:");
             self.command(&with_given_flags("quorate etcdctl defrag --cluster"));
         }
     }
@@ -285,15 +306,16 @@ impl StatusTable {
         }
     }
 
-    fn snapshots(&mut self, snapshots: &SnapshotsStatus, problems: &[HealthProblem]) {
+    fn snapshots(&mut self, snapshots: &SnapshotsStatus, problems: &[HealthProblem], is_verbose: bool) {
+        let when = |at: &str| if is_verbose { past(at) } else { age(at) };
         let last = snapshots.last_good.as_ref().map_or_else(
             || "this server has no good snapshot yet".into(),
             |last| {
-                format!("last good {}, revision {}, {}", past(&last.created), last.revision, format_bytes(last.size))
+                format!("last good {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },
         );
         let next = match (&snapshots.next, snapshots.is_scheduled) {
-            (Some(at), _) => format!("next {}", future(at)),
+            (Some(at), _) => format!("next {}", future(at, is_verbose)),
             (None, Some(true)) => "the next snapshot will be scheduled once etcd is serving".to_owned(),
             (None, _) => "no schedule".to_owned(),
         };
@@ -310,14 +332,14 @@ impl StatusTable {
             );
         }
         if let Some(drill) = &snapshots.drill {
-            self.row("drill", drilled(drill));
+            self.row("drill", drilled(drill, is_verbose));
         }
         let Some(s3) = &snapshots.s3 else { return };
         // The last upload may have gone to a bucket or folder that is no longer configured.
         let last = s3.last.as_ref().filter(|last| last.name.starts_with(&s3.place)).map_or_else(
             || "this server has not uploaded a snapshot yet".to_owned(),
             |last| {
-                format!("last upload {}, revision {}, {}", past(&last.created), last.revision, format_bytes(last.size))
+                format!("last upload {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },
         );
         let place = if s3.place.is_empty() { "invalid settings" } else { &s3.place };
@@ -400,6 +422,44 @@ impl StatusTable {
         }
     }
 
+    /// Adds only the size of the old data, unless it has writes that the cluster lacks.
+    fn old_data_summary(&mut self, status: &ServerStatus) {
+        if status.old_data.iter().any(|old| old.missing.is_some()) {
+            self.old_data(status);
+        } else if !status.old_data.is_empty() && status.member.is_some() {
+            let size = format_bytes(status.old_data.iter().map(|old| old.bytes).sum());
+            self.row("old data", format!("{size} from before recoveries; see status --verbose"));
+        }
+    }
+
+    /// Adds one row for each incident. `time` formats its RFC 3339 timestamp.
+    fn incidents<'a>(&mut self, incidents: impl IntoIterator<Item = &'a Incident>, time: impl Fn(&str) -> String) {
+        for (index, incident) in incidents.into_iter().enumerate() {
+            let text = format!("{}  {}", time(&incident.time), incident.description());
+            let (name, text) = (if index == 0 { "incidents" } else { "" }, wrap_text(&text, COLUMN + 2, DEFAULT_WIDTH));
+            let _ = writeln!(self.0, "{name:<COLUMN$}{text}");
+        }
+    }
+
+    /// Adds as many recent incidents as fit. The last unplanned incident is always among them.
+    fn recent_incidents(&mut self, status: &ServerStatus) {
+        let oldest = clock::unix_seconds(clock::now()).saturating_sub(RECENT_INCIDENT_SECONDS);
+        let is_recent = |one: &&Incident| clock::parse_rfc3339(&one.time).map(clock::unix_seconds) > Some(oldest);
+        let recent: Vec<&Incident> = status.incidents.iter().filter(is_recent).collect();
+        let unplanned = recent.iter().position(|one| one.cause != IncidentCause::Planned);
+        let time_of_day = |at: &str| output::timestamp(at).chars().skip("2026-01-01T".len()).take(5).collect();
+        for count in (0..=MAX_RECENT_INCIDENTS).rev() {
+            let mut rows = Self::default();
+            let shown = recent.iter().enumerate().filter(|(index, _)| *index < count || Some(*index) == unplanned);
+            rows.incidents(shown.map(|(_, one)| *one), time_of_day);
+            // One line is left for the advice about --verbose.
+            if count == 0 || self.0.lines().count() + rows.0.lines().count() < MAX_LINES || !status.healthy {
+                self.0 += &rows.0;
+                return;
+            }
+        }
+    }
+
     fn host(&mut self, status: &ServerStatus) {
         if let Some(free) = status.disk.free {
             let p99 = status.disk.fsync_p99_ms;
@@ -419,7 +479,10 @@ impl StatusTable {
         self.row("data", &status.data_dir);
         let launcher = &status.launcher;
         self.row("quorate", format!("{}, pid {}, since {}", launcher.version, launcher.pid, past(&launcher.started)));
-        let lines = important(&etcd.last_lines);
+    }
+
+    fn log_lines(&mut self, status: &ServerStatus) {
+        let lines = important(&status.etcd.last_lines);
         if !lines.is_empty() {
             self.0.push_str("recent etcd log lines:\n");
             for line in lines {
@@ -438,29 +501,26 @@ fn important(lines: &[String]) -> Vec<&String> {
     }
 }
 
-pub(super) fn render(status: &ServerStatus, columns: usize) -> String {
+pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) -> String {
     let mut rows = StatusTable::default();
-    rows.health(status);
+    rows.summary(status);
+    rows.findings(status);
     if status.external.is_some() && !status.servers.is_empty() {
         rows.0 += &external_members::render(&status.servers, columns);
     } else if status.servers.len() > 1 {
         rows.0 += &server_table::render_status(status, columns);
-    } else if !status.problems.is_empty() {
+    } else {
         rows.0.push('\n');
     }
     match &status.external {
         Some(external) => rows.external_etcd(status, external),
         None => rows.etcd(status),
     }
-    rows.snapshots(&status.snapshots, &status.problems);
+    rows.snapshots(&status.snapshots, &status.problems, is_verbose);
     for (index, line) in status.archive.iter().flat_map(archive::lines).enumerate() {
         rows.row(if index == 0 { "changes" } else { "" }, line);
     }
-    if let Some(risk) = &status.at_risk {
-        rows.row("at risk", escape_control(&risk.to_string()));
-        risk.remedy().iter().for_each(|remedy| rows.row("", remedy));
-    }
-    for (index, line) in status.encryption.iter().flat_map(encryption::lines).enumerate() {
+    for (index, line) in status.encryption.iter().flat_map(|one| encryption::lines(one, is_verbose)).enumerate() {
         rows.row(if index == 0 { "encryption" } else { "" }, line);
     }
     if let Some(MaintenanceMode { until, ordered_on, .. }) = &status.maintenance {
@@ -469,7 +529,21 @@ pub(super) fn render(status: &ServerStatus, columns: usize) -> String {
         rows.command(&with_given_flags("quorate maintenance off"));
     }
     status.rolling.iter().for_each(|part| rows.rolling(part));
-    rows.host(status);
+    if is_verbose {
+        if status.external.is_none() {
+            rows.etcd_details(status);
+        }
+        rows.host(status);
+        rows.incidents(&status.incidents, output::timestamp);
+    } else {
+        rows.old_data_summary(status);
+        rows.recent_incidents(status);
+        rows.row("more", "To see all details, add --verbose.");
+    }
+    // Without a quorum, etcd only logs the requests that have timed out.
+    if is_verbose || !lacks_leader(status) {
+        rows.log_lines(status);
+    }
     rows.0
 }
 
@@ -495,6 +569,8 @@ mod tests {
         let text = console::strip_ansi_codes(&rows.0);
         let lines: Vec<&str> = text.lines().map(|line| line.get(COLUMN..).unwrap_or_default()).collect();
         let expected = [
+            "",
+            "DEGRADED: no quorum",
             "code: no-quorum",
             "next: check n2. On n2:",
             "  systemctl status quorate-server",

@@ -171,14 +171,15 @@ pub fn render_windows(status: &ServerStatus, found: &ArchiveSearchResponse) -> M
 pub fn render_key_figure(status: &ServerStatus, now: u64) -> Markup {
     let Some(archive) = &status.archive else { return Markup::default() };
     let stores = std::iter::once(&archive.local).chain(&archive.s3);
-    let starts = stores.filter_map(|store| Some((oldest_window(archive, store)?.from_ms, store)));
+    let start = |store| archive.earlier_start_ms(store).or(oldest_window(archive, store).map(|window| window.from_ms));
+    let starts = stores.filter_map(|store| Some((start(store)?, store)));
     let longest = starts.min_by_key(|(from_ms, _)| *from_ms);
     html! {
         div {
             dt { "Restorable since" }
             @if let Some((from_ms, store)) = longest {
                 dd { a href="timeline" { (format_time(from_ms / 1000, now)) } }
-                dd { (spell_count(store.gaps, "gap")) @if store.seconds_behind() > 0 { ", " (format_duration(store.seconds_behind())) " behind" } }
+                dd { (spell_count(store.gaps, "gap")) @if archive.earlier_start_ms(store).is_some() { " since the last recovery" } @if store.seconds_behind() > 0 { ", " (format_duration(store.seconds_behind())) " behind" } }
             } @else {
                 dd { a href="timeline" { "not yet" } }
             }

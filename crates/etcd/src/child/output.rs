@@ -16,16 +16,21 @@ use parking_lot::Mutex;
 use quorate_base::clock;
 use quorate_base::error::ErrorReport;
 use quorate_base::text::escape_control;
+use quorate_plan::incident::Observation;
 use serde_json::{Map, Value};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tracing::Level;
+
+use crate::raft_events::RaftLogParser;
 
 const MAX_LINE_BYTES: usize = 16 << 10;
 /// The maximum length of a logged field. etcd includes entire requests and responses in some warnings.
 const MAX_FIELD_CHARS: usize = 1 << 10;
 /// The number of lines to keep for a failure report.
 const MAX_TAIL_LINES: usize = 20;
+/// The maximum number of observations that wait to be taken. Nothing takes those of a temporary etcd.
+const MAX_OBSERVATIONS: usize = 100;
 /// The maximum number of lines to hold back while etcd starts.
 const MAX_HELD_LINES: usize = 500;
 /// The number of lines that can be forwarded at once before the rate limit applies.
@@ -116,6 +121,8 @@ struct TailState {
     /// The most severe level that is held back during startup. More severe lines are forwarded immediately.
     highest_held: Level,
     informational: InfoLines,
+    raft: RaftLogParser,
+    observations: Vec<Observation>,
 }
 
 impl Default for OutputTail {
@@ -130,7 +137,15 @@ impl OutputTail {
     pub fn new(format: &'static ChildLogFormat, holds_warnings: bool) -> Self {
         let highest_held = if holds_warnings { Level::WARN } else { Level::INFO };
         let informational = InfoLines::Held(VecDeque::new());
-        let lines = TailState { last: VecDeque::new(), refusal: None, last_word: None, highest_held, informational };
+        let lines = TailState {
+            last: VecDeque::new(),
+            refusal: None,
+            last_word: None,
+            highest_held,
+            informational,
+            raft: RaftLogParser::default(),
+            observations: Vec::new(),
+        };
         Self { format, lines: Arc::new(Mutex::new(lines)) }
     }
 
@@ -141,10 +156,19 @@ impl OutputTail {
             lines.last_word = Some((self.format.reason)(line));
         }
         lines.refusal = lines.refusal.take().or_else(|| (self.format.refusal)(line));
+        if let Some(event) = lines.raft.parse(line).filter(|_| lines.observations.len() < MAX_OBSERVATIONS) {
+            lines.observations.push(Observation::at(clock::unix_millis(clock::now()), event));
+        }
         if lines.last.len() == MAX_TAIL_LINES {
             lines.last.pop_front();
         }
         lines.last.push_back(escape_control(line));
+    }
+
+    /// Returns the evidence about elections and stalls that has been logged since the last call.
+    #[must_use]
+    pub fn take_observations(&self) -> Vec<Observation> {
+        std::mem::take(&mut self.lines.lock().observations)
     }
 
     /// Returns the entry if it should be forwarded now. Otherwise, holds it back or discards it.

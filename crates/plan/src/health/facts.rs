@@ -100,6 +100,8 @@ pub struct FailedDrill {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct ServerFacts {
+    /// The slow disks and frequent elections of the cluster.
+    pub incident_problems: Vec<crate::condition::HealthProblem>,
     /// Set if the server monitors an external etcd instead of running its own.
     pub external: Option<ExternalFacts>,
     pub archive: ArchiveFacts,

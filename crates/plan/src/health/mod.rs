@@ -14,6 +14,7 @@
 //! | `etcd-not-serving`, `alarm-…` | `serving_problems` | `services::etcd_health` |
 //! | `quota-near`, `etcd-restarting` | `degraded_problems` | `services::etcd_health`, the supervisor |
 //! | `no-quorum`, `member-…`, `clock-offset` | [`cluster_health::assess`] | `services::cluster::view` |
+//! | `disk-slow`, `frequent-elections` | [`crate::incident::problems`] | `services::incidents` |
 //! | `snapshot…`, `uploads-failing` | `upload_problem`, `overdue_problems` and others | `services::snapshots` |
 //! | `archive-…` | `archive::assess` | `services::snapshots::archive` |
 //! | `backups-at-risk` | `at_risk::assess` | `services::snapshots::bucket_watch` |
@@ -122,6 +123,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     } else if !is_explained {
         problems.extend(serving_problems(seen));
     }
+    problems.extend(seen.incident_problems.iter().cloned());
     problems.extend(degraded_problems(seen));
     problems.extend(archive::assess(seen));
     problems.extend(backup_keys::assess(seen));

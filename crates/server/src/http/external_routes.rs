@@ -13,13 +13,14 @@ use crate::http::route::Route;
 use crate::http::routes::stream::error_response;
 
 /// The paths that are served, with all of their methods. None of them changes etcd or expects a local etcd process.
-pub(super) const ALLOWED: [&str; 27] = [
+pub(super) const ALLOWED: [&str; 28] = [
     endpoints::LIVE.path,
     endpoints::READY.path,
     endpoints::METRICS.path,
     endpoints::STATUS.path,
     endpoints::OWN_STATUS.path,
     endpoints::TIME.path,
+    endpoints::DIAGNOSTICS.path,
     endpoints::HISTORY.path,
     endpoints::MEMBERS.path,
     endpoints::SETTINGS.path,

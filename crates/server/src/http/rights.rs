@@ -94,6 +94,7 @@ fn server_table() -> Vec<Route<ServerState>> {
         route(endpoints::STATUS, routes::status::status),
         route(endpoints::OWN_STATUS, routes::status::own_status),
         route(endpoints::TIME, routes::cluster::time),
+        route(endpoints::DIAGNOSTICS, routes::status::diagnostics),
         route(endpoints::HISTORY, routes::history::show),
         route(endpoints::LOCAL_SNAPSHOTS, routes::snapshots::list),
         route(endpoints::SAVE_SNAPSHOT, routes::snapshots::save),

@@ -35,6 +35,7 @@ use quorate_services::disruption::DisruptionService;
 use quorate_services::etcd_health::{HealthMonitor, MonitorSignals};
 use quorate_services::etcd_metrics::EtcdMetrics;
 use quorate_services::history::HistoryService;
+use quorate_services::incidents::{self, IncidentService};
 use quorate_services::keys::service::KeyService;
 use quorate_services::maintenance::MaintenanceService;
 use quorate_services::maintenance_mode::MaintenanceModeService;
@@ -378,6 +379,7 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     tasks.spawn("publish", publish::run(state.cluster.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
+    tasks.spawn("incidents", incidents::run(state.incidents.clone()));
     tasks.spawn("heartbeat", heartbeat::run(state.clone()));
 }
 
@@ -405,7 +407,7 @@ impl ServiceInputs<'_> {
     /// Creates all services and returns the state that the routes and tasks share.
     ///
     /// # Errors
-    /// Fails if the operating system cannot provide random numbers.
+    /// Fails if the operating system cannot provide random numbers or a thread.
     pub(super) fn create(self) -> Result<ServerState, AppError> {
         let (context, commands) = (self.context, self.controls.commands.clone());
         let lock = Arc::<DatabaseLock>::default();
@@ -419,7 +421,7 @@ impl ServiceInputs<'_> {
         let maintenance_mode = Arc::new(MaintenanceModeService::new(context.clone()));
         let maintenance = MaintenanceService::new(
             maintenance_mode.clone(),
-            lock,
+            lock.clone(),
             disruption.clone(),
             self.defragmentation,
             self.maintenance_settings,
@@ -436,6 +438,8 @@ impl ServiceInputs<'_> {
         )
         .map_err(system_error("get random numbers"))?;
         let view = Arc::new(ViewService::new(cluster.clone(), self.remembered));
+        let incidents =
+            IncidentService::start(context.clone(), view.clone(), lock).map_err(system_error("start a thread"))?;
         let restore = Arc::new(RestoreService::new(context.clone(), commands, self.is_undecided));
         Ok(ServerState {
             keys: KeyService::new(snapshots.clone()),
@@ -443,6 +447,7 @@ impl ServiceInputs<'_> {
             settings: Arc::new(settings),
             client_certs: Arc::new(ClientCertService::new(context.clone())),
             history: Arc::new(HistoryService::new(context.clone(), view.clone())),
+            incidents: Arc::new(incidents),
             view,
             client_urls: Arc::new(ClientUrlService::new(context.clone(), restore.clone())),
             restore,

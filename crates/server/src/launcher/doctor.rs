@@ -24,12 +24,13 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary::{self, BinaryError, InstalledEtcd};
 use quorate_etcd::data_state::{data_state, has_data};
 use quorate_pki::token_state::TokenState;
-use quorate_plan::check_row::CheckRow;
+use quorate_plan::check_row::{CheckResult, CheckRow};
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::service;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::{ServerFacts, StorageFacts, WatchedDisk};
+use quorate_plan::incident::IncidentCause;
 use quorate_plan::start::DataState;
 use quorate_plan::{check_row, command, health, start};
 use quorate_recovery::known_backups;
@@ -44,6 +45,8 @@ use crate::launcher::start::empty_start::NewClusterSource;
 use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::{clone_detection, empty_start, fsync_probe, host_checks, ports};
 
+const MAX_INCIDENT_ROWS: usize = 10;
+
 /// Runs all checks in the same order as a startup, and returns their results. `running` is the server's status if it is
 /// running.
 pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
@@ -55,6 +58,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     let starting = if running.is_none() { startup_status::read(data.root()) } else { None };
     let mut found = vec![check_server(data, running, starting.as_ref())];
     found.extend(running.into_iter().flat_map(health_problem_rows));
+    found.extend(running.into_iter().flat_map(incident_rows));
     let monitored = running.and_then(|status| status.external.clone()).map(ExternalStatus::into_config);
     if let Some(external) = monitored.or_else(|| config.external.clone()) {
         found.extend(check_external(external).await);
@@ -103,6 +107,11 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     let versions = running.map_or_else(|| etcd.iter().map(|etcd| etcd.version).collect(), auth_bypass::versions_in);
     found.extend(auth_bypass::check_own(data, &config.invocation, versions).await.map(CheckRow::from));
     found.push(check_certificates(config, data));
+    let warnings = running.iter().flat_map(|status| &status.warnings);
+    let expiring = warnings.filter(|warning| warning.code == ErrorCode::ExportedCertificateExpiring);
+    found.extend(expiring.map(|warning| CheckRow::note("certificates", &warning.message, &warning.next)));
+    let token = quorate_services::token::setting::check(config, data);
+    found.extend(token.map(|warning| CheckRow::note("token", warning.message, warning.next)));
     found.extend(check_snapshots(config, data, running));
     found.extend(check_encryption(config, data, running));
     found
@@ -142,6 +151,14 @@ fn health_problem_rows(status: &ServerStatus) -> impl Iterator<Item = CheckRow> 
         let leads_here = |next: &String| suggests_subcommand(next, "doctor");
         let next = problem.next.clone().map(|next| if leads_here(&next) { command::SHOW_LOG.to_owned() } else { next });
         CheckRow::bad("health", problem.message.clone(), next)
+    })
+}
+
+/// Lists the last incidents. They are over, so they do not fail a check.
+fn incident_rows(status: &ServerStatus) -> impl Iterator<Item = CheckRow> {
+    status.incidents.iter().take(MAX_INCIDENT_ROWS).map(|incident| {
+        let result = if incident.cause == IncidentCause::Planned { CheckResult::Ok } else { CheckResult::Note };
+        CheckRow { result, ..CheckRow::ok("incident", format!("{}: {}", incident.time, incident.description())) }
     })
 }
 

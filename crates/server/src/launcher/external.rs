@@ -33,7 +33,7 @@ use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, upload
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token_copy::CopiedTokens;
-use quorate_services::{condition, heartbeat, history, on_event};
+use quorate_services::{condition, heartbeat, history, incidents, on_event};
 use tokio::sync::{mpsc, watch};
 
 use crate::http;
@@ -192,6 +192,7 @@ fn start_tasks(
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
     tasks.spawn("history", history::run(state.history.clone()));
+    tasks.spawn("incidents", incidents::run(state.incidents.clone()));
     tasks.spawn("heartbeat", heartbeat::run(state.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
     if remote.is_some() {
@@ -273,6 +274,7 @@ impl Watcher {
         };
         let _ = tokio::time::timeout(stop_timeout(), finished).await;
         let _ = tokio::time::timeout(RESPONSE_DRAIN_TIMEOUT, self.state.answers.closed()).await;
+        self.state.incidents.finish().await;
         self.tasks.shut_down().await;
         let socket = self.state.context.data.socket();
         let removed = blocking(move || quorate_base::durable::remove_file(&socket));

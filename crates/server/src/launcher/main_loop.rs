@@ -196,6 +196,7 @@ impl Launcher {
         }
         // A client's request may have caused this shutdown, so let the client receive its response.
         let _ = tokio::time::timeout(RESPONSE_DRAIN_TIMEOUT, self.state.answers.closed()).await;
+        self.state.incidents.finish().await;
         self.tasks.shut_down().await;
         self.effects.remove_socket(&self.state.context.data).await;
         if let Some(failure) = self.failure {

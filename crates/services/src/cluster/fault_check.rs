@@ -18,7 +18,7 @@ use quorate_plan::membership::ListedMember;
 use crate::cluster::inactive_peers;
 use crate::cluster::poll::METRICS_PAGE_TIMEOUT;
 use crate::context::ServerContext;
-use crate::etcd_metrics::MAX_SAMPLE_AGE;
+use crate::etcd_metrics::{MAX_SAMPLE_AGE, has_leader};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A follower notices a lost leader within two election timeouts, and a read times out after five seconds. One more
@@ -61,7 +61,7 @@ async fn is_stalled(context: &ServerContext) -> Option<bool> {
         return Some(false);
     }
     let before = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
-    if !has_leader(&before) {
+    if has_leader(&before) != Some(true) {
         return Some(false);
     }
     let mut etcd = context.etcd().await.ok()?;
@@ -74,10 +74,6 @@ async fn is_stalled(context: &ServerContext) -> Option<bool> {
     Some(is_standing_still(&before, &after) && should_serve())
 }
 
-fn has_leader(page: &str) -> bool {
-    page.lines().any(|line| line == "etcd_server_has_leader 1")
-}
-
 /// Checks whether two metrics pages show a member that keeps its leader, but is not catching up.
 fn is_standing_still(before: &str, after: &str) -> bool {
     let is_unchanged = |name: &str| {
@@ -86,7 +82,7 @@ fn is_standing_still(before: &str, after: &str) -> bool {
     };
     let is_receiving =
         |line: &str| line.starts_with("etcd_network_snapshot_receive_inflights_total") && !line.ends_with(" 0");
-    has_leader(after)
+    has_leader(after) == Some(true)
         && is_unchanged("etcd_server_leader_changes_seen_total ")
         && is_unchanged("etcd_server_proposals_applied_total ")
         && !after.lines().any(is_receiving)

@@ -25,6 +25,7 @@ pub mod moved;
 pub mod poll;
 pub mod promotion;
 pub mod publish;
+pub(crate) mod read_probe;
 pub mod reset_watch;
 pub mod roster;
 pub mod service;

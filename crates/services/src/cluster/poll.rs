@@ -26,7 +26,9 @@ use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberRole, member_number};
 
 use crate::cluster::directory::REFRESH_TIMEOUT;
+use crate::cluster::read_probe;
 use crate::cluster::service::ClusterService;
+use crate::etcd_metrics;
 use crate::members::MembershipView;
 
 /// Timeout for all requests to one launcher during a poll.
@@ -151,7 +153,7 @@ async fn has_leader(service: &ClusterService) -> Option<bool> {
     let child = service.context.child.borrow().clone();
     let started = child.started.filter(|_| child.state.is_alive())?;
     let page = service.context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
-    let found = page.lines().find_map(|line| line.strip_prefix("etcd_server_has_leader "))?.trim() != "0";
+    let found = etcd_metrics::has_leader(&page)?;
     let elections = Duration::from_millis(config.cluster_timing().1.into()) * STARTUP_GRACE_ELECTIONS;
     let is_new = clock::now().duration_since(started).is_ok_and(|age| age < elections);
     Some(found).filter(|found| *found || !is_new)
@@ -214,9 +216,16 @@ pub(super) async fn poll_servers(
         }
         view.servers.push(server);
     }
+    let unreported = view.servers.iter_mut().filter(|server| server.launcher != LauncherReachability::Answers);
+    let probes: Vec<_> = unreported.map(|server| probe_faults(service, &mut server.member)).collect();
+    join_all(probes).await;
     view.servers.sort_by_key(|server| (server.member.node.clone(), server.member.id()));
     learn_whether_token_is_copied(service, &view).await;
     view
+}
+
+async fn probe_faults(service: &ClusterService, member: &mut Member) {
+    member.faults = read_probe::faults_of(&service.context, member).await;
 }
 
 /// Lets `quorate token show` on one server resolve `backup-key-only-here` on all servers.

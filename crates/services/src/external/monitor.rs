@@ -42,6 +42,10 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
             if leader.replace(facts.leader_id.clone()).is_some_and(|before| before != facts.leader_id) {
                 state.view.count_leader_change();
             }
+            let reports = view.members.iter().filter_map(|member| member.report.as_ref());
+            if let Some(report) = reports.filter(|report| report.leader_id != 0).max_by_key(|report| report.raft_term) {
+                state.incidents.journal.observe_leader(report.raft_term, &format!("{:x}", report.leader_id));
+            }
             let newest =
                 newest.filter(|manifest| manifest.external.is_some() && manifest.cluster_id == facts.cluster_id);
             let mut record = service.record();

@@ -25,7 +25,7 @@ use quorate_etcd::members::{MembershipError, MembershipRefusal};
 use quorate_plan::membership;
 use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberLookupError};
 
-use crate::cluster::roster;
+use crate::cluster::{read_probe, roster};
 use crate::context::ServerContext;
 use crate::snapshots::service::SnapshotService;
 
@@ -151,10 +151,19 @@ impl MembershipView {
             if member.is_self {
                 return Some(context.member_faults().await);
             }
-            let url = context.directory.control_url(&member.listed.id).filter(|_| member.serves())?;
-            let credentials = credentials.as_ref()?;
-            let get = async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
-            Some(with_timeout(members::STATUS_TIMEOUT, &url, get).await.ok()?.member_faults)
+            if !member.serves() {
+                return None;
+            }
+            let from_launcher = async {
+                let (url, credentials) = (context.directory.control_url(&member.listed.id)?, credentials.as_ref()?);
+                let get =
+                    async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
+                Some(with_timeout(members::STATUS_TIMEOUT, &url, get).await.ok()?.member_faults)
+            };
+            match from_launcher.await {
+                Some(faults) => Some(faults),
+                None => Some(read_probe::faults_of(context, member).await),
+            }
         };
         let asked: Vec<_> = self.members.iter().map(ask).collect();
         let answers = join_all(asked).await;

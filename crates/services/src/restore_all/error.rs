@@ -77,7 +77,7 @@ diagnostic! { RestoreAllError {
         if report.code == ErrorCode::Busy { next } else { format!("on {node}: {next}. To restore without that server, add --exclude {node}") } }
     ),
     Self::NoRoom { is_alone: true, .. } => NoSpace(
-        "free some disk space. To see how much old data and snapshots use: quorate status"
+        "free some disk space. To see how much old data and snapshots use: quorate status --verbose"
     ),
     Self::NoRoom { node, .. } => NoSpace(
         "free some disk space on {node}, or restore without it by adding --exclude {node}. To see how much old data \
@@ -100,7 +100,7 @@ diagnostic! { RestoreAllError {
     Self::OutdatedNeedHash { .. } => SnapshotUnhashed(
         "restore a snapshot that has a hash, or upgrade all servers first"
     ),
-    Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status"),
+    Self::UnknownOperation { .. } | Self::NothingToUndo { .. } => OperationUnknown("see quorate status --verbose"),
     Self::OrderedElsewhere { node, operation } => OperationUnknown(
         "on {node}: {}", VerbatimCommand(format!("quorate etcd snapshot-restore --undo {operation}"))
     ),

@@ -248,6 +248,7 @@ async fn save_to_directory(
     job: &JobControl,
     progress: impl FnMut(u64, u64),
 ) -> Result<SavedSnapshotFile, AppError> {
+    let _saving = service.lock.begin_snapshot();
     // The request can specify another directory with `--dir`.
     let is_own_dir = command.dir.is_none();
     if is_own_dir {

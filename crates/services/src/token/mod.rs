@@ -22,7 +22,7 @@ mod record;
 mod replaced_seals;
 mod rotation;
 mod service;
-pub(crate) mod setting;
+pub mod setting;
 
 pub use check::{seal_again, seal_for_snapshot};
 pub use error::TokenError;

@@ -1,11 +1,12 @@
-//! Handles `/v1/status` and `/v1/status/own`, and assembles the [`ServerStatus`] from the state of the server's
-//! services.
+//! Handles `/v1/status`, `/v1/status/own` and `/v1/diagnostics`, and assembles the [`ServerStatus`] from the state of
+//! the server's services.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::extract::{RawQuery, State};
+use quorate_api::diagnostics::ServerDiagnostics;
 use quorate_api::members::QuorumSummary;
 use quorate_api::status::{
     CertificateValidity, ClientListenerStatus, DiskStatus, DrillsStatus, EncryptionStatus, EtcdProcessStatus,
@@ -33,7 +34,7 @@ use quorate_services::snapshots::archive::users;
 use quorate_services::snapshots::bucket_watch::figure::at_risk;
 use quorate_services::snapshots::timelines;
 use quorate_services::state::ServerState;
-use quorate_services::{auth_bypass, condition, token_copy};
+use quorate_services::{auth_bypass, condition, exported_certs, token_copy};
 
 use crate::http::route::JsonResponse;
 use crate::http::routes::{cluster_status, external_status, stream};
@@ -53,6 +54,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
         let mut status = build_own_status(&state, &*sample_disk(&state).await).await;
         let warning = auth_bypass::check_external(external, auth_bypass::versions_in(&status), is_for_person).await;
         status.warnings.extend(warning);
+        status.incidents = state.incidents.incidents();
         return stream::respond(Ok(status));
     }
     let view = async { if is_for_person { state.view.fresh().await } else { state.view.recent().await } };
@@ -66,6 +68,8 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let (data, invocation) = (&state.context.data, &state.context.config.invocation);
     let warning = auth_bypass::check_own(data, invocation, auth_bypass::versions_in(&status)).await;
     status.warnings.extend(warning);
+    status.warnings.extend(exported_certs::warnings(&state));
+    status.incidents = state.incidents.incidents();
     status.maintenance = state.maintenance_mode.current().await;
     stream::respond(Ok(status))
 }
@@ -79,7 +83,13 @@ pub async fn own_status(State(state): State<Arc<ServerState>>) -> JsonResponse<S
     let sample = if is_hanging { state.disk_sampler.latest() } else { sample_disk(&state).await };
     let status = build_own_status(&state, &sample).await;
     let bucket_check = state.snapshots.bucket.own_check();
-    stream::respond(Ok(ServerStatus { bucket_check, member_faults: Some(faults), ..status }))
+    let evidence = Some(state.incidents.journal.evidence());
+    stream::respond(Ok(ServerStatus { bucket_check, member_faults: Some(faults), evidence, ..status }))
+}
+
+/// `GET /v1/diagnostics`: returns this server's part of `quorate doctor --report`.
+pub async fn diagnostics(State(state): State<Arc<ServerState>>) -> JsonResponse<ServerDiagnostics> {
+    stream::respond(Ok(quorate_services::diagnostics::collect(&state).await))
 }
 
 async fn build_own_status(state: &ServerState, sample: &DiskSample) -> ServerStatus {
@@ -125,7 +135,11 @@ fn build_status(
         }),
         _ => None,
     };
-    let archive = state.snapshots.archive.status(&state.snapshots.settings.borrow());
+    let mut archive = state.snapshots.archive.status(&state.snapshots.settings.borrow());
+    if let Some(archive) = &mut archive {
+        archive.earlier_timelines.extend(state.snapshots.timelines.borrow().prunable.iter().cloned());
+        archive.earlier_timelines.retain(|timeline| Some(timeline) != archive.timeline.as_ref());
+    }
     ServerStatus {
         old_data: sample.old_data.clone(),
         healthy: condition == HealthCondition::Healthy,
@@ -174,6 +188,8 @@ fn build_status(
         at_risk: Some(at_risk(&state.snapshots, &state.view)),
         bucket_check: None,
         member_faults: None,
+        evidence: None,
+        incidents: Vec::new(),
         certificates: certificate_validities(state),
         maintenance: None,
         rolling: state.rolling.current_step(),
@@ -182,7 +198,7 @@ fn build_status(
             fsync_p99_ms: Some((state.context.fsync_p99.as_secs_f64() * 100_000.0).round() / 100.0),
         },
         problems,
-        warnings: sample.outdated_token.iter().cloned().chain(overridden_settings(state)).collect(),
+        warnings: sample.token_warning.iter().cloned().chain(overridden_settings(state)).collect(),
     }
 }
 
@@ -301,7 +317,7 @@ fn uploads_status(state: &ServerState, sample: &DiskSample) -> Option<UploadsSta
     })
 }
 
-/// Returns the expiry of this server's certificates, and of the client certificates that it renews for programs.
+/// Returns the expiry of this server's certificates, and of the client certificates that it renews or has exported.
 pub(super) fn certificate_validities(state: &ServerState) -> Vec<CertificateValidity> {
     if let Some(external) = &state.context.external {
         let of_client = |expiry| CertificateValidity {
@@ -320,6 +336,12 @@ pub(super) fn certificate_validities(state: &ServerState) -> Vec<CertificateVali
             days_left,
         })
     };
-    let of_programs = state.client_certs.statuses().iter().filter_map(of_program).collect::<Vec<_>>();
+    let of_programs = state
+        .client_certs
+        .statuses()
+        .iter()
+        .filter_map(of_program)
+        .chain(exported_certs::current(state))
+        .collect::<Vec<_>>();
     state.certificates.borrow().iter().map(CertificateValidity::from).chain(of_programs).collect()
 }

@@ -312,6 +312,7 @@ impl ArchiveService {
             s3: config.uploads_archive().then(|| state.bucket_status()),
             is_uploading: config.uploads_archive() && state.is_uploading,
             is_limited_by_size: state.is_limited_by_size,
+            earlier_timelines: Vec::new(),
         })
     }
 

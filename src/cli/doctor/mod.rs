@@ -1,7 +1,10 @@
 //! Implements `quorate doctor`, which runs all checks for the server on this node and prints the results and remedies
 //! in one table.
 
+mod report;
+
 use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use console::Style;
@@ -23,12 +26,13 @@ use crate::cli::{output, status};
 ///
 /// Checks the disk, clock, fsync latency, ports, file permissions, versions, certificates, snapshot age, S3 and
 /// configuration. The server does not have to be running. The command changes nothing, apart from writing and deleting
-/// test data on the disk and, if S3 is configured, in the bucket.
+/// test data on the disk and, if S3 is configured, in the bucket. It also lists the recent elections and stalls.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   quorate doctor
   quorate doctor --no-s3
+  quorate doctor --report report.json
   quorate doctor -o json | jq '.items[] | select(.result != \"ok\")'")]
 pub(super) struct DoctorArgs {
     /// Output format
@@ -37,6 +41,10 @@ pub(super) struct DoctorArgs {
     /// Skip the S3 checks
     #[arg(long)]
     no_s3: bool,
+    /// Write a report on all reachable servers for a maintainer, or - for standard output. It contains no secrets, key
+    /// names or values. The command then exits 0 if it has written the report
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
 }
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,8 +69,12 @@ pub(super) fn run(given: &RawOptions, args: &DoctorArgs) -> Result<AppExitCode, 
     }
     let bad = found.iter().filter(|finding| finding.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "healthy": bad == 0, "items": found });
-    if !output::print_structured(&json, args.output)? {
+    if args.report.as_deref() != Some(Path::new("-")) && !output::print_structured(&json, args.output)? {
         output::print_stdout(&render_table(&found, bad))?;
+    }
+    if let Some(path) = &args.report {
+        runtime()?.block_on(report::write(path, &config, given, &found))?;
+        return Ok(AppExitCode::Done);
     }
     Ok(if bad == 0 { AppExitCode::Done } else { AppExitCode::Failed })
 }

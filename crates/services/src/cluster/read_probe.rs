@@ -1,0 +1,24 @@
+//! Checks a member whose launcher does not respond, and so cannot report the member's faults.
+
+use std::time::Duration;
+
+use quorate_etcd::client::EtcdClient;
+use quorate_plan::member_faults::{MemberFaults, MemberStall};
+use quorate_plan::membership::Member;
+
+use crate::context::ServerContext;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reports a stall if a linearizable read succeeds on the local member, but times out on `member`.
+pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> MemberFaults {
+    let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
+    let Some(url) = member.listed.client_urls.first().filter(|_| is_checked) else { return MemberFaults::default() };
+    let theirs = async {
+        let mut client = EtcdClient::connect_for(&context.data, url, READ_TIMEOUT).await.ok()?;
+        Some(tokio::time::timeout(READ_TIMEOUT, client.revision()).await.is_err())
+    };
+    let own = tokio::time::timeout(READ_TIMEOUT / 2, async { context.etcd().await?.revision().await });
+    let is_stalled = matches!(tokio::join!(Box::pin(theirs), Box::pin(own)), (Some(true), Ok(Ok(_))));
+    MemberFaults { stall: is_stalled.then_some(MemberStall::Raft), ..MemberFaults::default() }
+}
