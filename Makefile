@@ -106,13 +106,15 @@ SELECTED_BENCHES = $(addprefix --bench ,$(BENCHES))
 bench: setup matrix container-tools ## Run the benchmarks in BENCHES beside plain etcd, etcdctl, kine, zip, age, openssl and rclone
 	packaging/setup.sh bench
 	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
+	$(if $(filter cluster,$(BENCHES)),scripts/build-released.sh 91174759 target/bench/0.4.0 release || [ $$? = 3 ])
 	$(CARGO_BENCH) $(SELECTED_BENCHES) --no-run
 	cp target/bench/release/quorate target/bench/embedded
 	$(call EMBED_PINNED,target/bench/embedded,19)
-	QUORATE_TEST_EMBEDDED=$(abspath target/bench/embedded) $(CARGO_BENCH) $(SELECTED_BENCHES)
+	QUORATE_TEST_EMBEDDED=$(abspath target/bench/embedded) QUORATE_BENCH_RELEASED=$(abspath target/bench/0.4.0/quorate) \
+	    $(CARGO_BENCH) $(SELECTED_BENCHES)
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults recovery robustness upgrades clients sql databases versions pods compose repeat)
+SOAK_PARTS := $(addprefix soak-,models faults incidents recovery robustness upgrades clients sql databases versions pods compose repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -130,6 +132,9 @@ soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose 
 	$(SEEDED_TEST) --test it --ignored --show-output disaster::soak::
 	$(SEEDED_TEST) --test it --show-output nothing_acknowledged
 	$(SEEDED_TEST) --test it --ignored --show-output absent_at_any_step
+
+soak-incidents: $(SOAK_TOOLS) ## Inject each cause of an election ten times, and check that routine work raises no alarm
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::incidents::
 
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
 	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::

@@ -8,6 +8,7 @@ mod kit;
 #[path = "measure/mod.rs"]
 mod measure;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kit::{Access, Cluster, Etcd, Node, Writer, eventually};
@@ -32,6 +33,9 @@ fn main() {
     if std::env::args().any(|arg| arg == "upkeep") {
         return upkeep(&etcd);
     }
+    if std::env::args().any(|arg| arg == "idle") {
+        return idle(&etcd);
+    }
     let joins: Vec<[Duration; 2]> = (0..RUNS).map(|_| joins(&etcd)).collect();
     let column = |number: usize| joins.iter().map(|join| join[number]).collect::<Vec<_>>();
     row("second server: from exec to voter", &column(0), Some(1500.0), None);
@@ -44,6 +48,7 @@ fn main() {
     row("longest gap of a writer: leader stops", &stops, Some(300.0), None);
     row("longest gap of a writer: leader is killed", &kills, None, Some(&stops));
     upkeep(&etcd);
+    idle(&etcd);
 }
 
 /// Creates three servers in network namespaces. They need namespaces because a build without fault injection always
@@ -201,6 +206,32 @@ fn wait_for_one_hash(cluster: &Cluster) {
         let is_one = hashes.len() == 3 && hashes.iter().all(|hash| *hash == hashes[0]);
         (is_one && cluster.nodes().iter().all(|node| node.sees_voters(3))).then_some(())
     });
+}
+
+/// Compares the CPU time of idle launchers with the build of 0.4.0 that `QUORATE_BENCH_RELEASED` names, at the same time.
+fn idle(etcd: &Etcd) {
+    let Some(released) = std::env::var_os("QUORATE_BENCH_RELEASED").filter(|path| Path::new(path).exists()) else {
+        return println!("idle CPU time: skipped, because QUORATE_BENCH_RELEASED names no executable");
+    };
+    let mut clusters = [None, Some(released)].map(|executable| {
+        let mut cluster = network(etcd).with_founders();
+        for node in cluster.nodes_mut() {
+            node.env.clear();
+            node.executable = executable.clone().map_or(node.executable.clone(), Into::into);
+        }
+        cluster.all_mut(Node::start_ready);
+        cluster
+    });
+    std::thread::sleep(IDLE / 2);
+    let used = |cluster: &Cluster| cluster.all(|node| processor_time(node.launcher_pid())).iter().sum::<f64>();
+    let before = clusters.each_ref().map(used);
+    std::thread::sleep(IDLE * 2);
+    let [ours, theirs] = [0, 1].map(|index| used(&clusters[index]) - before[index]);
+    println!(
+        "three idle launchers: {ours:.2} s of CPU time, and {theirs:.2} s in 0.4.0: {:.2} (aim 1.0)",
+        ours / theirs
+    );
+    clusters.iter_mut().for_each(Cluster::stop);
 }
 
 /// Measures the launchers' idle memory and CPU use, and how long rolling operations interrupt a writer that has all

@@ -1,7 +1,9 @@
 #!/bin/sh
 # Builds quorate from an earlier commit, for the mixed-version tests.
 #
-#   build-released.sh COMMIT DIR
+#   build-released.sh COMMIT DIR [release]
+#
+# With `release`, it builds an optimized executable for the benchmarks.
 #
 # Exits with code 3 if this checkout does not contain the commit.
 set -eu
@@ -9,6 +11,9 @@ set -eu
 cd "$(dirname "$0")/.."
 commit=$1
 dir=$2
+profile=${3:-quick}
+features=fault-injection
+[ "$profile" = quick ] || features=
 [ ! -x "$dir/quorate" ] || exit 0
 if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
     echo "build-released: SKIPPED: this checkout does not contain commit $commit" >&2
@@ -17,6 +22,6 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 git archive "$commit" | tar -x -C "$work"
-(cd "$work" && CARGO_TARGET_DIR="$work/target" cargo build --locked --profile quick --features fault-injection)
+(cd "$work" && CARGO_TARGET_DIR="$work/target" cargo build --locked --profile "$profile" --features "$features")
 mkdir -p "$dir"
-cp "$work/target/quick/quorate" "$dir/quorate"
+cp "$work/target/$profile/quorate" "$dir/quorate"

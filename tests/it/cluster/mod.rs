@@ -12,6 +12,7 @@ mod events;
 mod hints;
 mod hostile;
 mod inactive_peers;
+mod incidents;
 pub mod join;
 mod keep;
 mod leadership;

@@ -542,7 +542,7 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     cluster[0].etcdctl(&["put", "after", "1"]);
-    let shown = cluster[0].quorate(&["status"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
+    let shown = cluster[0].quorate(&["status", "-v"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(shown.contains("--undo-reset=etcd-old-") && shown.contains("&& quorate server"), "{shown}");
     cluster.stop();
     let planned = cluster[0].run_server_with(&["--undo-reset", "--dry-run"]);

@@ -1,34 +1,10 @@
 //! A member that responds, but cannot persist writes or reach a peer, does not count towards the tolerated failures.
 
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-
+use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use super::partitions::{leader_of, voters};
-use crate::kit::{Cluster, Node, eventually, files_under};
-
-/// Makes `fdatasync` hang in a process until this is dropped.
-struct HangingSyncs(Child);
-
-impl HangingSyncs {
-    /// Affects only the given files, or every file if there are none.
-    fn of(pid: i32, files: &[PathBuf]) -> Self {
-        let mut strace = Command::new("strace");
-        for file in files {
-            strace.arg("-P").arg(file);
-        }
-        strace.args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync", "-p", &pid.to_string()]);
-        Self(strace.args(["-e", "inject=fdatasync:delay_enter=600s"]).stdin(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for HangingSyncs {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::kit::{Cluster, Node, SlowSyncs, eventually, files_under};
 
 /// Waits until `node` reports the problem `code`, and that no server may fail. Returns the problem's message.
 fn wait_for_fault(node: &Node, code: ErrorCode) -> String {
@@ -67,7 +43,7 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
     let (stalled, good) = ((leader + 1) % 3, (leader + 2) % 3);
     // If a commit of the database hangs too, etcd stops responding, and the member is simply unreachable.
     let wal = files_under(&cluster[stalled].etcd_dir().join("member/wal"));
-    let hanging = HangingSyncs::of(cluster[stalled].child_pid().unwrap(), &wal);
+    let hanging = SlowSyncs::hanging(cluster[stalled].child_pid().unwrap(), &wal);
     eventually("a write that hangs on the follower", || {
         cluster[leader].access().put("key");
         (!cluster[stalled].is_serving()).then_some(())
@@ -80,6 +56,15 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
     restart.fails(ErrorCode::MembersUnfit, &[&cluster[stalled].name]);
     assert!(cluster[leader].is_serving() && cluster[good].is_serving());
     cluster[leader].quorate(&["member", "remove", &cluster[stalled].name, "--dry-run"]).succeeds();
+    let is_blocked = |one: &serde_json::Value| one["node"] == cluster[stalled].name && one["cause"] == "disk";
+    eventually("the cause", || {
+        cluster[good].status_json()["incidents"].as_array()?.iter().any(is_blocked).then_some(())
+    });
+
+    // The member does not count again just because its launcher falls silent.
+    cluster[stalled].signal(Signal::SIGSTOP);
+    wait_for_fault(&cluster[leader], ErrorCode::LauncherUnreachable);
+    cluster[stalled].signal(Signal::SIGCONT);
     drop(hanging);
     wait_for_tolerance(&cluster);
     cluster.stop();
@@ -100,7 +85,7 @@ fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
     cluster.network().heal();
     wait_for_tolerance(&cluster);
 
-    let hanging = HangingSyncs::of(cluster[one].launcher_pid(), &[]);
+    let hanging = SlowSyncs::hanging(cluster[one].launcher_pid(), &[]);
     assert!(wait_for_fault(&cluster[other], ErrorCode::MemberStalled).starts_with(&cluster[one].name));
     assert_eq!(cluster.all(Node::is_serving), [true; 3], "the checks do not affect readiness");
     drop(hanging);

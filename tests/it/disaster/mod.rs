@@ -9,6 +9,7 @@ mod mistakes;
 mod operator;
 mod oracle;
 mod promise;
+mod spare;
 mod steps;
 mod world;
 
@@ -60,6 +61,8 @@ scenarios! {
         "s3-down, restart, s3-up, stop-all, wipe 123, recover";
     passing_faults_lose_nothing:
         "network | crash-etcd 1, recover, freeze 2, cut 3, clone 1, crash-launcher 2, recover";
+    hung_disk_tolerates_no_failure:
+        "network | hang-disk 2, heal, spare 1, recover";
 
     #[ignore = "runs the scenario in QUORATE_TEST_SCENARIO"]
     custom: &std::env::var("QUORATE_TEST_SCENARIO").unwrap();
@@ -164,6 +167,8 @@ mod soak {
         random_with_streaming: &super::random(1);
         random_with_encryption: &super::random(2);
         random_with_partitions: &super::random(3);
+        blocked_link_tolerates_no_failure: "network | block-link, heal, spare 1, recover, block-link, heal, spare 2, recover";
+        each_disk_hangs: "network | hang-disk 1, heal, spare 2, recover, hang-disk 2, heal, spare 3, recover, hang-disk 3, heal, spare 1, recover";
         both_sides_report_a_split: "network | split 1, recover";
         crashing_servers_lead_to_the_survivor: "damage 13, start 13, recover 3";
         total_loss_after_an_undo: "backup, rollback, undo, wipe 123, recover";

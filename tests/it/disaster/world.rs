@@ -15,7 +15,7 @@ use super::oracle::Oracle;
 use crate::archive::wait_restorable;
 use crate::kit::database::{Database, Kind};
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, FaultHold, Node, Ran, TOKEN, eventually, eventually_gone, files_under};
+use crate::kit::{Cluster, Etcd, FaultHold, Node, Ran, SlowSyncs, TOKEN, eventually, eventually_gone, files_under};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
@@ -40,6 +40,7 @@ pub struct RunningCommand {
 }
 
 pub struct World {
+    pub slow_syncs: Vec<SlowSyncs>,
     pub ledger: Ledger,
     pub cluster: Cluster,
     pub store: Store,
@@ -107,6 +108,7 @@ impl World {
         wait_restorable(&cluster[0]);
         let (ledger, count) = (Ledger::start(cluster.all(Node::access)), cluster.nodes().len());
         Some(Self {
+            slow_syncs: Vec::new(),
             ledger,
             cluster,
             store,

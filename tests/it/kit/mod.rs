@@ -32,6 +32,7 @@ pub mod prometheus;
 pub mod relay;
 pub mod s3;
 mod skip;
+mod slow_syncs;
 mod writer;
 
 use std::fs::{self, File};
@@ -56,6 +57,7 @@ pub use process::{
 };
 use quorate_base::error::ErrorCode;
 pub use skip::{skip, skip_optional, skip_without_conda};
+pub use slow_syncs::SlowSyncs;
 pub use writer::{Ledger, Writer};
 
 /// How long a test waits for a condition. It is generous enough that only a hang reaches it, even on a busy machine.

@@ -39,6 +39,8 @@ impl Default for Host {
     }
 }
 
+const INCIDENT_WINDOW: &str = "QUORATE_TEST_INCIDENT_WINDOW_MS";
+
 /// A server that runs under strace. The server must be stopped before strace is.
 pub struct Traced(Child);
 
@@ -112,8 +114,11 @@ impl Node {
             executable: executable(),
             etcd,
             args: Vec::new(),
-            // Poll the other servers more often than the default of ten seconds.
-            env: vec![("QUORATE_TEST_VIEW_MS".to_owned(), "2000".to_owned())],
+            // Poll the other servers more often than the default of ten seconds. Many tests cause elections, or share
+            // a busy disk, and still expect a healthy server.
+            env: [("QUORATE_TEST_VIEW_MS", "2000"), (INCIDENT_WINDOW, "0")]
+                .map(|(name, ms)| (name.into(), ms.into()))
+                .into(),
             data_dir,
             launcher: None,
             log_start: 0,
@@ -126,6 +131,12 @@ impl Node {
     /// Returns the extra variables for the server.
     fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
         self.env.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// Lets frequent elections and a slow disk degrade the server, as they do outside of tests.
+    pub fn reporting_incidents(mut self) -> Self {
+        self.env.retain(|(name, _)| name != INCIDENT_WINDOW);
+        self
     }
 
     /// Turns off the archive of changes, which is on by default. `reason` says why the test cannot work with it.

@@ -28,7 +28,10 @@ fn without_a_server_the_exit_code_is_6() {
 fn status_fits_80_columns_and_speaks_json_and_yaml() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    let table = node.quorate(&["status"]);
+    let short = node.quorate(&["status"]);
+    let rows: Vec<_> = short.succeeds().lines().filter_map(|line| line.get(..13)).map(str::trim).collect();
+    assert_eq!(rows[..5], ["health", "servers", "at risk", "", "database"], "{}", short.out);
+    let table = node.quorate(&["status", "--verbose"]);
     let table = table.succeeds();
     for word in [
         "health       healthy",

@@ -215,6 +215,12 @@ fn another_clusters_token_is_refused_or_pointed_out() {
         fs::write(&file, wrong).unwrap();
         node.start_ready();
         node.wait_log("the token file cannot be used; starting with the existing data");
+        let status = node.status_json();
+        assert_eq!(
+            (&status["health"], &status["warnings"][0]["code"]),
+            (&"healthy".into(), &"token-file-mismatch".into())
+        );
+        assert!(node.run_server_with(&["--print-config"]).err.contains("does not contain this cluster's token"));
         node.stop();
     }
     node.args.pop();

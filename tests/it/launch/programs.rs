@@ -280,3 +280,27 @@ fn common_ways_to_list_programs_are_accepted_or_explained() {
     wrong.fails(ErrorCode::InvalidConfiguration, &[]);
     assert_eq!(wrong.err.matches("two words").count(), 1, "{}", wrong.err);
 }
+
+#[test]
+fn exported_certificate_is_reported_until_it_is_reissued_or_revoked() {
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    let out = format!("--out={}", node.dir.path().join("app").display());
+    let is_reported = || {
+        let status = node.status_json();
+        assert_eq!(status["health"], "healthy");
+        let code = ErrorCode::ExportedCertificateExpiring.name();
+        status["warnings"].as_array().unwrap().iter().any(|warning| warning["code"] == code)
+    };
+    node.quorate(&["certificate", "client", "app", "--days=1", &out]).succeeds();
+    assert!(is_reported() && node.quorate(&["doctor"]).succeeds().contains("exported for app"));
+    assert!(node.quorate(&["certificate", "check"]).out.contains("exported/app"));
+    assert!(node.http_get("/metrics").unwrap().1.contains("certificate_days_left{name=\"exported/app\"} 0"));
+    node.quorate(&["certificate", "client", "app", "--out=-"]).succeeds();
+    assert!(!is_reported());
+    node.quorate(&["certificate", "client", "app", "--days=1", "--out=-"]).succeeds();
+    assert!(is_reported());
+    node.quorate(&["certificate", "rotate-ca"]).succeeds();
+    assert!(!is_reported());
+    node.stop();
+}
