@@ -10,6 +10,7 @@ use maud::{Markup, html};
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::restore_all::UndoableRestore;
+use quorate_api::retired::RetiredData;
 use quorate_plan::restore::RetiredReason;
 
 use super::context::AnsweringServer;
@@ -52,7 +53,9 @@ pub fn format_start_time(restore: &UndoableRestore, now: u64) -> String {
 /// Renders the list of restores with their undo links. Renders nothing if no previous data is kept.
 pub async fn render_section(servers: &[AnsweringServer], now: u64) -> Markup {
     let offers = find_offers(servers).await;
-    let offline: Vec<(&str, u64)> = servers.iter().filter_map(last_offline_restore).collect();
+    let statuses = servers.iter().map(|server| &server.status);
+    let offline: Vec<Markup> =
+        statuses.filter_map(|status| render_own_recovery(&status.node, &status.old_data, now)).collect();
     html! {
         @if !offers.is_empty() || !offline.is_empty() {
             section id="restores" {
@@ -68,21 +71,55 @@ pub async fn render_section(servers: &[AnsweringServer], now: u64) -> Markup {
                             a href=(link("restore", "undo", &restore.operation)) { "Undo…" }
                         }
                     }
-                    @for (node, at) in offline {
-                        li {
-                            (node) " was reset or restored at " (format_time(at, now)) " while quorate was stopped. To undo that, you must stop quorate again. Run "
-                            code { "quorate status" } " on " (node) " to see the commands."
-                        }
-                    }
+                    @for item in offline { (item) }
                 }
             }
         }
     }
 }
 
-/// Returns the node name and the time of the server's latest `--cluster-reset` whose previous data is kept.
-fn last_offline_restore(server: &AnsweringServer) -> Option<(&str, u64)> {
-    let mut kept = server.status.old_data.iter().filter(|old| old.operation.is_none() && !old.undo.is_empty());
-    let old = kept.find(|old| matches!(old.reason, Some(RetiredReason::Reset | RetiredReason::Restore)))?;
-    Some((&server.status.node, old.second))
+/// Renders the latest reset or restore of only the server `node`, if its previous data is among `old_data`.
+fn render_own_recovery(node: &str, old_data: &[RetiredData], now: u64) -> Option<Markup> {
+    let usable = old_data.iter().filter(|old| !old.undo.is_empty());
+    let (newer, old, what) = usable.enumerate().find_map(|(newer, old)| match (old.reason, &old.operation) {
+        (Some(RetiredReason::Reset), None) => Some((newer, old, "was recovered from its own data")),
+        (Some(RetiredReason::Restore), None) => Some((newer, old, "was restored from a backup")),
+        _ => None,
+    })?;
+    Some(html! {
+        li {
+            (node) " " (what) " at " (format_time(old.second, now)) ". "
+            // `quorate restore --undo` only returns to the newest of the previous data directories.
+            @if newer == 0 {
+                "To undo that, run " code { "quorate restore --undo" } " on " (node) "."
+            } @else {
+                "To return to the data from before, stop quorate on " (node) ", and run "
+                code { "quorate server " (old.undo) } " there."
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_undo_is_only_offered_for_the_last_recovery() {
+        let old = |reason| RetiredData {
+            path: "etcd-old-1".into(),
+            second: 1,
+            bytes: 0,
+            missing: None,
+            reason: Some(reason),
+            operation: None,
+            revision: None,
+            undo: "--undo-reset=etcd-old-1".into(),
+        };
+        let text = |kept: &[RetiredData]| render_own_recovery("a", kept, 2).map(Markup::into_string);
+        assert!(text(&[old(RetiredReason::Reset)]).unwrap().contains("quorate restore --undo"));
+        let earlier = text(&[old(RetiredReason::Undo), old(RetiredReason::Restore)]).unwrap();
+        assert!(earlier.contains("quorate server --undo-reset=etcd-old-1"), "{earlier}");
+        assert_eq!(text(&[old(RetiredReason::Rejoin)]), None);
+    }
 }
