@@ -189,9 +189,16 @@ pub struct DisplayedProblem {
     pub code: Option<ErrorCode>,
 }
 
+/// Puts a word before `message` if it begins with the name `node`, and capitalizing it would change that name.
+fn with_protected_name(message: String, node: Option<&str>) -> String {
+    let is_changed = message.split(' ').next() == node && capitalize(&message) != message;
+    if is_changed { format!("server {message}") } else { message }
+}
+
 impl From<&HealthProblem> for DisplayedProblem {
     fn from(problem: &HealthProblem) -> Self {
-        let HealthProblem { code, condition, message, next, .. } = problem.clone();
+        let HealthProblem { code, condition, message, next, about, .. } = problem.clone();
+        let message = with_protected_name(message, about.as_deref());
         Self { class: condition_class(condition), message, next, code: Some(code) }
     }
 }
@@ -249,4 +256,21 @@ pub fn unavailable_page(session: &BrowserSession, tab: NavTab, error: &ControlEr
     let contents = error_heading(&ErrorReport::of(error));
     let frame = PageLayout { title: "No response", tab, session, refresh: Some(5) };
     (StatusCode::SERVICE_UNAVAILABLE, page(&frame, None, &contents)).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headline_keeps_the_case_of_a_server_name() {
+        for (message, node, expected) in [
+            ("b is unreachable", Some("b"), "Server b is unreachable."),
+            ("node2 is unreachable", Some("node2"), "node2 is unreachable."),
+            ("the clock on b is wrong", Some("b"), "The clock on b is wrong."),
+            ("a snapshot has failed", None, "A snapshot has failed."),
+        ] {
+            assert_eq!(headline(&with_protected_name(message.to_owned(), node)), expected);
+        }
+    }
 }
