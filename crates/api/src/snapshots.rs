@@ -185,6 +185,9 @@ pub struct ListSnapshotsResponse {
     pub items: Vec<SnapshotEntry>,
     /// The locations of the stores that were listed.
     pub places: Vec<String>,
+    /// The IDs of the clusters that have snapshots in `items`, but share no history with the responding server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_clusters: Vec<String>,
     pub failure: Option<ErrorReport>,
 }
 

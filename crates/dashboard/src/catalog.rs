@@ -42,6 +42,8 @@ pub struct CatalogEntry {
     /// The status of the best copy, because one good copy is enough for a restore.
     pub status: OpenEnum<SnapshotStatus>,
     pub held: bool,
+    /// True if the snapshot is from a cluster that shares no history with this cluster.
+    pub is_foreign: bool,
     pub manifest: Option<Manifest>,
     /// The state of the signature and the keys, for the copy that is most useful.
     pub protection: Option<ListedProtection>,
@@ -184,7 +186,7 @@ pub async fn collect(dashboard: &DashboardContext, status: &ServerStatus) -> Res
         if has_others { asked.await.unwrap_or_default() } else { Vec::new() }
     };
     let (own, theirs) = tokio::join!(list_own_snapshots(dashboard), theirs);
-    let (ListSnapshotsResponse { node, items, failure, .. }, late) =
+    let (ListSnapshotsResponse { node, items, failure, other_clusters, .. }, late) =
         own.map_err(ControlError::for_read_only_request)?;
     let mut notes: Vec<String> = failure.iter().map(ToString::to_string).chain(late).collect();
     let placed = |snapshot: SnapshotEntry| {
@@ -203,8 +205,11 @@ pub async fn collect(dashboard: &DashboardContext, status: &ServerStatus) -> Res
             }
         }
     }
-    let (rows, others): (Vec<CatalogEntry>, Vec<CatalogEntry>) =
+    let (mut rows, others): (Vec<CatalogEntry>, Vec<CatalogEntry>) =
         group_by_name(all).into_iter().partition(may_be_snapshot);
+    for row in &mut rows {
+        row.is_foreign = row.manifest.as_ref().is_some_and(|manifest| other_clusters.contains(&manifest.cluster_id));
+    }
     Ok(SnapshotCatalog { rows, notes, other_files: others.into_iter().map(|row| row.name).collect() })
 }
 

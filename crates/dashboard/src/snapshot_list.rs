@@ -142,6 +142,18 @@ fn heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
     }
 }
 
+/// Like `heading_with_hint`, but does not count the snapshots of other clusters, which are no backups of this cluster.
+fn own_heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
+    let foreign = rows.iter().filter(|row| row.is_foreign).count();
+    if foreign == 0 {
+        return heading_with_hint(rows);
+    }
+    let own: Vec<CatalogEntry> = rows.iter().filter(|row| !row.is_foreign).cloned().collect();
+    let (class, title, hint) = heading_with_hint(&own);
+    let hint = format!("This does not count {} from another cluster. {hint}", layout::spell_count(foreign, "snapshot"));
+    (class, title, hint.trim_end().to_owned())
+}
+
 /// Renders the snapshot list.
 pub async fn page(
     State(dashboard): State<Arc<DashboardContext>>,
@@ -167,7 +179,7 @@ async fn render_page(
     let is_running = action.as_ref().is_some_and(DashboardAction::is_running);
     let servers = dashboard.answering_servers(&status).await;
     let issues = backups::issues(&servers);
-    let (class, title, more) = match heading_with_hint(&found.rows) {
+    let (class, title, more) = match own_heading_with_hint(&found.rows) {
         (_, title, _) if !issues.is_empty() => ("attention", "Backups are failing.".into(), title),
         _ if !found.notes.is_empty() => {
             ("attention", "Some snapshots could not be listed.".into(), "The reasons are shown above the list.".into())
@@ -351,7 +363,7 @@ fn render_row(row: &CatalogEntry, now: u64) -> Markup {
     let is_restorable = severity(&row.status) < DAMAGED_SEVERITY;
     html! {
         tr {
-            th.name.mono scope="row" { a href=(link("snapshot", "name", &row.name)) { (breakable(&row.name)) } }
+            th.name.mono scope="row" { a href=(link("snapshot", "name", &row.name)) { (breakable(&row.name)) } @if row.is_foreign { br; span.note { "from another cluster" } } }
             td.nowrap.wide { (format_time(row.at, now)) }
             td.n { (format_duration(now.saturating_sub(row.at))) }
             td.n.wide { (format_bytes(row.size)) }
@@ -471,5 +483,15 @@ mod tests {
         for from in ["0", "x", "999999999999999999999", "-1"] {
             render_table(&filter_and_sort(&rows, &asked), &RequestParams::parse(format!("from={from}").as_bytes()), 0);
         }
+    }
+
+    #[test]
+    fn snapshot_of_another_cluster_is_marked_and_not_counted() {
+        let mut rows = group_by_name(["a", "b"].map(|name| ("n1".to_owned(), snapshot(name, 1, "good"))));
+        rows[0].is_foreign = true;
+        let (_, title, hint) = own_heading_with_hint(&rows);
+        assert!(title.starts_with("The only snapshot") && hint.contains("one snapshot"), "{title} {hint}");
+        let is_marked = |row: &CatalogEntry| render_row(row, 2).into_string().contains("another cluster");
+        assert!(is_marked(&rows[0]) && !is_marked(&rows[1]));
     }
 }

@@ -128,6 +128,21 @@ impl SnapshotOwner {
     }
 }
 
+/// Returns the IDs of the clusters in `families` that are not connected to any of the clusters in `own`. Each family
+/// lists the cluster of one snapshot, and the clusters in that snapshot's lineage.
+#[must_use]
+pub fn unrelated_clusters<'a>(mut own: BTreeSet<&'a str>, mut families: Vec<Vec<&'a str>>) -> BTreeSet<&'a str> {
+    loop {
+        let (related, rest): (Vec<_>, Vec<_>) =
+            families.into_iter().partition(|family| family.iter().any(|id| own.contains(id)));
+        if related.is_empty() {
+            return rest.into_iter().flatten().collect();
+        }
+        own.extend(related.into_iter().flatten());
+        families = rest;
+    }
+}
+
 /// Returns the `<base>-<node>` part of the file name, without the time.
 fn stem_without_time<'a>(snapshot: &SnapshotOrigin<'a>) -> Option<&'a str> {
     snapshot.stem.strip_suffix(&format!("-{}", snapshot.taken_at?))
@@ -222,5 +237,11 @@ mod tests {
             ..SnapshotOrigin::default()
         };
         assert_eq!(owner.base_of(&described), Some("a"));
+    }
+
+    #[test]
+    fn clusters_are_related_through_the_lineages_of_their_snapshots() {
+        let families = vec![vec!["oldest"], vec!["old", "oldest"], vec!["stray"], vec!["own", "old"]];
+        assert_eq!(unrelated_clusters(BTreeSet::from(["own"]), families), BTreeSet::from(["stray"]));
     }
 }

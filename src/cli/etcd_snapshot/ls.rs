@@ -123,7 +123,7 @@ pub(super) fn run_on_server(
         return Err(RemoteUsageError::Keys.into());
     }
     let body = ListSnapshotsRequest { brief: true, local: args.which.local, s3: context::cli_overrides(given) };
-    let ListSnapshotsResponse { node, items, places, failure } =
+    let ListSnapshotsResponse { node, items, places, failure, .. } =
         query_server(target, endpoints::LIST_SNAPSHOTS, &body)?;
     let of_answer = |listed: SnapshotEntry| {
         let location = listed.location.clone();

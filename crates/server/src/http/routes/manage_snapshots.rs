@@ -26,7 +26,9 @@ use quorate_snapshot::manage::{delete, stores};
 use serde::Serialize;
 
 use crate::http::route::{Reply, StreamResponse};
-use crate::http::routes::snapshots::{SnapshotRequestError, parse_base_name, reject_remote_paths, to_list_entries};
+use crate::http::routes::snapshots::{
+    SnapshotRequestError, find_other_clusters, parse_base_name, reject_remote_paths, to_list_entries,
+};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
 
@@ -67,11 +69,14 @@ pub async fn list(
         let stores = manage::stores(&state.snapshots, request.s3)?;
         let StoreListing { items, places, failed } = stores::list(&stores, request.local).await;
         let node = stores.owner.node.clone();
-        let stored = move || to_list_entries(items, &stores.dir, request.brief);
+        let data = state.context.data.clone();
+        let stored = move || (find_other_clusters(&data, &items), to_list_entries(items, &stores.dir, request.brief));
+        let (other_clusters, items) = blocking(stored).await?;
         Ok(ListSnapshotsResponse {
             node,
-            items: blocking(stored).await?,
+            items,
             places,
+            other_clusters,
             failure: failed.map(|failed| failed.to_report()),
         })
     })

@@ -19,10 +19,13 @@ use quorate_api::snapshots::{
     ServerSnapshots, SnapshotEntry,
 };
 use quorate_base::compression::Compression;
+use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
 use quorate_config::s3::{S3Config, S3ConfigError};
+use quorate_etcd::cluster::record_file;
 use quorate_plan::snapshot_name::{InvalidPrefix, NamePrefix};
+use quorate_plan::snapshot_owner::unrelated_clusters;
 use quorate_services::snapshots::save::SaveCommand;
 use quorate_services::snapshots::{save, service};
 use quorate_services::state::ServerState;
@@ -97,6 +100,23 @@ async fn list_directory(dir: PathBuf, is_brief: bool) -> Result<Vec<SnapshotEntr
     let found = |listed: ListedSnapshot| FoundSnapshot { location: store.location(&listed.name), listed };
     let all: Vec<FoundSnapshot> = store.list().await?.into_iter().map(found).collect();
     Ok(blocking(move || to_list_entries(all, &dir, is_brief)).await?)
+}
+
+/// Returns the IDs of the clusters that have snapshots in `all`, but share no history with the server in `data`. The
+/// result is empty if that server's history is unknown.
+pub(super) fn find_other_clusters(data: &DataDir, all: &[FoundSnapshot]) -> Vec<String> {
+    let Ok(Some(record)) = record_file::load(data) else { return Vec::new() };
+    if record.cluster_id.is_empty() || (record.had_unknown_identities() && record.lives.is_empty()) {
+        return Vec::new();
+    }
+    let own =
+        record.lineage.iter().map(|life| &life.cluster_id).chain(record.lives.iter().map(|life| &life.cluster_id));
+    let own = own.chain([&record.cluster_id]).map(String::as_str).collect();
+    let families = all.iter().filter_map(|found| found.listed.manifest.as_ref()).map(|manifest| {
+        let ids = manifest.lineage.iter().map(|life| &life.cluster_id).chain([&manifest.cluster_id]);
+        ids.map(String::as_str).filter(|id| !id.is_empty()).collect()
+    });
+    unrelated_clusters(own, families.collect()).into_iter().map(str::to_owned).collect()
 }
 
 /// Converts the snapshots in `dir` or in S3 into the entries of a list response.
