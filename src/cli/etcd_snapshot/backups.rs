@@ -137,6 +137,12 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
             let windows = block_on(catalog.outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
+            if catalog.choice.candidates().len() > 1 {
+                output::print_note(&format!(
+                    "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: {}\n",
+                    context.abandon_command(&given)
+                ));
+            }
             if catalog.graph.histories().is_empty()
                 && let Some(folders) = block_on(catalog.describe_backup_folders())?
             {

@@ -207,10 +207,6 @@ pub(super) fn print(
     }
     if histories.is_empty() && catalog.bucket_failure.is_none() {
         output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
-    } else if catalog.choice.candidates().len() > 1 {
-        output::print_note(
-            "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: quorate backups abandon TIMELINE\n",
-        );
     }
     Ok(())
 }

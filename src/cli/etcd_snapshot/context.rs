@@ -259,6 +259,17 @@ impl SnapshotContext {
         Ok(Self { stores, config, has_key_of_environment, encryption, store_flags, is_archiving })
     }
 
+    /// Returns the command that abandons a timeline in these stores. The operator has to fill in the timelines.
+    pub(in crate::cli) fn abandon_command(&self, given: &RawOptions) -> String {
+        let file = self.config.token_file.as_ref().filter(|_| given.options.contains_key(options::TOKEN_FILE.name));
+        let token = file.map(|file| format!(" --token-file={}", shell::quote_path(file))).unwrap_or_default();
+        format!(
+            "{} TIMELINE --keep OTHER{}{token}",
+            self.config.invocation.command("backups abandon"),
+            self.store_flags
+        )
+    }
+
     /// Checks whether the S3 access key comes from this command's environment.
     pub(in crate::cli) fn has_key_from_environment(&self) -> bool {
         self.has_key_of_environment

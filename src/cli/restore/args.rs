@@ -85,7 +85,13 @@ impl RestoreArgs {
     pub(super) fn repeated(&self) -> Vec<String> {
         let mut args = Vec::from_iter(self.source.clone());
         args.extend(self.to.iter().map(|to| format!("--to={to}")));
-        args.extend(self.exclude.iter().map(|node| format!("--exclude={node}")));
+        args.extend(self.repeated_flags());
+        args
+    }
+
+    /// Like `repeated`, but without the arguments that select the data.
+    pub(super) fn repeated_flags(&self) -> Vec<String> {
+        let mut args: Vec<String> = self.exclude.iter().map(|node| format!("--exclude={node}")).collect();
         args.extend(self.members_out.iter().map(|dir| format!("--members-out={}", dir.display())));
         let flags = [
             (self.copy, "--copy"),

@@ -2,7 +2,10 @@
 
 use quorate_api::recovery::{BackupAccess, RecoveryAssessment};
 use quorate_base::error::{AppError, ErrorCode, ErrorReport};
+use quorate_base::shell::quote;
+use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
+use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_plan::restore::survivors::BackupPosition;
 use quorate_recovery::offline;
@@ -45,6 +48,42 @@ impl RestoreContext<'_> {
         let folders =
             async { stores.locator(StoreSelection::default()).catalog().await.ok()?.describe_backup_folders().await };
         failure.because.extend(block_on(folders).ok().flatten());
+    }
+
+    /// If the bucket's folder has several histories, replaces the failure's advice with a complete command for each.
+    pub(super) fn suggest_choices(&mut self) {
+        let is_ambiguous = |failure: &ErrorReport| failure.code == ErrorCode::SnapshotAmbiguous;
+        if self.access.is_bucket_only
+            && self.found.backups_failure.as_ref().is_some_and(is_ambiguous)
+            && let Some(advice) = self.describe_choices()
+        {
+            self.found.backups_failure = self.found.backups_failure.take().map(|failure| failure.with_next(advice));
+        }
+    }
+
+    fn describe_choices(&self) -> Option<String> {
+        let stores = SnapshotContext::load(&self.config, &self.given, None).ok()?;
+        let catalog = block_on(async { stores.locator(StoreSelection::default()).catalog().await.ok() }).ok()??;
+        let (HistoryChoice::Several(histories), Some(bucket)) = (&catalog.choice, &catalog.bucket) else { return None };
+        let folder = bucket.0.bucket.url(&bucket.0.bucket.key(""));
+        let choices = histories.iter().filter_map(|history| {
+            let newest = catalog.newest(history)?;
+            let mut args = match newest.snapshot.filter(|_| !newest.is_archived) {
+                Some(snapshot) => vec![format!("{folder}{}", snapshot.name)],
+                None => vec![folder.clone(), format!("--to={}", newest.point)],
+            };
+            args.extend(self.args.repeated_flags());
+            let args: Vec<String> = args.iter().map(|arg| quote(&escape_control(arg))).collect();
+            let command = format!("{} {}", self.config.invocation.recover(), args.join(" "));
+            Some(format!("For timeline {}, run: {command}. ", history.head))
+        });
+        let shares_token = histories.iter().all(|history| catalog.graph.opens(history));
+        Some(format!(
+            "choose the data to restore{}. {}To give up a timeline that no cluster uses any more, run: {}",
+            if shares_token { "" } else { ", or pass the token of the cluster that you want" },
+            choices.collect::<String>(),
+            stores.abandon_command(&self.given)
+        ))
     }
 
     /// Checks whether quorate chooses the data for the real cluster, so that it must not pass over a surviving server.

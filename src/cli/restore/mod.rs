@@ -64,6 +64,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
         context = assess(&given, args, second)?;
     }
     context.suggest_folders();
+    context.suggest_choices();
     if context.replaces_unused() {
         let situation = &mut context.found.situation;
         (situation.data, situation.activity) = (LocalData::Missing, ServerActivity::Stopped);

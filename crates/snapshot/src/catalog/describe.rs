@@ -37,8 +37,8 @@ struct SeveralHistories {
 
 diagnostic! { SeveralHistories {
     Self { choices, shares_token, .. } => SnapshotAmbiguous(
-        "specify the data by its full name ({}){}. To give up a timeline that no cluster uses any more, run: quorate \
-         backups abandon TIMELINE",
+        "specify the data by its full name ({}){}. After a bucket's URL, a name that begins with @ goes in --to. To \
+         give up a timeline that no cluster uses any more, run: quorate backups abandon TIMELINE",
         choices.join(" or "),
         if *shares_token { "" } else { ", or set `token` to the token of the cluster that you want" }
     ),
