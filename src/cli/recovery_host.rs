@@ -18,6 +18,7 @@ use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_plan::timeout;
 use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
+use quorate_services::token_copy::CopiedTokens;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -53,6 +54,14 @@ pub(super) fn backup_access(config: &Config, given: &RawOptions) -> BackupAccess
         is_bucket_only: config.snapshot.s3.is_asked,
         identities: config.snapshot.encryption.identities.iter().map(|key| format!("{}\n", key.reveal())).collect(),
         token: token.map(|token| token.reveal().to_owned()),
+    }
+}
+
+/// Records that the operator has a copy of the token in `config`, which the server may not be configured with. A
+/// failure is ignored, because it only leaves the warning `backup-key-only-here` in place.
+pub(super) fn record_given_token(config: &Config) {
+    if let Some(password) = config.token.as_ref().and_then(|given| quorate_pki::token::password_in(given).ok()) {
+        let _ = CopiedTokens::load(config, &config.data()).record_blocking(&password);
     }
 }
 

@@ -59,7 +59,11 @@ pub(super) fn run_and_report(
     // Do not wait for threads that are still running.
     runtime.shutdown_background();
     drop(last_lines);
-    print_report(&done?, options, config.log_format)
+    let report = done?;
+    if config.cluster_reset_restore_path.is_some() && !options.dry_run {
+        recovery_host::record_given_token(config);
+    }
+    print_report(&report, options, config.log_format)
 }
 
 /// Has the running server carry out `request`, waits until it is serving again, and prints the report.

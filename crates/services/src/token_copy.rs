@@ -1,8 +1,8 @@
 //! Records that an operator has a copy of the token, for the problem `backup-key-only-here`.
 //!
-//! A token counts as copied if it is configured, was supplied for a rotation, or was printed by `quorate token show`.
-//! Each server reports this in its status, and learns it from the status of the other servers. A failure to write the
-//! record is only logged, because it merely brings the warning back after a restart.
+//! A token counts as copied if it is configured, was supplied for a rotation or a restore, or was printed by `quorate
+//! token show`. Each server reports this in its status, and learns it from the status of the other servers. A failure
+//! to write the record is only logged, because it merely brings the warning back after a restart.
 
 use std::path::PathBuf;
 use std::sync::Arc;

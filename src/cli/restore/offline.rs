@@ -70,12 +70,18 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     }
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
     let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
+    // A server reads the record as soon as it starts again, whereas a new machine has no directory for it yet.
+    if context.host.is_server() {
+        recovery_host::record_given_token(&context.config);
+    }
     let restore = || context.host.run(&request);
     let mut report =
         configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
     drop(log);
     if let RecoveryHost::Server(data) = &context.host {
         report.notes.extend(recovery_host::wait_until_serving(data, report.size)?);
+    } else {
+        recovery_host::record_given_token(&context.config);
     }
     // A rehearsal reads the bucket, but must never be recorded there.
     report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);

@@ -60,6 +60,7 @@ fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
     let before = store.objects("prod");
     node.start_ready();
     assert_eq!(value(&node, "key"), "newest");
+    assert_eq!(node.status_json()["encryption"]["is_token_copied"], true, "the operator has supplied the token");
     eventually("a snapshot of the restored data", || (store.objects("prod").len() > before.len()).then_some(()));
     put(&node, "key", "protected again");
     wait_uploaded(&node);
