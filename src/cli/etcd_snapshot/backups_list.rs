@@ -79,6 +79,10 @@ impl PointItem {
         Self { name: exact_name(point), revision: point.point.revision, time: point.time_ms }
     }
 
+    fn time_and_age(&self) -> String {
+        format!("{} ({})", zoned_second(self.time), self.age())
+    }
+
     fn age(&self) -> String {
         format_ago(self.time / 1000, clock::unix_seconds(clock::now()))
     }
@@ -126,11 +130,7 @@ fn bucket_row(catalog: &Catalog, item: &HistoryItem) -> Option<String> {
         _ if catalog.bucket.is_none() => "not used, so these backups would be lost together with their disk".to_owned(),
         None => quorate_base::error::with_given_flags("has nothing yet. To upload a snapshot now: quorate backup"),
         Some(there) if there.revision == newest.revision => "has this state".to_owned(),
-        Some(there) => format!(
-            "ends at revision {}, written {}. Later writes are only on the servers",
-            there.revision,
-            there.age()
-        ),
+        Some(there) => format!("ends at {}. Later writes are only on the servers", there.time_and_age()),
     };
     Some(labelled_row("bucket", &text))
 }
@@ -147,12 +147,27 @@ fn is_selected(catalog: &Catalog, history: &History) -> bool {
     catalog.choice.chosen().is_some_and(|chosen| chosen.head == history.head)
 }
 
-fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
-    let label = if item.is_selected { "selected" } else { "other" };
-    let mut text = labelled_row(label, &catalog.describe_timeline(&history.head));
-    if let Some(newest) = &item.newest {
-        text += &labelled_row("newest", &newest.name);
-        text += &labelled_row("written", &format!("{} ({})", zoned_second(newest.time), newest.age()));
+/// Returns the first line of the text, which is empty if there are no backups.
+fn headline(items: &[HistoryItem]) -> String {
+    match (items.iter().find(|item| item.is_selected).map(|item| &item.newest), items.len()) {
+        (_, 0) => String::new(),
+        (Some(Some(newest)), _) => format!("The newest restorable state is from {}.\n", newest.time_and_age()),
+        (Some(None), _) => "None of this cluster's backups can be restored.\n".to_owned(),
+        (None, count) => format!("Found the backups of {}, but none is selected.\n", output::plural(count, "timeline")),
+    }
+}
+
+fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem, shows_ids: bool) -> String {
+    let mut text = String::new();
+    if shows_ids {
+        let label = if item.is_selected { "selected" } else { "other" };
+        text += &labelled_row(label, &catalog.describe_timeline(&history.head));
+        if let Some(newest) = &item.newest {
+            text += &labelled_row("newest", &newest.name);
+            text += &labelled_row("written", &newest.time_and_age());
+        }
+    } else if !item.servers.is_empty() {
+        text += &labelled_row("taken by", &escape_control(&item.servers.join(", ")));
     }
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));
     text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
@@ -170,7 +185,7 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem) -> String {
     });
     text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls");
     let replaced: Vec<String> = item.replaced.iter().map(ToString::to_string).collect();
-    if !replaced.is_empty() {
+    if shows_ids && !replaced.is_empty() {
         text += &labelled_row("replaces", &replaced.join(", "));
     }
     text.extend(catalog.rollback_note(history).map(|note| labelled_row("note", &note)));
@@ -194,9 +209,14 @@ pub(super) fn print(
     if output::print_structured(&serde_json::json!({ "histories": items, "at_risk": at_risk }), format)? {
         return Ok(());
     }
+    // A machine that is not on the head may need an earlier timeline, if a copy has claimed to replace the original.
+    let is_settled = |item: &HistoryItem| {
+        item.is_selected && (item.replaced.is_empty() || catalog.viewer.timeline.as_ref() == Some(&item.timeline))
+    };
+    let shows_ids = items.len() > 1 || !items.iter().all(is_settled);
     let texts: Vec<String> =
-        histories.iter().zip(&items).map(|(history, item)| to_text(catalog, history, item)).collect();
-    output::print_stdout(&texts.join("\n"))?;
+        histories.iter().zip(&items).map(|(history, item)| to_text(catalog, history, item, shows_ids)).collect();
+    output::print_stdout(&format!("{}{}", headline(&items), texts.join("\n")))?;
     if let Some(risk) = at_risk {
         let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();
         let separator = if texts.len() > 1 { "\n" } else { "" };

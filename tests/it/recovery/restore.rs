@@ -121,7 +121,9 @@ fn lost_data_is_replaced_by_the_newest_backup(mut node: Node, database: &str) {
     flush(&node);
     let listed = json(&node.quorate(&["backups", "-o", "json"]));
     assert_eq!(listed["histories"][0]["newest"]["revision"], newest, "{listed:#}");
-    assert!(node.quorate(&["backups"]).succeeds().contains(saved["name"].as_str().unwrap()));
+    let text = node.quorate(&["backups"]).succeeds().to_owned();
+    assert!(text.contains(saved["name"].as_str().unwrap()), "{text}");
+    assert!(!text.contains(listed["histories"][0]["timeline"].as_str().unwrap()), "there is no choice: {text}");
     node.stop();
     restore(&node, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["start"]);
 
