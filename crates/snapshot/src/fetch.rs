@@ -108,7 +108,7 @@ pub struct FetchedBackup {
     pub manifest: Option<Manifest>,
     /// The path, URL or revision to show in messages.
     pub shown: String,
-    /// For a moment, its revision, its time and what it was built from.
+    /// For a moment, its time and its revision.
     pub summary: Option<String>,
     /// What the operator should know about a moment.
     pub notes: Vec<String>,
@@ -132,6 +132,8 @@ pub struct Provenance {
     pub is_past_end: bool,
     /// Names the timeline, its servers, and who began it.
     pub timeline: Option<String>,
+    /// Like `timeline`, but without the ID. It is only set if the backups have no other history.
+    pub cluster: Option<String>,
     /// Names the timeline and its servers, and any newer data that `latest` has passed over.
     pub notes: Vec<String>,
 }
@@ -144,7 +146,7 @@ pub struct BackupOrigin {
     pub name: String,
     /// The path or URL of the snapshot, or `None` for a moment.
     pub location: Option<String>,
-    /// For a moment, its revision, its time and what it was built from.
+    /// For a moment, its time and its revision.
     pub moment: Option<String>,
     pub revision: Option<i64>,
     /// When the snapshot was taken, or when the moment's revision was written, in RFC 3339 format.
@@ -153,6 +155,9 @@ pub struct BackupOrigin {
     pub cluster_id: Option<String>,
     /// Names the timeline, its servers, and who began it.
     pub timeline: Option<String>,
+    /// Like `timeline`, but without the ID. It is only set if the backups have no other history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// True if the requested time is after the end of the archive.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_past_end: bool,
@@ -176,6 +181,7 @@ impl BackupOrigin {
             time: manifest.map(|manifest| manifest.created.clone()),
             cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
             timeline: provenance.timeline.clone(),
+            cluster: provenance.cluster.clone(),
             is_past_end: provenance.is_past_end,
         }
     }
@@ -197,7 +203,7 @@ impl BackupOrigin {
 
     #[must_use]
     pub fn moment_note(&self) -> Option<String> {
-        self.moment.as_ref().map(|moment| format!("the restored moment is {moment}"))
+        self.moment.as_ref().map(|moment| format!("the source is {moment}"))
     }
 }
 
@@ -210,7 +216,8 @@ impl Provenance {
     fn of_point(catalog: &Catalog, point: ArchivePoint, is_latest: bool) -> Self {
         let timeline = catalog.describe_timeline(&point.timeline);
         let notes = vec![origin_note(point.revision, &timeline)];
-        let mut found = Self { timeline: Some(timeline), notes, ..Self::default() };
+        let cluster = catalog.describe_only_cluster(&point.timeline);
+        let mut found = Self { timeline: Some(timeline), cluster, notes, ..Self::default() };
         if let Some(history) = catalog.history_with(&point.timeline) {
             let revision = catalog.graph.summary(&history.head).last_revision;
             found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });

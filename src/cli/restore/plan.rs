@@ -84,10 +84,11 @@ fn time_and_age(seconds: u64) -> String {
 }
 
 fn describe_backup(origin: &BackupOrigin) -> String {
-    if let Some(moment) = &origin.moment {
-        return moment.clone();
-    }
     let taken = origin.time.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
+    if let Some(moment) = &origin.moment {
+        let age = taken.map(|seconds| format!(" ({})", format_ago(seconds, clock::unix_seconds(clock::now()))));
+        return format!("{moment}{}", age.unwrap_or_default());
+    }
     let taken = taken.map(|seconds| format!(", taken at {}", time_and_age(seconds))).unwrap_or_default();
     let revision = origin.revision.map(|revision| format!(", with revision {revision}")).unwrap_or_default();
     format!("the snapshot {}{taken}{revision}", origin.location.as_ref().unwrap_or(&origin.name))
@@ -203,8 +204,9 @@ impl RestoreSummary {
         let mut text = String::new();
         let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
         row("restore", &self.restores);
-        if let Some(timeline) = self.source.as_ref().and_then(|origin| origin.timeline.as_ref()) {
-            row("from", timeline);
+        if let Some(from) = self.source.as_ref().and_then(|origin| origin.cluster.as_ref().or(origin.timeline.as_ref()))
+        {
+            row("from", from);
         }
         if let Some(keys) = self.keys {
             row("keys", &keys.to_string());

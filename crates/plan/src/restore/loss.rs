@@ -49,11 +49,17 @@ impl RestoreLoss {
 impl fmt::Display for RestoreLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.revisions {
-            Some(1) => f.write_str("1 later revision"),
-            Some(count) => write!(f, "{count} later revisions"),
+            Some(0) => f.write_str("no changes to keys"),
+            Some(1) => f.write_str("1 later change"),
+            Some(count) => write!(f, "{count} later changes"),
             None => f.write_str("any later writes"),
         }?;
-        f.write_str(if self.drops_leases { ", and all leases with their keys" } else { "" })
+        if !self.drops_leases {
+            return Ok(());
+        }
+        // A plan does not count the current leases, so it must not suggest that there are some.
+        let link = if self.revisions == Some(0) { "but" } else { "and" };
+        write!(f, ", {link} any leases with their keys")
     }
 }
 
@@ -78,5 +84,11 @@ mod tests {
     fn count_is_dropped_if_later_revisions_are_known() {
         let loss = RestoreLoss::new(Some(5), 8, true);
         assert_eq!([0, 8, 9].map(|known| loss.reaching(known).revisions), [Some(3), Some(3), None]);
+    }
+
+    #[test]
+    fn loss_does_not_claim_that_there_are_leases() {
+        assert_eq!(RestoreLoss::new(Some(5), 7, true).to_string(), "2 later changes, and any leases with their keys");
+        assert_eq!(RestoreLoss::new(Some(5), 5, false).to_string(), "no changes to keys");
     }
 }

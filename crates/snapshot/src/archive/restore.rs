@@ -328,13 +328,8 @@ impl ArchiveReader {
         let seal = self.catalog.keys.seal_of(&found.manifest).filter(|_| !facts.has_replaced_seal);
         let manifest = describe_result(Manifest { seal, ..found.manifest }, &verified, time_ms)?;
         manifest.write(&options.dir)?;
-        let when = if facts.time.is_none_or(|time| time.is_late) { "written before" } else { "written at" };
-        let summary = format!(
-            "revision {}, {when} {} (replayed from revision {})",
-            point.revision,
-            zoned_time(time_ms),
-            base.revision
-        );
+        let when = if facts.time.is_none_or(|time| time.is_late) { "from before" } else { "as of" };
+        let summary = format!("the data {when} {}, at revision {}", zoned_time(time_ms), point.revision);
         let users = self.users_note(&verified, base);
         let notes = users.into_iter().chain(leases_note(facts)).collect();
         Ok((ReplayedSnapshot { path, manifest, point: point.clone(), summary, notes }, unsigned))

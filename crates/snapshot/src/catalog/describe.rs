@@ -102,6 +102,19 @@ impl Catalog {
     /// Names a timeline, its servers, and who began it.
     #[must_use]
     pub fn describe_timeline(&self, timeline: &Timeline) -> String {
+        format!("timeline {timeline}{}", self.describe_origin(timeline))
+    }
+
+    /// Like [`Self::describe_timeline`], but without the ID. Returns `None` unless `timeline` is in the only history.
+    #[must_use]
+    pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
+        let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
+        let origin = self.describe_origin(timeline);
+        (is_only && !origin.is_empty()).then(|| format!("the cluster{origin}"))
+    }
+
+    /// Returns the words that follow the name of a timeline, which name its servers and who began it.
+    fn describe_origin(&self, timeline: &Timeline) -> String {
         let summary = self.graph.summary(timeline);
         let nodes: Vec<&str> = summary.nodes.iter().map(String::as_str).filter(|node| !node.is_empty()).collect();
         let servers = match nodes.as_slice() {
@@ -117,7 +130,7 @@ impl Catalog {
             };
             format!(", which began with {how} on {} at {}", origin.node, zoned_second(origin.time_ms))
         });
-        escape_control(&format!("timeline {timeline}{servers}{}", begun.unwrap_or_default()))
+        escape_control(&format!("{servers}{}", begun.unwrap_or_default()))
     }
 
     /// Describes a history and its end.
