@@ -99,9 +99,8 @@ impl RecoveryOperation<'_> {
         let after = self.revision_bump(kind, inspection.revision, &mut notes)?.apply(inspection.revision)?;
         let mut report = RecoveryReport { notes, ..self.base_report(kind, needed, &inspection, after)? };
         if self.data.datastore() == Some(Datastore::Etcd) {
-            report.notes.push(
-                "write-ahead log entries that are not yet in the database are kept, but are not counted here".into(),
-            );
+            report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
+            report.notes.push("the most recent writes are kept too, but may not be counted here".to_owned());
         }
         Ok(report)
     }
@@ -114,6 +113,9 @@ impl RecoveryOperation<'_> {
         }
         let (revision, mut notes) = (crate::revision::revision_in_use(self.data), Vec::new());
         let after = self.revision_bump(OperationKind::Reset, revision, &mut notes)?.apply(revision)?;
+        if self.data.datastore() == Some(Datastore::Etcd) {
+            notes.push(replay::KEPT_WRITES_NOTE.to_owned());
+        }
         Ok(RecoveryReport {
             kind: Some(OperationKind::Reset),
             old: RecoveryPaths::of(self.data, clock::unix_seconds(clock::now()))?.old,

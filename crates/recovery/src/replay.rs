@@ -50,6 +50,9 @@ diagnostic! { ReplayError [Write, Held] {
     Self::Read { .. } => ReadFailed("check the kernel log (dmesg) for disk errors"),
 }}
 
+/// Tells the operator about the entries that [`copy`] marks as committed.
+pub(crate) const KEPT_WRITES_NOTE: &str = "any write that was in progress is kept, even if its client saw an error";
+
 /// Describes the WAL that [`copy`] has prepared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplayInfo {

@@ -360,14 +360,7 @@ impl RecoveryOperation<'_> {
         });
         let kept = kept.await??;
         if kept.uncertain > 0 {
-            let (entries, were) = match kept.uncertain {
-                1 => ("entry".to_owned(), "was"),
-                uncertain => (format!("{uncertain} entries"), "were"),
-            };
-            report.notes.push(format!(
-                "this server could not confirm that the last {entries} in its write-ahead log {were} committed. Such \
-                 entries are kept, because clients may have received an acknowledgement"
-            ));
+            report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
         }
         let bytes = replay::size_of(&work.enter(&[REPLAY_DIR, DataDir::MEMBER_NAME])?);
         self.data.chown_to_etcd_user(&work.enter(&[REPLAY_DIR])?)?;
