@@ -70,6 +70,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     }
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
     let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
+    if let Some((control, _)) = &log {
+        control.hide_progress(context.config.debug);
+    }
     // A server reads the record as soon as it starts again, whereas a new machine has no directory for it yet.
     if context.host.is_server() {
         recovery_host::record_given_token(&context.config);

@@ -76,6 +76,16 @@ impl LogControl {
             let _ = self.filter.reload(filter);
         }
     }
+
+    /// Hides everything below quorate's warnings and etcd's errors, unless the operator has asked for details. This is
+    /// for a command that shows its own progress.
+    pub fn hide_progress(&self, debug: bool) {
+        if !is_verbose(debug) && !self.is_json.load(Ordering::Relaxed) {
+            let _ = self
+                .filter
+                .reload(Targets::new().with_default(LevelFilter::WARN).with_target("etcd", LevelFilter::ERROR));
+        }
+    }
 }
 
 /// Returns whether all of etcd's lines are passed to the logger. A custom filter turns this on, so that it sees every
