@@ -4,6 +4,7 @@
 use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::error::AppError;
 use quorate_base::shell::quote_path;
+use quorate_config::Config;
 use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
@@ -91,7 +92,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     interrupt::set_message("");
     (plan.keys, plan.revision) = (report.keys, report.revision.map(|(_, after)| after));
     plan.needs_start = !context.host.is_server();
-    let advice = closing_paragraphs(&context, &plan, &report);
+    let mut advice = closing_paragraphs(&context, &plan, &report);
+    let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
+    advice.extend(growth_advice(&context, config, &report));
     plan.finish(context.args.output, report.notes, &advice)
 }
 
@@ -152,6 +155,30 @@ fn damage_note(context: &RestoreContext<'_>, why: &str) -> String {
         context.config.invocation.recover(),
         quote_path(&database)
     )
+}
+
+/// Says how to add servers, if a new machine has restored the backup of a cluster that had several. `config` is the
+/// configuration with which the restore has run.
+fn growth_advice(context: &RestoreContext<'_>, config: &Config, report: &RecoveryReport) -> Option<String> {
+    let is_new = context.access.is_bucket_only && !context.args.copy && !context.found.situation.has_peers;
+    if !is_new || !report.datastore.is_etcd() || report.members_before < 2 {
+        return None;
+    }
+    let settings = if config.servers.is_empty() {
+        format!(
+            "set `token-file` and `server: [{}, https://OTHER:{}]` here, with the URLs of all servers, and restart \
+             this server if it is running. Then ",
+            config.control_url(),
+            config.supervisor_port
+        )
+    } else {
+        String::new()
+    };
+    Some(format!(
+        "The cluster had {} servers, and now has only this one. To add the others, {settings}copy this server's \
+         configuration and token to them, correct any node-name, node-ip and advertise-host, and start them.",
+        report.members_before
+    ))
 }
 
 fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, report: &RecoveryReport) -> Vec<String> {
