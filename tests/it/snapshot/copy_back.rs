@@ -106,6 +106,8 @@ fn a_deleted_prefix_comes_back_with_one_command() {
     assert_eq!(found[5].0, b"written since");
     assert_eq!(node.etcdctl(&["get", "/other"]), "", "another prefix");
 
+    let skipped = node.quorate(&["etcd-snapshot", "copy-back", "good", prefix, "--dry-run"]);
+    skipped.exits(0, &["1 existing key", "--overwrite"]);
     assert_eq!(numbers(&copy(&[prefix, "--overwrite", "--dry-run"])), [0, 299, 1, 0]);
     assert_eq!(numbers(&copy(&[prefix, "--overwrite"])), [0, 299, 1, 0]);
     assert_eq!(all()[5].0, value(5));

@@ -25,6 +25,7 @@ use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
 use quorate_snapshot::browse;
 use quorate_snapshot::display::escape_key;
+use quorate_snapshot::file::SnapshotFile;
 
 use self::selection::{KeySelection, texts};
 use crate::cli::etcd_snapshot::browse::browse_error;
@@ -154,9 +155,10 @@ pub(super) fn run(
     deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &args.keys, args.rev)?;
     let existing = ExistingKeys::overwritten_if(args.overwrite);
     let wanted = KeysToWrite::compare(keys, args.keys.range_prefix(), existing, &mut writer, &mut summary, |_, _| {})?;
+    let skipped = skipped_note(&snapshot, &summary, &mut writer, args);
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
-        return print_dry_run(&summary, &wanted, args);
+        return print_dry_run(&summary, &wanted, args).inspect(|_| output::print_note(&skipped));
     }
     if transfer::warn_if_external(&writer, &wanted) {
         confirm::confirm_or_proceed("Write these keys?", args.yes)?;
@@ -171,10 +173,42 @@ pub(super) fn run(
         return Err(incomplete.into());
     }
     let ended = print_summary(&summary, args)?;
+    output::print_note(&skipped);
     if args.keys.all && args.keys.excluded.is_empty() {
         print_retired_data_note(config, Path::new(&args.snapshot));
     }
     Ok(ended)
+}
+
+/// Returns a note about the existing keys that are skipped, or an empty string if there is nothing to say. Their values
+/// are only read if every key is skipped, because the comparison would otherwise delay the copy.
+fn skipped_note(
+    snapshot: &SnapshotFile,
+    summary: &CopyBackSummary,
+    writer: &mut KeyWriter<'_>,
+    args: &CopyBackArgs,
+) -> String {
+    if summary.existing == 0 || args.overwrite || args.output != OutputFormat::Table {
+        return String::new();
+    }
+    let differing = if summary.existing == summary.keys { count_differing(snapshot, writer, args) } else { None };
+    let note = match differing {
+        None => "to replace existing keys that have a different value, add --overwrite".to_owned(),
+        Some(0) => "the existing keys already have the same values as in the snapshot".to_owned(),
+        Some(1) => "1 existing key has a different value. To replace it, add --overwrite".to_owned(),
+        Some(count) => format!("{count} existing keys have different values. To replace them, add --overwrite"),
+    };
+    format!("quorate: {note}\n")
+}
+
+/// Counts the selected keys that have another value in etcd. Returns `None` if the values cannot be compared.
+fn count_differing(snapshot: &SnapshotFile, writer: &mut KeyWriter<'_>, args: &CopyBackArgs) -> Option<usize> {
+    let keys =
+        browse::list_matching(snapshot, |key| args.keys.contains(key), args.rev, browse::ValueDetail::Digest).ok()?;
+    let mut counts = CopyBackSummary::default();
+    let compared =
+        KeysToWrite::compare(keys, args.keys.range_prefix(), ExistingKeys::Overwrite, writer, &mut counts, |_, _| {});
+    Some(compared.ok()?.differing.len())
 }
 
 /// Lists the keys that would be written, with `+` for a missing key and `~` for a key that would be overwritten.
@@ -221,9 +255,6 @@ fn print_retired_data_note(config: &Config, given: &Path) {
 fn print_summary(summary: &CopyBackSummary, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
     if !output::print_structured(summary, args.output)? {
         output::print_stdout(&format!("{}\n", summary.to_text()))?;
-    }
-    if summary.dry_run && summary.existing > 0 && summary.copied + summary.overwritten == 0 && !args.overwrite {
-        output::print_note("quorate: to replace existing keys that have a different value, add --overwrite\n");
     }
     if summary.without_lease > 0 {
         output::print_note(&format!(
