@@ -8,6 +8,7 @@ use quorate_api::maintenance::{TargetSource, UpgradeCheckRequest, UpgradeCheckRe
 use quorate_api::status::ServerStatus;
 use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode};
+use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::{binary, embedded};
@@ -68,19 +69,38 @@ pub(super) fn run(given: &RawOptions, args: &UpgradeCheckArgs) -> Result<AppExit
     let mut answers: Vec<UpgradeCheckResult> = query_server(&target, endpoints::CHECK_UPGRADE, &request)?;
     // A SQL datastore rejects every etcd version, which only matters if the operator has asked for a version. This is
     // decided here, because the servers still run the previous release at this point of an upgrade.
-    if args.to.is_none() && !status.datastore.is_etcd() {
+    let sql_upgrade = (args.to.is_none() && !status.datastore.is_etcd()).then(|| describe_sql_upgrade(&status));
+    if sql_upgrade.is_some() {
         for answer in &mut answers {
             answer.refusal.take_if(|refusal| refusal.code == ErrorCode::DatastoreUnfit);
         }
     }
     let save = config.invocation.command("etcd-snapshot save --name before-upgrade");
-    let rows = upgrade::rows(&collect_facts(status, answers, save), next);
+    let facts = collect_facts(status, answers, save);
+    let rows = match &sql_upgrade {
+        Some(versions) => upgrade::sql_rows(&facts, next, versions),
+        None => upgrade::rows(&facts, next),
+    };
     let bad = rows.iter().filter(|row| row.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "ready": bad == 0, "to": next, "items": rows });
     if !output::print_structured(&json, args.output)? {
         output::print_stdout(&doctor::render_table(&rows, bad))?;
     }
     Ok(if bad == 0 { AppExitCode::Done } else { AppExitCode::Failed })
+}
+
+/// Names the versions of quorate that the servers run, the version of this executable, and the datastore.
+fn describe_sql_upgrade(status: &ServerStatus) -> String {
+    let others = status.servers.iter().filter_map(|server| server.version.as_deref());
+    let mut running: Vec<&str> = others.chain([status.launcher.version.as_str()]).collect();
+    running.sort_unstable();
+    running.dedup();
+    let (running, own) = (escape_control(&running.join(" and ")), env!("CARGO_PKG_VERSION"));
+    if running == own {
+        format!("already {own}, on {}", status.datastore)
+    } else {
+        format!("{running} to {own}, on {}", status.datastore)
+    }
 }
 
 fn installed_version(config: &Config) -> Result<EtcdVersion, AppError> {

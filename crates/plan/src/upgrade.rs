@@ -45,7 +45,29 @@ pub struct UpgradeFacts {
 /// Checks whether the cluster is ready for the etcd version `next`, and returns one row for each result.
 #[must_use]
 pub fn rows(seen: &UpgradeFacts, next: EtcdVersion) -> Vec<CheckRow> {
-    let mut rows = vec![CheckRow::ok("etcd", describe_versions(seen, next))];
+    let versions = CheckRow::ok("etcd", describe_versions(seen, next));
+    check_readiness(seen, next, versions, |node| {
+        CheckRow::ok("data", format!("the data on {node} is compatible with etcd {next}"))
+    })
+}
+
+/// Like [`rows`], but for an upgrade of quorate on a SQL datastore, where no etcd runs. `versions` describes that
+/// upgrade, and `emulated` is the version of etcd that the datastore reports.
+#[must_use]
+pub fn sql_rows(seen: &UpgradeFacts, emulated: EtcdVersion, versions: &str) -> Vec<CheckRow> {
+    check_readiness(seen, emulated, CheckRow::ok("quorate", versions), |node| {
+        CheckRow::ok("members", format!("{node} is responding"))
+    })
+}
+
+/// Returns `versions` and the results of the checks. `passed` returns the row for a server that has no objection.
+fn check_readiness(
+    seen: &UpgradeFacts,
+    next: EtcdVersion,
+    versions: CheckRow,
+    passed: impl Fn(&str) -> CheckRow,
+) -> Vec<CheckRow> {
+    let mut rows = vec![versions];
     // A cluster of two voters never tolerates a failure. An upgrade is no riskier than any other restart, so this is
     // only a note.
     let is_pair = seen.servers.iter().filter(|server| !server.is_learner).count() == 2;
@@ -90,7 +112,7 @@ pub fn rows(seen: &UpgradeFacts, next: EtcdVersion) -> Vec<CheckRow> {
                 format!("{node} did not respond, so its data was not checked"),
                 Some(format!("check {node}: systemctl status quorate-server")),
             ),
-            None => CheckRow::ok("data", format!("the data on {node} is compatible with etcd {next}")),
+            None => passed(node),
         });
     }
     rows.push(match seen.snapshot_age {
@@ -190,5 +212,13 @@ mod tests {
         assert_eq!(results(&["n1", "n2"], patch), [("health", CheckResult::Note)]);
         assert_eq!(results(&["n1", "n2", "n3"], patch), [("health", CheckResult::Bad)]);
         assert_eq!(results(&["n1", "n2"], minor), [("health", CheckResult::Note), ("users", CheckResult::Note)]);
+    }
+
+    #[test]
+    fn sql_datastore_says_nothing_about_etcd() {
+        let server = UpgradeCandidate { node: "n1".into(), is_known: true, ..UpgradeCandidate::default() };
+        let seen = UpgradeFacts { servers: vec![server], snapshot_age: Some(60), ..UpgradeFacts::default() };
+        let rows = sql_rows(&seen, EtcdVersion::new(3, 6, 1), "0.3.0 to 0.4.0, on SQLite");
+        assert!(rows.iter().all(|row| row.result == CheckResult::Ok && !row.what.contains("etcd")), "{rows:?}");
     }
 }
