@@ -8,6 +8,7 @@ use std::path::Path;
 
 use quorate_base::host::HostFacts;
 use quorate_base::text::escape_control;
+use quorate_plan::initial_backup::InitialBackup;
 
 use crate::layers::{LoadPurpose, OptionParser, ResolvedOptions};
 use crate::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS};
@@ -15,7 +16,7 @@ use crate::options::{OptionKind, OptionSpec};
 use crate::overridden::{OverriddenOption, overridden_options};
 use crate::problem::{ConfigProblem, ProblemKind};
 use crate::value_types::{EtcdArg, parse_millis};
-use crate::{dashboard_password, options, rke1_nodes, shared_database};
+use crate::{dashboard_password, options, rke1_nodes, shared_database, suggest};
 
 /// Returns the port options that the server uses with this configuration.
 pub(super) fn ports_in_use(builder: &OptionParser<'_>) -> impl Iterator<Item = &'static OptionSpec> + use<> {
@@ -290,6 +291,38 @@ pub(super) fn dashboard_file_warnings(resolved: &ResolvedOptions, config: &Confi
     warnings
 }
 
+/// Warns if `root-password-file` cannot be used. This is not an error, because the server only needs the file while
+/// authentication is disabled, and keeps retrying.
+pub(super) fn root_password_warning(resolved: &ResolvedOptions, config: &Config) -> Option<ConfigProblem> {
+    let path = config.root_password_file.as_ref()?;
+    let why = dashboard_password::read(path).err()?;
+    let path = escape_control(&path.display().to_string());
+    let message = format!("`root-password-file` cannot enable authentication, because {path} is unusable: {why}");
+    Some(ConfigProblem::new(resolved.origin(&options::ROOT_PASSWORD_FILE), message))
+}
+
+/// Warns if `restore-if-new` is read as the name of a snapshot, but looks like a keyword.
+pub(super) fn restore_if_new_warning(resolved: &ResolvedOptions, config: &Config) -> Option<ConfigProblem> {
+    let Some(InitialBackup::Named(name)) = &config.restore_if_new else { return None };
+    let (keyword, name) = (intended_keyword(name)?, escape_control(name));
+    let message = format!(
+        "`restore-if-new` reads `{name}` as the name of a snapshot, which must exist whenever a cluster is created; \
+         did you mean `{keyword}`?"
+    );
+    Some(ConfigProblem::new(resolved.origin(&options::RESTORE_IF_NEW), message))
+}
+
+/// Returns the keyword of `restore-if-new` that was probably meant by `name`.
+fn intended_keyword(name: &str) -> Option<&'static str> {
+    match name.trim_matches(['"', '\'']).to_ascii_lowercase().as_str() {
+        "none" | "null" | "nil" | "never" | "disable" | "disabled" | "n" => Some("false"),
+        "always" | "auto" | "enable" | "enabled" | "newest" | "y" => Some("true"),
+        // These are paths and moments.
+        other if other.contains(['/', '@']) => None,
+        other => suggest::closest(other, ["true", "false", "latest"].into_iter()),
+    }
+}
+
 /// Checks that `cluster-reset` and `cluster-reset-restore-path` are consistent, and that an S3 URL includes a key.
 pub(super) fn check_reset_options(builder: &mut OptionParser<'_>) {
     if let Some(origin) = builder.resolved.blank_restore_path.clone()
@@ -428,6 +461,46 @@ mod tests {
         ] {
             let args: Vec<EtcdArg> = args.iter().map(arg).collect();
             assert_eq!(compaction_mistake(&args).is_some(), is_wrong, "{args:?}");
+        }
+    }
+
+    #[test]
+    fn restore_if_new_recognizes_mistaken_keywords() {
+        for (name, expected) in [
+            ("ture", Some("true")),
+            ("flase", Some("false")),
+            ("None", Some("false")),
+            ("lastest", Some("latest")),
+            ("before-upgrade", None),
+            ("./latest", None),
+            ("@-15m", None),
+        ] {
+            assert_eq!(intended_keyword(name), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn unusable_root_password_file_is_only_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let good = dir.path().join("good");
+        quorate_base::durable::write_file(&good, b"secret\n", 0o600).unwrap();
+        let address = "10.0.0.5".parse().unwrap();
+        let host = HostFacts {
+            hostname: "etcd1".into(),
+            addresses: vec![address],
+            default_address: Some(address),
+            rke1_snapshots: None,
+        };
+        for (path, is_usable) in [(good, true), (dir.path().join("missing"), false), (dir.path().to_owned(), false)] {
+            let (mut given, mut problems) = (RawOptions::default(), Vec::new());
+            for (name, value) in [("root-password-file", path.as_path()), ("data-dir", dir.path())] {
+                let texts = vec![value.to_str().unwrap().to_owned()];
+                given.options.insert(name, (texts, OptionOrigin::CommandLine(name.to_owned())));
+            }
+            let resolved = layers::resolve(&given, &FileValues::default(), &mut problems);
+            let config = build(&resolved, &host, LoadPurpose::Server, &mut problems).unwrap();
+            assert!(problems.is_empty(), "{problems:?}");
+            assert_eq!(root_password_warning(&resolved, &config).is_none(), is_usable, "{}", path.display());
         }
     }
 }

@@ -124,9 +124,11 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         if reader == LoadPurpose::Server {
             warnings.extend(checks::dashboard_file_warnings(&resolved, config));
         }
-        // Next to an external etcd, these variables may be meant for that etcd.
+        // Next to an external etcd, the variables may be meant for that etcd, and the options are reported above.
         if reader == LoadPurpose::Server && config.external.is_none() {
             warnings.extend(foreign_variables::ignored_etcd_variables(environment::vars()));
+            warnings.extend(checks::root_password_warning(&resolved, config));
+            warnings.extend(checks::restore_if_new_warning(&resolved, config));
         }
         warnings.extend(checks::etcd_arg_warning(&resolved, config));
         warnings.extend(checks::overridden_option_warnings(&resolved, config));
