@@ -512,6 +512,15 @@ pub async fn find_installed(config: &Config, data: &DataDir) -> Result<Installed
     find_installed_for(config, data, datastore(config, data)).await
 }
 
+/// Returns the error that a start would report if neither this executable nor `etcd-binary` provides `etcd-version`.
+pub async fn find_version_mismatch(config: &Config) -> Option<BinaryError> {
+    if config.etcd.version.is_none() || config.external.is_some() {
+        return None;
+    }
+    let data = config.data();
+    find_installed(config, &data).await.err().filter(|error| matches!(error, BinaryError::NotRequested { .. }))
+}
+
 /// Like [`find_installed`], but for the given datastore instead of the server's current one.
 pub async fn find_installed_for(
     config: &Config,
