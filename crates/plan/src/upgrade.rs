@@ -55,8 +55,8 @@ pub fn rows(seen: &UpgradeFacts, next: EtcdVersion) -> Vec<CheckRow> {
 /// upgrade, and `emulated` is the version of etcd that the datastore reports.
 #[must_use]
 pub fn sql_rows(seen: &UpgradeFacts, emulated: EtcdVersion, versions: &str) -> Vec<CheckRow> {
-    check_readiness(seen, emulated, CheckRow::ok("quorate", versions), |node| {
-        CheckRow::ok("members", format!("{node} is responding"))
+    check_readiness(seen, emulated, CheckRow::ok("etcd", format!("not used; quorate {versions}")), |node| {
+        CheckRow::ok("data", format!("{node} is responding, and its data needs no check"))
     })
 }
 
