@@ -105,12 +105,16 @@ impl<'a> TermEnd<'a> {
     /// Checks whether the successor has taken over at the leader's request. Until there is a successor, any request
     /// counts.
     pub fn is_transfer(&self) -> bool {
-        let is_request = |seen: &Observation| {
-            let ObservedEvent::Transfer { term, to } = &seen.event else { return false };
-            *term == self.leader.term
-                && self.successor.is_none_or(|next| next.id == to && next.term == term.saturating_add(1))
+        let has_request = |one: &Participant<'_>| {
+            // A request that has failed leaves the term running.
+            let (end_ms, slack_ms) = (one.end_ms(), one.server.election_ms.saturating_mul(2));
+            one.server.observations.iter().filter(|seen| seen.is_near(end_ms, end_ms, slack_ms)).any(|seen| {
+                let ObservedEvent::Transfer { term, to } = &seen.event else { return false };
+                *term == self.leader.term
+                    && self.successor.is_none_or(|next| next.id == to && next.term == term.saturating_add(1))
+            })
         };
-        self.servers.iter().flat_map(|server| &server.observations).any(is_request)
+        self.participants.iter().any(has_request)
     }
 
     /// Checks whether the successor's own evidence is available, which would show a transfer.
@@ -148,7 +152,10 @@ impl<'a> TermEnd<'a> {
     /// Explains a lost quorum by the followers' own faults, if they leave too few followers.
     fn blame_followers(&self) -> Option<ElectionFinding<'a>> {
         let explained: Vec<_> = self.followers().filter_map(|one| Some((one.server, one.obstacle()?))).collect();
-        if explained.len() <= self.voters.saturating_sub(quorum(self.voters)) {
+        // If every server has responded, those without a part in this term were down, or had not joined yet.
+        let voters =
+            if self.servers.len() >= self.voters { self.participants.len().min(self.voters) } else { self.voters };
+        if explained.len() <= voters.saturating_sub(quorum(voters)) {
             return None;
         }
         let findings: Vec<_> = explained.iter().map(|(server, seen)| (&server.node, Finding::of(seen))).collect();
@@ -165,9 +172,10 @@ impl<'a> TermEnd<'a> {
 
     /// Blames the network if the leader and enough followers for a quorum were running, but did not hear each other.
     fn blame_network(&self, leader: &Participant<'_>) -> Finding {
-        let running: Vec<&str> =
-            self.followers().filter(|one| one.was_running()).map(|one| one.server.node.as_str()).collect();
-        if leader.was_running() && running.len() + 1 >= quorum(self.voters).max(2) {
+        // A learner never gives up on its leader by itself, and does not count towards the quorum.
+        let is_witness = |one: &&Participant<'_>| one.was_running() && one.ended_with(&ObservedEvent::LeaderLost);
+        let running: Vec<&str> = self.followers().filter(is_witness).map(|one| one.server.node.as_str()).collect();
+        if leader.was_running() && running.len() + 1 >= quorum(self.voters.max(self.participants.len())).max(2) {
             let others = listed(&running);
             Finding::new(IncidentCause::Network, format!("The network cut it off from {others}, which kept running."))
         } else {

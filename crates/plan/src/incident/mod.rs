@@ -14,6 +14,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use self::election::{ElectionFinding, Participant, TermEnd};
+use self::evidence::KnownLeader;
 pub use self::evidence::{DiskActivity, FaultKind, Observation, ObservedEvent, ServerEvidence};
 use self::finding::{Finding, format_length, main_fault};
 pub use self::finding::{Incident, IncidentCause, IncidentKind};
@@ -30,7 +31,6 @@ const MAX_INCIDENTS: usize = 50;
 /// The evidence of all servers that respond.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterEvidence {
-    /// The local server comes first, so that its clock dates the elections.
     pub servers: Vec<ServerEvidence>,
     /// The node names, by member ID.
     pub nodes: BTreeMap<String, String>,
@@ -44,9 +44,11 @@ type ExplainedFaults<'a> = Vec<(&'a ServerEvidence, &'a Observation)>;
 /// Returns the incidents, newest first.
 #[must_use]
 pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
-    let mut leaders = BTreeMap::new();
+    // A server that was away learns of a term late, so the earliest observation dates the election.
+    let mut leaders: BTreeMap<u64, KnownLeader<'_>> = BTreeMap::new();
     for leader in cluster.servers.iter().flat_map(ServerEvidence::leaders) {
-        leaders.entry(leader.term).or_insert(leader);
+        let first = leaders.entry(leader.term).or_insert(leader);
+        first.at_ms = first.at_ms.min(leader.at_ms);
     }
     let (mut incidents, mut explained) = (Vec::new(), Vec::new());
     let mut leaders = leaders.into_values().peekable();
@@ -135,7 +137,7 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
 
 /// Describes the times when a follower has lost its leader, and has found it again in the same term.
 fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Incident> {
-    let describe = |(before, after): (evidence::KnownLeader<'_>, evidence::KnownLeader<'_>)| {
+    let describe = |(before, after): (KnownLeader<'_>, KnownLeader<'_>)| {
         let lost = server.end_of(&before).filter(|end| end.event == ObservedEvent::LeaderLost)?;
         let (length_ms, timeout_ms) = (after.at_ms.saturating_sub(lost.from_ms), server.election_ms);
         let is_during = |seen: &&Observation| seen.is_near(lost.from_ms, after.at_ms, timeout_ms.saturating_mul(2));
@@ -146,12 +148,17 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
         if before.term != after.term || has_own_cause || length_ms < MIN_STALL_MS {
             return None;
         }
-        // Another follower that has kept this leader throughout proves that the leader was running.
+        // Another follower that has kept this leader throughout proves that the leader was running. The margin allows
+        // for different clocks.
+        let margin_ms = timeout_ms.saturating_mul(2);
         let is_leader_proven = |other: &ServerEvidence| {
-            let own_roles: Vec<_> = other.leaders().filter(|known| known.term == before.term).collect();
-            matches!(own_roles[..], [only] if !only.is_own)
+            other.leaders().filter(|known| known.term == before.term && !known.is_own).any(|known| {
+                let end_ms = other.end_of(&known).map_or(u64::MAX, |end| end.from_ms);
+                let is_impaired = other.faults().any(|fault| fault.is_near(lost.from_ms, after.at_ms, margin_ms));
+                known.at_ms.saturating_add(margin_ms) < lost.from_ms && end_ms > after.at_ms && !is_impaired
+            })
         };
-        let finding = if length_ms >= timeout_ms.saturating_mul(2) && cluster.servers.iter().any(is_leader_proven) {
+        let finding = if length_ms >= margin_ms && cluster.servers.iter().any(is_leader_proven) {
             Finding::new(IncidentCause::Network, "The network cut it off, while other followers kept their leader.")
         } else {
             Finding::unknown("")

@@ -72,6 +72,8 @@ const ELECTIONS: &[([&str; 3], IncidentCause)] = &[
     (["51510 leader b 3", ELECTS, ELECTS], Unknown),
     (["51000 late 600, 51510 leader b 3", ELECTS, ELECTS], Unknown),
     (["50000 late 600, 51700 step-down, 56000 leader b 3", ELECTS, ELECTS], Unknown),
+    (["40000 transfer b 2, 51510 leader b 3", ELECTS, ELECTS], Unknown),
+    (["51700 step-down, 90000 leader a 3", "80000 start, 90000 leader a 3", "90000 leader a 3"], Unknown),
     (["40000 transfer c 2, 51510 leader b 3", ELECTS, ELECTS], Unknown),
 ];
 
@@ -93,6 +95,7 @@ fn faults_at_other_times_are_stalls_and_never_the_cause_of_an_election() {
         (["-", "9000 sync 2000, 9000 late 1900, 12000 failing 2000", "-"], &[("b", Paused)]),
         (["-", "9000 lost, 19000 leader a 2, 19500 failing 8000", "-"], &[("b", Network)]),
         (["-", "9000 lost, 19000 leader a 2", ""], &[("b", Unknown)]),
+        (["-", "9000 lost, 19000 leader a 2", "5000 stop, 50000 start, 50100 leader a 2"], &[("b", Unknown)]),
         (["-", "9000 lost, 9100 leader a 2", "9000 late 600"], &[]),
         (["-", "9000 stop, 19000 start, 19500 leader a 2", "-"], &[]),
         (["9000 stop, 19000 start, 19500 leader a 3, 30000 exit, 31000 leader a 4", "", ""], &[("a", Exit)]),
@@ -102,6 +105,11 @@ fn faults_at_other_times_are_stalls_and_never_the_cause_of_an_election() {
         let causes: Vec<_> = found.iter().map(|one| (&*one.node, one.cause)).collect();
         assert_eq!(causes, expected, "{servers:?}: {found:#?}");
     }
+}
+
+#[test]
+fn server_that_was_away_dates_the_election_like_the_other_servers() {
+    assert_eq!(explain(&cluster(["900000 start, 901000 leader b 3", ELECTS, ELECTS]))[0].at_ms, 51_510);
 }
 
 #[test]

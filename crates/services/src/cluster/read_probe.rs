@@ -15,7 +15,7 @@ pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> Membe
     let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
     let Some(url) = member.listed.client_urls.first().filter(|_| is_checked) else { return MemberFaults::default() };
     let theirs = async {
-        let mut client = EtcdClient::connect_for(&context.data, url, READ_TIMEOUT).await.ok()?;
+        let mut client = EtcdClient::connect_for(&context.data, url, READ_TIMEOUT * 2).await.ok()?;
         Some(tokio::time::timeout(READ_TIMEOUT, client.revision()).await.is_err())
     };
     let own = tokio::time::timeout(READ_TIMEOUT / 2, async { context.etcd().await?.revision().await });

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_base::clock;
+use quorate_base::error::ErrorCode;
 use quorate_etcd::child::handle::{ChildState, ChildStatus};
 use quorate_etcd::child::output::OutputTail;
 use quorate_plan::incident::{DiskActivity, FaultKind, Observation, ObservedEvent};
@@ -120,7 +121,8 @@ impl<'a> Recorder<'a> {
         if self.process.as_ref().is_some_and(|(generation, _)| is_gone || *generation != child.generation) {
             self.read_log();
             self.process = None;
-            let has_exited = child.exits.last() != self.last_exit.as_ref() || child.waits_for_disk;
+            let has_failed = child.failure.as_ref().is_some_and(|failure| failure.code != ErrorCode::MemberRemoved);
+            let has_exited = child.exits.last() != self.last_exit.as_ref() || child.waits_for_disk || has_failed;
             self.last_exit = child.exits.last().copied();
             self.add_now(if has_exited {
                 ObservedEvent::Exit { status: exit_status(&child) }
