@@ -76,9 +76,9 @@ groups:
         annotations: &certificate
           summary: "A certificate on {{ $labels.instance }} expires in {{ $value }} days."
           description: >-
-            The certificate was not renewed automatically. Run `quorate certificate check` to identify it. Renew
-            certificates with `systemctl restart quorate-server`, or replace the CAs with
-            `quorate certificate rotate-ca`.
+            Run `quorate certificate check` to identify the certificate. If it is `exported/NAME`, reissue it with
+            `quorate certificate client NAME`. Renew other certificates with `systemctl restart quorate-server`, or
+            replace expiring CAs with `quorate certificate rotate-ca`.
           runbook: docs/recover/symptoms.md#certificates-have-expired
 
       - alert: QuorateCertificateExpires
