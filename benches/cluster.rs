@@ -208,7 +208,8 @@ fn wait_for_one_hash(cluster: &Cluster) {
     });
 }
 
-/// Compares the CPU time of idle launchers with the build of 0.4.0 that `QUORATE_BENCH_RELEASED` names, at the same time.
+/// Compares the CPU time of idle launchers with the build of 0.4.0 that `QUORATE_BENCH_RELEASED` names, at the same
+/// time.
 fn idle(etcd: &Etcd) {
     let Some(released) = std::env::var_os("QUORATE_BENCH_RELEASED").filter(|path| Path::new(path).exists()) else {
         return println!("idle CPU time: skipped, because QUORATE_BENCH_RELEASED names no executable");

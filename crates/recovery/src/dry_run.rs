@@ -100,7 +100,7 @@ impl RecoveryOperation<'_> {
         let mut report = RecoveryReport { notes, ..self.base_report(kind, needed, &inspection, after)? };
         if self.data.datastore() == Some(Datastore::Etcd) {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
-            report.notes.push("the most recent writes are kept too, but may not be counted here".to_owned());
+            report.notes.push("this server's last few writes may not be counted here".to_owned());
         }
         Ok(report)
     }

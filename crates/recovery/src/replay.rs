@@ -51,7 +51,8 @@ diagnostic! { ReplayError [Write, Held] {
 }}
 
 /// Tells the operator about the entries that [`copy`] marks as committed.
-pub(crate) const KEPT_WRITES_NOTE: &str = "any write that was in progress is kept, even if its client saw an error";
+pub(crate) const KEPT_WRITES_NOTE: &str =
+    "every write that has reached this server is kept, even if its client saw an error";
 
 /// Describes the WAL that [`copy`] has prepared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Writes the file of `quorate doctor --report`. It asks each server directly, so it needs neither a quorum nor a
 //! running local server.
 //!
-//! Messages and log lines can quote keys, values and URLs with passwords. Text is therefore left out unless its field is
-//! on a list, whereas numbers, codes and times are kept.
+//! Messages and log lines can quote keys, values and URLs with passwords. Text is therefore left out unless its field
+//! is on a list, whereas numbers, codes and times are kept.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,7 +13,7 @@ use quorate_api::diagnostics::ServerDiagnostics;
 use quorate_api::endpoints;
 use quorate_api::status::ServerStatus;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::AppError;
+use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::json_file;
 use quorate_base::{clock, durable};
 use quorate_config::{Config, RawOptions};
@@ -61,6 +61,12 @@ const ALLOWED_FIELDS: [&str; 30] = [
 ];
 /// The checks whose findings only describe the machine.
 const ALLOWED_CHECKS: [&str; 6] = ["clock", "disk", "file system", "fsync", "modes", "ports"];
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write the report to {}, because it is not a regular file", .0.display())]
+struct NotAFile(PathBuf);
+
+diagnostic!(NotAFile => Usage("name a file, or write to standard output with --report=-"));
 
 /// Returns `value` without any text that is neither a time nor in an allowed field. `field` is the name of `value`.
 fn without_text(field: &str, value: Value) -> Option<Value> {
@@ -137,6 +143,9 @@ pub(super) async fn write(
     let place = if path == Path::new("-") {
         output::write_stdout(&report)?;
         "standard output".to_owned()
+    } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        // The file is replaced, which would destroy a device or a link such as /dev/stdout.
+        return Err(NotAFile(path.to_path_buf()).into());
     } else {
         durable::write_file(path, &report, durable::PRIVATE_FILE_MODE)?;
         path.display().to_string()

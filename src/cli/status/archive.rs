@@ -24,12 +24,13 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             Some(why) => format!("nothing is known to be restorable: {}", escape_control(why)),
             None => earlier.map_or_else(
                 || "nothing can be restored yet".to_owned(),
-                |from| format!("restorable from {from} to the last recovery; later changes cannot be restored yet"),
+                |from| format!("only moments before the last recovery can be restored yet, the oldest from {from}"),
             ),
         };
     };
-    let since = if earlier.is_some() { " since the last recovery" } else { "" };
-    let from = earlier.unwrap_or_else(|| zoned_second(oldest.from_ms));
+    let from = zoned_second(oldest.from_ms);
+    let earlier =
+        earlier.map(|from| format!("; the oldest moment before the last recovery is {from}")).unwrap_or_default();
     let to = match store.seconds_behind() {
         0 if store.is_base_missing => "the last gap".to_owned(),
         0 => "now".to_owned(),
@@ -43,5 +44,5 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     let size = format_bytes(store.bytes);
     let failure = store.last_failure.as_ref().map(|why| format!("; last error: {}", escape_control(why)));
     let failure = failure.unwrap_or_default();
-    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{since}{baseless}{failure}", store.revision)
+    format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}{earlier}{failure}", store.revision)
 }

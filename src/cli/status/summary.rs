@@ -11,7 +11,10 @@ use crate::cli::server_table;
 
 /// Returns a clause that follows the health and says whether clients can write.
 pub(super) fn writes(status: &ServerStatus) -> &'static str {
-    use ErrorCode::{AlarmCorrupt, AlarmNoSpace, EtcdNotServing, MemberStalled, NoQuorum, OperationUndecided};
+    use ErrorCode::{
+        AlarmCorrupt, AlarmNoSpace, ClientUrlsNotServed, ClientsRefused, EtcdNotServing, MemberStalled, NoQuorum,
+        OperationUndecided,
+    };
     let with_code = |code| status.problems.iter().filter(move |problem| problem.code == code);
     let is_blocked = [NoQuorum, EtcdNotServing, AlarmNoSpace, AlarmCorrupt, OperationUndecided]
         .into_iter()
@@ -27,6 +30,9 @@ pub(super) fn writes(status: &ServerStatus) -> &'static str {
         _ if is_blocked => ", and clients cannot write to this server",
         HealthCondition::Unhealthy => ", and clients cannot rely on this server",
         _ if may_hang => ", and writes to this server may hang",
+        _ if [ClientUrlsNotServed, ClientsRefused].into_iter().any(|code| with_code(code).next().is_some()) => {
+            ", and some clients cannot connect"
+        }
         HealthCondition::Degraded => ", but clients can write",
         HealthCondition::Healthy => ", and clients can write",
     }

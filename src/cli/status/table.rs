@@ -190,12 +190,16 @@ impl StatusTable {
 
     fn summary(&mut self, status: &ServerStatus) {
         self.row("health", condition_label(status.condition()) + summary::writes(status));
-        summary::servers(status).iter().for_each(|servers| self.row("servers", servers));
+        if let Some(servers) = summary::servers(status) {
+            self.row("servers", servers);
+        }
         if let Some(risk) = &status.at_risk {
             self.row("at risk", escape_control(&risk.to_string()));
             risk.remedy().iter().for_each(|remedy| self.row("", remedy));
         }
-        summary::database(status).iter().for_each(|database| self.row("database", database));
+        if let Some(database) = summary::database(status) {
+            self.row("database", database);
+        }
     }
 
     fn findings(&mut self, status: &ServerStatus) {

@@ -111,6 +111,9 @@ fn elections_are_explained_and_reported_without_private_data() {
     cluster[2].args.push("--on-event=true PRIVATE-COMMAND".into());
     cluster[2].start();
     eventually("a status", || cluster[2].status().out.contains("\"incidents\"").then_some(()));
+    let link = cluster[0].dir.path().join("link");
+    std::os::unix::fs::symlink("elsewhere", &link).unwrap();
+    cluster[0].quorate(&["doctor", "--report", link.to_str().unwrap()]).fails(ErrorCode::Usage, &["regular file"]);
     let report = cluster[0].quorate(&["doctor", "--report=-"]).succeeds().to_owned();
     assert!(!report.contains("PRIVATE") && !report.contains(TOKEN), "{report}");
     let report: Value = serde_json::from_str(&report).unwrap();
