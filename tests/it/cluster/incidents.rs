@@ -20,7 +20,6 @@ fn start() -> Option<Cluster> {
         Cluster::independent_in_network(&Etcd::usual(), 3)?.with_joiners().with(Node::reporting_incidents);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].wait_event("timing-changed", &[]);
     Some(cluster)
 }
 
@@ -97,7 +96,7 @@ fn elections_are_explained_and_reported_without_private_data() {
         assert!([cause, "unknown", "paused"].contains(&incident["cause"].as_str().unwrap()), "{cause}: {incident}");
         explained.extend((incident["cause"] == cause).then_some(incident));
     }
-    drop(writer.stop());
+    let _ = writer.stop();
     assert!(explained.len() >= 3, "{explained:#?}");
     cluster[1].hint(ErrorCode::FrequentElections, "");
     let evidence = explained.last().unwrap()["evidence"].as_str().unwrap();
@@ -136,7 +135,7 @@ fn disk_that_stays_slow_degrades_the_server() {
     assert!(node.is_serving());
     drop(slow);
     eventually("the end of the problem", || (node.status().code == Some(0)).then_some(()));
-    drop(writer.stop());
+    let _ = writer.stop();
     node.signal_child(Signal::SIGKILL);
     eventually_or(
         || format!("the exit in {:#?}", incidents(&node)),

@@ -301,6 +301,8 @@ fn exported_certificate_is_reported_until_it_is_reissued_or_revoked() {
     node.quorate(&["certificate", "client", "app", "--days=1", "--out=-"]).succeeds();
     assert!(is_reported());
     node.quorate(&["certificate", "rotate-ca"]).succeeds();
+    assert!(is_reported());
+    node.quorate(&["certificate", "rotate-ca", "--drop-old"]).succeeds();
     assert!(!is_reported());
     node.stop();
 }
