@@ -27,12 +27,22 @@ fn own(state: &ServerState) -> Vec<CertificateValidity> {
         .collect()
 }
 
-/// Returns the certificate of each program that expires last, out of all servers that respond.
+/// Returns the certificate of each program that expires last. This server's superseded certificates are
+/// remembered, so that their warnings do not return while the other server is down.
 fn newest(state: &ServerState) -> BTreeMap<String, CertificateValidity> {
-    let view = state.view.latest();
+    let (view, own) = (state.view.latest(), own(state));
     let theirs = view.iter().flat_map(|view| view.statuses.values().flat_map(|status| status.certificates.clone()));
-    let mut all: Vec<_> = theirs.filter(|one| one.name.starts_with(NAME_PREFIX)).chain(own(state)).collect();
-    all.sort_by_key(|one| clock::parse_rfc3339(&one.expires));
+    let mut all: Vec<_> = theirs.filter(|one| one.name.starts_with(NAME_PREFIX)).collect();
+    let mut superseded = state.superseded_certs.lock();
+    let expiry = |one: &CertificateValidity| clock::parse_rfc3339(&one.expires);
+    let is_superseded = |one: &CertificateValidity| {
+        let is_remembered = superseded.contains(&(one.name.clone(), one.expires.clone()));
+        is_remembered || all.iter().any(|other| other.name == one.name && expiry(other) > expiry(one))
+    };
+    let (old, own): (Vec<_>, Vec<_>) = own.into_iter().partition(is_superseded);
+    *superseded = old.into_iter().map(|one| (one.name, one.expires)).collect();
+    all.extend(own);
+    all.sort_by_key(expiry);
     all.into_iter().map(|one| (one.name.clone(), one)).collect()
 }
 
@@ -53,7 +63,8 @@ pub fn warnings(state: &ServerState) -> Vec<SecurityWarning> {
             code: ErrorCode::ExportedCertificateExpiring,
             message: format!("the client certificate that was exported for {program} {verb} at {expires}"),
             next: format!(
-                "issue a new certificate with the same options, and give it to the program: {}",
+                "give the program a certificate that is valid for more than {EXPIRY_WARNING_DAYS} days. Add the options that \
+                 you used before, such as --out and --user: {}",
                 state.context.config.invocation.command(&format!("certificate client {}", quote(program)))
             ),
         }

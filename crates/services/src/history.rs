@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::history::{HistorySample, MetricsHistory, SAMPLE_INTERVAL_SECS};
-use quorate_base::durable::PRIVATE_FILE_MODE;
 use quorate_base::job::blocking;
-use quorate_base::{clock, durable, faults, host};
+use quorate_base::{clock, faults, host};
 use serde::{Deserialize, Serialize};
 
+use crate::cache_file;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 use crate::etcd_metrics::{LatencyHistogram, MAX_SAMPLE_AGE};
@@ -105,11 +105,7 @@ pub async fn run(service: Arc<HistoryService>) {
     let _ = health.wait_for(|health| health.facts().is_ok()).await;
     loop {
         if let Some(sample) = service.take_sample(&mut fsyncs).await {
-            let (stored, path) = (service.add(sample), service.path());
-            let text = serde_json::to_vec(&stored).unwrap_or_default();
-            if let Ok(Err(error)) = blocking(move || durable::write_file(&path, &text, PRIVATE_FILE_MODE)).await {
-                tracing::debug!(%error, "cannot save the metrics history");
-            }
+            cache_file::write(service.path(), &service.add(sample)).await;
         }
         service.context.scheduler.sleep(interval).await;
     }

@@ -24,6 +24,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod auth_bypass;
+mod cache_file;
 pub mod client_certs;
 pub mod client_urls;
 pub mod cluster;

@@ -61,6 +61,8 @@ pub struct ServerState {
     pub certificates: watch::Receiver<Vec<CertificateExpiry>>,
     /// The client certificates of programs on this host.
     pub client_certs: Arc<ClientCertService>,
+    /// The name and the expiry of each exported certificate that another server has reissued.
+    pub superseded_certs: Mutex<Vec<(String, String)>>,
     /// Whether the URLs for clients without a certificate are being served.
     pub client_urls: Arc<ClientUrlService>,
     /// The settings that the dashboard can edit.

@@ -28,7 +28,7 @@ use crate::cli::output::OutputFormat;
 Examples:
   quorate certificate client patroni --owner postgres
   quorate certificate client coredns --owner coredns --out /srv/coredns/etcd
-  quorate certificate client backup --user backup --days 30
+  quorate certificate client backup --user backup --days 90
   quorate certificate client app --out - > app.tar")]
 pub(super) struct ClientCertificateArgs {
     /// Name of the program: letters, digits, dots, hyphens and underscores

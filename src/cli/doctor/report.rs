@@ -18,7 +18,8 @@ use quorate_base::text::json_file;
 use quorate_base::{clock, durable};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::check_row::CheckRow;
-use quorate_services::diagnostics;
+use quorate_plan::incident::{self, ClusterEvidence, Incident, ServerEvidence};
+use quorate_services::{diagnostics, incidents};
 use serde_json::{Value, json};
 
 use crate::cli::output;
@@ -59,8 +60,9 @@ const ALLOWED_FIELDS: [&str; 30] = [
     "uploads",
     "version",
 ];
-/// The checks whose findings only describe the machine.
-const ALLOWED_CHECKS: [&str; 6] = ["clock", "disk", "file system", "fsync", "modes", "ports"];
+/// The checks whose findings only describe the machine and the age of its files.
+const ALLOWED_CHECKS: [&str; 8] =
+    ["certificates", "clock", "disk", "file system", "fsync", "modes", "ports", "snapshots"];
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write the report to {}, because it is not a regular file", .0.display())]
@@ -113,6 +115,18 @@ async fn describe_servers(config: &Config, data: &DataDir) -> Vec<Value> {
     std::iter::once(own).chain(others).collect()
 }
 
+/// Explains the incidents from the evidence in the descriptions of `servers`, because no server may be running.
+fn explain_incidents(servers: &[Value]) -> Vec<Incident> {
+    let read = |server: &Value| {
+        let evidence: ServerEvidence = serde_json::from_value(server["evidence"].clone()).ok()?;
+        Some(ServerEvidence { is_outdated: !server["error"].is_null(), ..evidence })
+    };
+    let (mut evidence, voters): (Vec<_>, _) = (servers.iter().filter_map(read).collect(), servers.len());
+    let epoch = evidence.iter().map(|one| one.epoch).max();
+    evidence.retain(|one| Some(one.epoch) == epoch);
+    incident::explain(&ClusterEvidence { servers: evidence, voters, ..ClusterEvidence::default() })
+}
+
 /// Writes the report to `path`, or to standard output if that is `-`. `checks` are the results for this server.
 pub(super) async fn write(
     path: &Path,
@@ -120,7 +134,10 @@ pub(super) async fn write(
     given: &RawOptions,
     checks: &[CheckRow],
 ) -> Result<(), AppError> {
-    let servers = Box::pin(describe_servers(config, &config.data())).await;
+    let mut servers = Box::pin(describe_servers(config, &config.data())).await;
+    if let Some(own) = servers.first_mut().filter(|own| own["evidence"].is_null()) {
+        own["evidence"] = json!(incidents::stored_evidence(&config.data()));
+    }
     let names = |is_reached: bool| {
         let selected = servers.iter().filter(|server| server["error"].is_null() == is_reached);
         selected.filter_map(|server| server["node"].as_str()).collect::<Vec<_>>().join(", ")
@@ -138,6 +155,7 @@ pub(super) async fn write(
         "node": config.node_name,
         "checks": checks.iter().map(check).collect::<Vec<_>>(),
         "diagnostics": local,
+        "incidents": explain_incidents(&servers),
         "servers": servers,
     }));
     let place = if path == Path::new("-") {

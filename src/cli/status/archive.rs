@@ -22,6 +22,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
         // A store that has failed may never have been listed.
         return match &store.last_failure {
             Some(why) => format!("nothing is known to be restorable: {}", escape_control(why)),
+            None if archive.timeline.is_none() => "not checked yet".to_owned(),
             None => earlier.map_or_else(
                 || "nothing can be restored yet".to_owned(),
                 |from| format!("only moments before the last recovery can be restored yet, the oldest from {from}"),

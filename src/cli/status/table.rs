@@ -208,10 +208,11 @@ impl StatusTable {
             // Earlier versions only report a reason.
             self.row("problems", escape_control(reason));
         }
-        for warning in &status.warnings {
+        for (index, warning) in status.warnings.iter().enumerate() {
             self.0.push('\n');
             let label = painted("WARNING", &Style::new().yellow().bold());
-            self.row("", format!("{label}: {}", escape_control(&warning.message)));
+            let name = if index == 0 { "warnings" } else { "" };
+            self.row(name, format!("{label}: {}", escape_control(&warning.message)));
             self.row("", format!("code: {}", warning.code));
             self.0 += &output::format_next_step(&warning.next, COLUMN);
         }

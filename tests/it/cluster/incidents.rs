@@ -99,7 +99,9 @@ fn elections_are_explained_and_reported_without_private_data() {
     let _ = writer.stop();
     assert!(explained.len() >= 3, "{explained:#?}");
     cluster[1].hint(ErrorCode::FrequentElections, "");
-    let evidence = explained.last().unwrap()["evidence"].as_str().unwrap();
+    let listed = incidents(&cluster[1]);
+    let evidence =
+        listed.iter().find(|one| one["cause"] == explained[2]["cause"]).unwrap()["evidence"].as_str().unwrap();
     for args in [&["status", "--verbose"][..], &["doctor"]] {
         let shown = cluster[1].quorate(args).out.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(shown.contains(evidence), "{evidence}: {shown}");
@@ -121,6 +123,8 @@ fn elections_are_explained_and_reported_without_private_data() {
     assert!(servers.len() == 3 && reached.len() == 1 && reached[0]["node"] == "node3", "{report:#}");
     assert_eq!(reached[0]["diagnostics"]["settings"]["on-event"][0], "***");
     assert!(reached[0]["status"]["incidents"].as_array().unwrap().len() >= CAUSES.len(), "{report:#}");
+    assert!(cluster[0].server_dir().join("cache/history.json").exists(), "the cache works without S3");
+    assert!(servers[0]["evidence"].is_object() && report["incidents"].as_array().unwrap().len() >= CAUSES.len());
     cluster[2].stop();
 }
 
@@ -179,7 +183,7 @@ fn routine_work_causes_only_planned_incidents() {
             break;
         }
     }
-    println!("{} planned incidents", incidents(&cluster[0]).len());
+    assert!(incidents(&cluster[0]).len() >= 3, "the rolling restarts have moved the leader");
     writer.stop().verify(&cluster[0].access());
     cluster.stop();
 }

@@ -23,7 +23,8 @@ pub(super) struct Participant<'a> {
 impl<'a> Participant<'a> {
     pub fn of(server: &'a ServerEvidence, term: u64) -> Option<Self> {
         let leader = server.leaders().rfind(|leader| leader.term == term)?;
-        Some(Self { server, is_leader: leader.is_own, end: server.end_of(&leader) })
+        let end = server.end_of(&leader);
+        (end.is_some() || !server.is_outdated).then_some(Self { server, is_leader: leader.is_own, end })
     }
 
     fn end_ms(&self) -> u64 {
@@ -117,6 +118,12 @@ impl<'a> TermEnd<'a> {
         self.participants.iter().any(has_request)
     }
 
+    /// Checks whether the local server was running when the term ended.
+    pub fn is_seen_locally(&self) -> bool {
+        let own = self.servers.first().and_then(|server| Participant::of(server, self.leader.term));
+        own.is_some_and(|own| !own.ended_with(&ObservedEvent::Start) && !own.ended_with(&ObservedEvent::Stop))
+    }
+
     /// Checks whether the successor's own evidence is available, which would show a transfer.
     pub fn has_successor_reported(&self) -> bool {
         let is_successor = |known: KnownLeader<'_>| self.successor.is_some_and(|next| known.term == next.term);
@@ -131,13 +138,12 @@ impl<'a> TermEnd<'a> {
         let leader = self.former_leader();
         let has_crashed = leader.is_some_and(|leader| leader.ended_with(&ObservedEvent::Start));
         let Some(leader) = leader.filter(|_| !has_crashed) else {
-            return plain(match self.followers().find(|one| one.saw_close_by(self.leader.id)) {
-                Some(witness) => Finding::new(
-                    IncidentCause::Exit,
-                    format!("Its etcd ended, which closed its connections to {}.", witness.server.node),
-                ),
-                None if has_crashed => Finding::unknown(", but that server did not shut down cleanly"),
-                None => Finding::unknown(", because no evidence from that server is available"),
+            let has_ended = self.followers().any(|one| one.saw_close_by(self.leader.id));
+            return plain(match (has_ended, has_crashed) {
+                (true, true) => Finding::new(IncidentCause::Exit, "quorate and etcd ended without a clean shutdown."),
+                (true, false) => Finding::new(IncidentCause::Exit, "Its etcd ended, and closed its connections."),
+                (false, true) => Finding::unknown(", but that server did not shut down cleanly"),
+                (false, false) => Finding::unknown(", because no evidence from that server is available"),
             });
         };
         if let Some(obstacle) = leader.obstacle() {
@@ -151,10 +157,11 @@ impl<'a> TermEnd<'a> {
 
     /// Explains a lost quorum by the followers' own faults, if they leave too few followers.
     fn blame_followers(&self) -> Option<ElectionFinding<'a>> {
-        let explained: Vec<_> = self.followers().filter_map(|one| Some((one.server, one.obstacle()?))).collect();
+        let mut explained: Vec<_> = self.followers().filter_map(|one| Some((one.server, one.obstacle()?))).collect();
+        explained.sort_by_key(|(server, _)| &server.node);
+        let responding = self.servers.iter().filter(|server| !server.is_outdated).count();
         // If every server has responded, those without a part in this term were down, or had not joined yet.
-        let voters =
-            if self.servers.len() >= self.voters { self.participants.len().min(self.voters) } else { self.voters };
+        let voters = if responding >= self.voters { self.participants.len().min(self.voters) } else { self.voters };
         if explained.len() <= voters.saturating_sub(quorum(voters)) {
             return None;
         }
@@ -165,8 +172,14 @@ impl<'a> TermEnd<'a> {
             Some(_) => IncidentCause::Unknown,
             None => IncidentCause::Planned,
         };
-        let sentences: Vec<_> = findings.iter().map(|(node, one)| format!("On {node}: {}", one.evidence)).collect();
-        let finding = Finding::new(cause, format!("Too few followers responded. {}", sentences.join(" ")));
+        let evidence = if cause == IncidentCause::Planned {
+            let nodes: Vec<&str> = findings.iter().map(|(node, _)| node.as_str()).collect();
+            format!("It had no quorum after the planned stop of {}.", listed(&nodes))
+        } else {
+            let sentences: Vec<_> = findings.iter().map(|(node, one)| format!("{node}: {}", one.evidence)).collect();
+            format!("Too few followers responded. {}", sentences.join(" "))
+        };
+        let finding = Finding::new(cause, evidence);
         Some(ElectionFinding { finding, explained })
     }
 
@@ -174,7 +187,8 @@ impl<'a> TermEnd<'a> {
     fn blame_network(&self, leader: &Participant<'_>) -> Finding {
         // A learner never gives up on its leader by itself, and does not count towards the quorum.
         let is_witness = |one: &&Participant<'_>| one.was_running() && one.ended_with(&ObservedEvent::LeaderLost);
-        let running: Vec<&str> = self.followers().filter(is_witness).map(|one| one.server.node.as_str()).collect();
+        let mut running: Vec<&str> = self.followers().filter(is_witness).map(|one| one.server.node.as_str()).collect();
+        running.sort_unstable();
         if leader.was_running() && running.len() + 1 >= quorum(self.voters.max(self.participants.len())).max(2) {
             let others = listed(&running);
             Finding::new(IncidentCause::Network, format!("The network cut it off from {others}, which kept running."))

@@ -114,6 +114,9 @@ pub struct ServerEvidence {
     pub observations: Vec<Observation>,
     /// The mean duration of etcd's WAL syncs, if the disk has been slow for a while and still is.
     pub slow_sync_ms: Option<u64>,
+    /// True if the server no longer responds, so that later observations are missing.
+    #[serde(skip)]
+    pub is_outdated: bool,
 }
 
 impl ServerEvidence {

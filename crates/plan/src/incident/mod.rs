@@ -28,9 +28,10 @@ const MAX_CHECK_DELAY_MS: u64 = 12_000;
 /// The number of incidents that are reported.
 const MAX_INCIDENTS: usize = 50;
 
-/// The evidence of all servers that respond.
+/// The evidence of all servers, as far as it is known.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterEvidence {
+    /// The local server comes first.
     pub servers: Vec<ServerEvidence>,
     /// The node names, by member ID.
     pub nodes: BTreeMap<String, String>,
@@ -64,6 +65,9 @@ pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
     for server in &cluster.servers {
         incidents.extend(stalls(cluster, server, &explained));
         incidents.extend(lost_contacts(cluster, server));
+        let is_listed = |term| incidents.iter().any(|incident| incident.term == Some(term));
+        let outage = current_outage(server, is_listed);
+        incidents.extend(outage);
     }
     incidents.sort_by_key(|incident| std::cmp::Reverse((incident.at_ms, incident.term)));
     incidents.truncate(MAX_INCIDENTS);
@@ -90,15 +94,17 @@ fn election<'a>(cluster: &ClusterEvidence, end: &TermEnd<'a>, explained: &mut Ex
     explained.extend(faults);
     let finding =
         if cluster.is_external { Finding::unknown(", because quorate does not run this etcd") } else { finding };
-    let summary = match end.successor {
-        Some(next) if end.is_transfer() => format!("{node} handed leadership to {}.", name(next.id)),
-        _ => format!("{node} lost leadership."),
-    };
-    let is_unplanned_election = match finding.cause {
+    let is_unplanned = match finding.cause {
         IncidentCause::Planned => false,
         IncidentCause::Unknown => end.has_successor_reported(),
         _ => true,
     };
+    let summary = match end.successor {
+        Some(next) if end.is_transfer() => format!("{node} handed leadership to {}.", name(next.id)),
+        Some(next) if !is_unplanned && !is_reelected => format!("{} succeeded {node} as the leader.", name(next.id)),
+        _ => format!("{node} lost leadership."),
+    };
+    let is_unplanned_election = is_unplanned && end.is_seen_locally();
     let (kind, term) = (IncidentKind::Election, Some(end.leader.term));
     Some(Incident { kind, term, is_unplanned_election, ..Incident::stall(at_ms, &node, summary, finding) })
 }
@@ -128,6 +134,7 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
         let summary = match seen.fault() {
             _ if cluster.is_external => format!("{node} could not use the external etcd."),
             None => format!("{node} stopped serving."),
+            Some(FaultKind::LateTimer) => format!("quorate on {node} stalled."),
             Some(_) => format!("{node} stalled."),
         };
         Incident::stall(seen.from_ms, node, summary, Finding::of(seen))
@@ -153,7 +160,8 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
         let margin_ms = timeout_ms.saturating_mul(2);
         let is_leader_proven = |other: &ServerEvidence| {
             other.leaders().filter(|known| known.term == before.term && !known.is_own).any(|known| {
-                let end_ms = other.end_of(&known).map_or(u64::MAX, |end| end.from_ms);
+                let known_until_ms = if other.is_outdated { other.taken_ms } else { u64::MAX };
+                let end_ms = other.end_of(&known).map_or(known_until_ms, |end| end.from_ms);
                 let is_impaired = other.faults().any(|fault| fault.is_near(lost.from_ms, after.at_ms, margin_ms));
                 known.at_ms.saturating_add(margin_ms) < lost.from_ms && end_ms > after.at_ms && !is_impaired
             })
@@ -167,4 +175,13 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
         Some(Incident::stall(lost.from_ms, &server.node, summary, finding))
     };
     server.leaders().zip(server.leaders().skip(1)).filter_map(describe).collect()
+}
+
+/// Describes that `server` has no leader now, unless the end of its last term is listed as an election.
+fn current_outage(server: &ServerEvidence, is_listed: impl Fn(u64) -> bool) -> Option<Incident> {
+    let leader = server.leaders().next_back().filter(|leader| !server.is_outdated && !is_listed(leader.term))?;
+    let lost = server.end_of(&leader).filter(|end| end.event == ObservedEvent::LeaderLost)?;
+    let length_ms = server.taken_ms.checked_sub(lost.from_ms).filter(|length_ms| *length_ms >= MIN_STALL_MS)?;
+    let summary = format!("{} has had no leader for {}.", server.node, format_length(length_ms));
+    Some(Incident::stall(lost.from_ms, &server.node, summary, Finding::unknown(" so far")))
 }

@@ -96,6 +96,7 @@ fn faults_at_other_times_are_stalls_and_never_the_cause_of_an_election() {
         (["-", "9000 lost, 19000 leader a 2, 19500 failing 8000", "-"], &[("b", Network)]),
         (["-", "9000 lost, 19000 leader a 2", ""], &[("b", Unknown)]),
         (["-", "9000 lost, 19000 leader a 2", "5000 stop, 50000 start, 50100 leader a 2"], &[("b", Unknown)]),
+        (["", "9000 lost, 20000 failing 9000", ""], &[("b", Unknown)]),
         (["-", "9000 lost, 9100 leader a 2", "9000 late 600"], &[]),
         (["-", "9000 stop, 19000 start, 19500 leader a 2", "-"], &[]),
         (["9000 stop, 19000 start, 19500 leader a 3, 30000 exit, 31000 leader a 4", "", ""], &[("a", Exit)]),
@@ -113,6 +114,15 @@ fn server_that_was_away_dates_the_election_like_the_other_servers() {
 }
 
 #[test]
+fn outdated_evidence_only_explains_the_terms_that_it_has_seen_end() {
+    for (leader, cause) in [("51510 leader b 3, 52400 sync 2400", Disk), ("20000 sync 2400", Unknown)] {
+        let mut cluster = cluster([leader, ELECTS, ELECTS]);
+        cluster.servers[0].is_outdated = true;
+        assert_eq!(explain(&cluster)[0].cause, cause);
+    }
+}
+
+#[test]
 fn only_repeated_unplanned_elections_are_a_problem() {
     let leaders = "10000 leader b 3, 20000 leader c 4, 30000 leader b 5";
     let planned = "10000 leader b 3, 20000 leader c 4, 29999 transfer b 4, 30000 leader b 5";
@@ -120,6 +130,8 @@ fn only_repeated_unplanned_elections_are_a_problem() {
         ([leaders; 3], 0, 1),
         ([leaders; 3], 10_000, 0),
         ([leaders, planned, leaders], 0, 0),
+        // The first election was part of a restart.
+        (["", "5000 stop, 9000 start, 10000 leader b 3, 20000 leader c 4, 30000 leader b 5", leaders], 0, 0),
         // Servers of an earlier release report nothing, so their transfers cannot be told from failures.
         ([leaders, "", ""], 0, 0),
     ] {

@@ -443,7 +443,8 @@ impl ServiceInputs<'_> {
         let restore = Arc::new(RestoreService::new(context.clone(), commands, self.is_undecided));
         Ok(ServerState {
             keys: KeyService::new(snapshots.clone()),
-            recent_exits: parking_lot::Mutex::default(),
+            recent_exits: Mutex::default(),
+            superseded_certs: Mutex::default(),
             settings: Arc::new(settings),
             client_certs: Arc::new(ClientCertService::new(context.clone())),
             history: Arc::new(HistoryService::new(context.clone(), view.clone())),

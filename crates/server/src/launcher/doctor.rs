@@ -140,7 +140,7 @@ fn check_server(data: &DataDir, running: Option<&ServerStatus>, starting: Option
         }
         Some(status) => {
             let word = status.condition().word();
-            CheckRow::bad("server", format!("{word}, pid {}, etcd {}", status.launcher.pid, status.etcd.state), None)
+            CheckRow::bad("server", format!("{word}, pid {}, etcd {}", status.launcher.pid, status.etcd.version), None)
         }
     }
 }
@@ -349,7 +349,7 @@ fn check_fsync(data: &DataDir) -> Result<CheckRow, AppError> {
             "use a faster disk. In a multi-member cluster, increase etcd-heartbeat-interval and etcd-election-timeout",
         )
     } else {
-        CheckRow::ok("fsync", format!("p99 latency is {millis:.1} ms"))
+        CheckRow::ok("fsync", format!("p99 latency is {millis:.1} ms in a short test"))
     })
 }
 

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_base::durable::PRIVATE_FILE_MODE;
-use quorate_base::job::blocking;
-use quorate_base::{clock, durable, host};
+use quorate_base::datadir::DataDir;
+use quorate_base::{clock, host};
 use quorate_plan::incident::{Observation, ObservedEvent, ServerEvidence, SlowDiskDetector};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use crate::cache_file;
 use crate::context::ServerContext;
 
 const FILE_VERSION: u32 = 1;
@@ -42,13 +42,22 @@ const fn is_notable(event: &ObservedEvent) -> bool {
     !matches!(event, Start | Stop | LeaderLost | Leader { is_own: true, .. })
 }
 
+fn path(data: &DataDir) -> PathBuf {
+    data.cache().join("incidents.json")
+}
+
+/// Returns the evidence that a server has last saved, unless it is unreadable. This blocks.
+#[must_use]
+pub fn stored_evidence(data: &DataDir) -> Option<ServerEvidence> {
+    Some(host::read_versioned::<EvidenceFile>(&path(data), FILE_VERSION).ok()??.evidence)
+}
+
 impl IncidentJournal {
     /// Loads the evidence of earlier runs, unless it is unreadable. This blocks.
     #[must_use]
     pub fn load(context: &ServerContext) -> Self {
-        let path = context.data.cache().join("incidents.json");
-        let stored = host::read_versioned::<EvidenceFile>(&path, FILE_VERSION).ok().flatten();
-        let stored = stored.map(|file| file.evidence).filter(|evidence| evidence.epoch == context.epoch);
+        let path = path(&context.data);
+        let stored = stored_evidence(&context.data).filter(|evidence| evidence.epoch == context.epoch);
         let observations = stored.unwrap_or_default().observations;
         let mut evidence = ServerEvidence {
             node: context.config.node_name.clone(),
@@ -91,11 +100,7 @@ impl IncidentJournal {
             return;
         }
         saved.clone_from(&evidence.observations);
-        let text = serde_json::to_vec(&EvidenceFile { version: FILE_VERSION, evidence }).unwrap_or_default();
-        let path = self.path.clone();
-        if let Ok(Err(error)) = blocking(move || durable::write_file(&path, &text, PRIVATE_FILE_MODE)).await {
-            tracing::debug!(%error, "cannot save the evidence about incidents");
-        }
+        cache_file::write(self.path.clone(), &EvidenceFile { version: FILE_VERSION, evidence }).await;
     }
 
     /// Saves the evidence whenever it changes. A sole member only needs the file once something has happened.

@@ -8,6 +8,7 @@ mod journal;
 mod process_probe;
 mod recorder;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -15,11 +16,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_base::{clock, faults};
 use quorate_plan::condition::HealthProblem;
-use quorate_plan::incident::{self, ClusterEvidence, ELECTION_WINDOW, Incident};
+use quorate_plan::incident::{self, ClusterEvidence, ELECTION_WINDOW, Incident, ServerEvidence};
 use quorate_plan::membership::Member;
 use tokio::sync::oneshot;
 
-pub use self::journal::IncidentJournal;
+pub use self::journal::{IncidentJournal, stored_evidence};
 use self::recorder::Recorder;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
@@ -46,6 +47,8 @@ pub struct IncidentService {
     view: Arc<ViewService>,
     pub journal: Arc<IncidentJournal>,
     thread: Mutex<Option<RecorderThread>>,
+    /// The last evidence of each other member, by its ID. It keeps explaining earlier incidents during an outage.
+    others: Mutex<BTreeMap<String, ServerEvidence>>,
 }
 
 /// Returns how long a problem's evidence counts. Tests that cause many elections set it to zero.
@@ -75,7 +78,13 @@ impl IncidentService {
             drop(own_context);
             let _ = end.send(());
         })?;
-        Ok(Self { context, view, journal, thread: Mutex::new(Some(RecorderThread { stop, ended })) })
+        Ok(Self {
+            context,
+            view,
+            journal,
+            others: Mutex::default(),
+            thread: Mutex::new(Some(RecorderThread { stop, ended })),
+        })
     }
 
     /// Records that etcd has stopped, and saves the evidence. Call this once, after etcd is gone.
@@ -86,11 +95,18 @@ impl IncidentService {
         self.journal.save_briefly(self.view.has_others()).await;
     }
 
-    /// Returns the evidence of this server, and of the servers that have responded to the last poll.
+    /// Returns the evidence of this server, and the last evidence of the other members.
     fn cluster_evidence(&self) -> ClusterEvidence {
         let (own, view) = (self.journal.evidence(), self.view.latest());
-        let theirs = view.iter().flat_map(|view| view.statuses.values().filter_map(|status| status.evidence.clone()));
-        let theirs: Vec<_> = theirs.filter(|evidence| evidence.epoch == own.epoch).collect();
+        let mut others = self.others.lock();
+        if let Some(view) = &view {
+            others.retain(|id, _| view.members().any(|member| member.listed.id == *id));
+            for evidence in others.values_mut() {
+                (evidence.is_outdated, evidence.slow_sync_ms) = (true, None);
+            }
+            others.extend(view.statuses.iter().filter_map(|(id, status)| Some((id.clone(), status.evidence.clone()?))));
+        }
+        let theirs: Vec<_> = others.values().filter(|evidence| evidence.epoch == own.epoch).cloned().collect();
         let external = self.context.external.as_ref().map(|service| service.view());
         let members: Vec<&Member> =
             view.iter().flat_map(|view| view.members()).chain(external.iter().flat_map(|view| &view.members)).collect();
