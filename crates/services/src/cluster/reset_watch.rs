@@ -16,7 +16,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::random::with_jitter;
 use quorate_base::{clock, faults, log_failure};
-use quorate_etcd::client::{EtcdClient, MemberHealth};
+use quorate_etcd::client::MemberHealth;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
 use quorate_plan::membership::ListedMember;
@@ -135,7 +135,11 @@ async fn record_quorum_periodically(service: Arc<ClusterService>) {
         let Some(facts) = service.facts().ok().filter(|facts| facts.members > 1) else { continue };
         // Take the time before the request, because the quorum may be lost while the request is in flight.
         let (at, asked) = (clock::unix_seconds(clock::now()), clock::monotonic());
-        let Ok((revision, applied)) = read_revision_and_applied_index(&service.context, &mut etcd).await else {
+        if etcd.is_none() {
+            etcd = service.context.etcd().await.ok();
+        }
+        let Some(client) = &mut etcd else { continue };
+        let Ok(revision) = client.revision().await else {
             etcd = None;
             continue;
         };
@@ -143,6 +147,7 @@ async fn record_quorum_periodically(service: Arc<ClusterService>) {
         if last.is_some_and(is_recent) {
             continue;
         }
+        let Ok(applied) = client.report().await.map(|report| report.raft_applied_index) else { continue };
         match record_quorum(&service.context, facts.cluster_id, (at, applied), Vec::new()).await {
             Ok(()) => last = Some((revision, asked)),
             // The task that writes the cluster record already reports problems with that file.
@@ -170,20 +175,11 @@ pub async fn record_quorum_before_stop(context: &ServerContext) {
 /// Confirms the quorum with a linearizable read, and records the time.
 async fn confirm_quorum(context: &ServerContext, cluster_id: String, later: Vec<String>) -> Result<(), AppError> {
     let at = clock::unix_seconds(clock::now());
-    let (_, applied) = read_revision_and_applied_index(context, &mut None).await?;
+    let mut client = context.etcd().await?;
+    // The read is linearizable, so it proves that there is a quorum.
+    client.revision().await?;
+    let applied = client.report().await?.raft_applied_index;
     record_quorum(context, cluster_id, (at, applied), later).await
-}
-
-/// Returns the revision from a linearizable read, and the index of the last Raft entry that this member has applied.
-async fn read_revision_and_applied_index(
-    context: &ServerContext,
-    etcd: &mut Option<EtcdClient>,
-) -> Result<(i64, u64), AppError> {
-    let client = match etcd {
-        Some(client) => client,
-        None => etcd.insert(context.etcd().await?),
-    };
-    Ok((client.revision().await?, client.report().await?.raft_applied_index))
 }
 
 async fn record_quorum(

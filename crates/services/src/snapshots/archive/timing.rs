@@ -1,6 +1,6 @@
 //! Dates the changes that the recorder receives. `quorate_plan::archive::timing` decides whether a change is late.
 //!
-//! That decision needs a recent read of etcd's revision, so the revision is read twice a second, even while etcd is
+//! That decision needs a recent read of etcd's revision, so the revision is read regularly, even while etcd is
 //! idle. The reads run beside the watch, and their number does not depend on the number of writes.
 
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 /// How often a read begins. The rest of `MAX_RECEIVE_DELAY` is left for a slow read and for the watch.
-const READ_INTERVAL: Duration = Duration::from_millis(500);
+const READ_INTERVAL: Duration = Duration::from_millis(600);
 /// The number of reads that are kept. It covers `MAX_RECEIVE_DELAY` even if reads finish out of order.
 const MAX_KEPT_READS: usize = 8;
 
