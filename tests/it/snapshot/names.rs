@@ -107,6 +107,12 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     let ran = restore("before-upgrade", &[]);
     ran.succeeds();
     assert!(ran.err.contains(&name_of(&first)) && ran.err.contains(&format!("revision {}", start + 1)), "{}", ran.err);
+    // Without the flag, this is a server that has served the restored data, but has not written its timeline record.
+    let (flag, aside) =
+        (quorate_base::datadir::DataDir::new(&node.data_dir).reset_flag(), node.dir.path().join("flag"));
+    std::fs::rename(&flag, &aside).unwrap();
+    restore("latest", &[]).fails(ErrorCode::NewestStateMissing, &[&second]);
+    std::fs::rename(&aside, &flag).unwrap();
     node.start_ready();
     assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();

@@ -123,9 +123,19 @@ impl ServedTimelines {
     /// Checks whether a restore has created the cluster `cluster_id`, and its record may not have been written yet.
     #[must_use]
     pub fn is_restore_unrecorded(&self, cluster_id: &str) -> bool {
-        let mut origins =
-            self.origin.iter().chain(&self.unserved).chain(self.pending.iter().map(|change| &change.origin));
-        origins.any(|one| one.reason == RecordReason::Restored && one.is_of(cluster_id))
+        self.unrecorded_restores(cluster_id).next().is_some()
+    }
+
+    /// Checks whether such a restore has gone back to before `point`.
+    #[must_use]
+    pub fn has_discarded(&self, cluster_id: &str, point: &ArchivePoint) -> bool {
+        let mut parents = self.unrecorded_restores(cluster_id).filter_map(|origin| origin.parent.as_ref());
+        parents.any(|parent| parent.timeline == point.timeline && parent.revision < point.revision)
+    }
+
+    fn unrecorded_restores(&self, cluster_id: &str) -> impl Iterator<Item = &DataOrigin> {
+        let origins = self.origin.iter().chain(&self.unserved).chain(self.pending.iter().map(|change| &change.origin));
+        origins.filter(move |one| one.reason == RecordReason::Restored && one.is_of(cluster_id))
     }
 
     /// Notes that the server is serving `timeline` with a quorum.

@@ -3,10 +3,12 @@
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable;
-use quorate_base::error::AppError;
+use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_config::Config;
+use quorate_etcd::cluster::record_file;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
+use quorate_snapshot::catalog::served;
 use quorate_snapshot::fetch::{
     BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
 };
@@ -27,6 +29,20 @@ use crate::{known_backups, revision};
 const REPLAY_DIR_LABEL: &str = "quorate-replay";
 /// The label in the name of the temporary directory that a dry run downloads into.
 const DRY_RUN_DIR_LABEL: &str = "quorate-dry-run";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the last restore on this server has discarded the data in the newest snapshot")]
+struct DiscardedByLastRestore;
+
+diagnostic!(DiscardedByLastRestore => NewestStateMissing);
+
+/// Reports data that a restore has discarded, if the server was stopped after it had begun to serve the restored data,
+/// but before it could write the timeline record that says so.
+fn discarded_without_record(data: &DataDir, provenance: &Provenance) -> Option<ErrorReport> {
+    let (point, record) = (provenance.point.as_ref()?, record_file::load(data).ok()??);
+    let is_discarded = !data.reset_flag().exists() && served::load(data).has_discarded(&record.cluster_id, point);
+    is_discarded.then(|| ErrorReport::of(&DiscardedByLastRestore))
+}
 
 /// Creates a temporary directory on the disk that has to hold the restored data anyway. `TMPDIR` is often much smaller,
 /// so it only serves a dry run that may not write there.
@@ -54,8 +70,10 @@ impl RestoredBackup {
         let search = async {
             let named = &newest::choose(config, options, named).await?;
             let resolved = locator.resolve(named, async { ArchiveFreshness::Unknown }).await?;
-            let provenance = resolved.provenance(&locator).await;
+            let mut provenance = resolved.provenance(&locator).await;
             if options.is_latest_snapshot && !options.force {
+                provenance.discarded =
+                    provenance.discarded.take().or(discarded_without_record(&config.data(), &provenance));
                 provenance.refuse_unintended(&resolved.name())?;
             } else if !options.force {
                 provenance.refuse_uncertain()?;
