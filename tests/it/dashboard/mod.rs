@@ -570,6 +570,9 @@ fn recurring_snapshots_are_set_on_all_servers_or_on_none() {
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 2).with(|node| node.config("etcd-snapshot-retention: 7\n"));
     cluster.start_ready();
+    // The page does not refresh itself, so it must not be opened while the founder restarts its etcd.
+    eventually("the founder's restart", || cluster.nodes().iter().find(|one| one.has_event("timing-changed")));
+    cluster.all_mut(Node::wait_ready);
     let pages = Pages::open(&cluster[0], &browser);
     browser.wait("#cluster", "node2");
     browser.open(&format!("{}recurring", pages.address));
