@@ -135,6 +135,16 @@ impl ServerStatus {
     pub const fn condition(&self) -> HealthCondition {
         if self.healthy { HealthCondition::Healthy } else { self.health }
     }
+
+    /// Returns why the server should not receive clients, or `None` if it is ready.
+    #[must_use]
+    pub fn why_not_ready(&self) -> Option<&str> {
+        if self.problems.is_empty() {
+            // The earliest versions list no problems.
+            return (self.condition() == HealthCondition::Unhealthy).then(|| self.reason.as_deref().unwrap_or("?"));
+        }
+        self.problems.iter().find(|problem| problem.prevents_readiness()).map(|problem| problem.message.as_str())
+    }
 }
 
 /// A URL from `client-urls-password` or `client-urls-open`, and whether it is being served.

@@ -116,6 +116,7 @@ fn status_summary(status: &ServerStatus, now: u64) -> String {
         _ if status.external.is_some() => "quorate does not run this etcd, and only reads from it. ".to_owned(),
         HealthCondition::Healthy => String::new(),
         HealthCondition::Degraded => "Clients are being served. ".to_owned(),
+        HealthCondition::Unhealthy if status.why_not_ready().is_none() => "Clients can only read. ".to_owned(),
         HealthCondition::Unhealthy => format!("{} is not serving clients. ", status.node),
     };
     let last = match (&status.snapshots.last_good, &status.snapshots.last_failure) {

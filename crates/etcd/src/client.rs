@@ -450,15 +450,17 @@ impl EtcdClient {
     }
 }
 
-/// Reduces each status error such as `memberID:123 alarm:NOSPACE ` to the alarm's name. Other errors are kept.
+/// Reduces each status error such as `memberID:123 alarm:NOSPACE ` to the alarm's name, which is listed once even if
+/// several members have raised it. Other errors are kept.
 pub(super) fn alarm_names(errors: &[String]) -> Vec<String> {
-    errors
+    let names: std::collections::BTreeSet<String> = errors
         .iter()
         .map(|error| match error.split_once("alarm:") {
             Some((_, alarm)) => alarm.trim().to_owned(),
             None => quorate_base::text::escape_control(error),
         })
-        .collect()
+        .collect();
+    names.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -467,7 +469,8 @@ mod tests {
 
     #[test]
     fn alarms_are_named() {
-        let said = ["memberID:10276657743932975437 alarm:NOSPACE ".to_owned(), "etcdserver: no leader".to_owned()];
+        let said =
+            ["memberID:102 alarm:NOSPACE ", "etcdserver: no leader", "memberID:7 alarm:NOSPACE "].map(str::to_owned);
         assert_eq!(alarm_names(&said), ["NOSPACE", "etcdserver: no leader"]);
     }
 

@@ -55,6 +55,13 @@ impl HealthProblem {
         Self { about: Some(node.to_owned()), ..self }
     }
 
+    /// Checks whether load balancers should stop sending clients to the server. A full database still serves reads, and
+    /// is full on every server, so avoiding the server would only turn it into a complete outage.
+    #[must_use]
+    pub fn prevents_readiness(&self) -> bool {
+        self.condition == HealthCondition::Unhealthy && self.code != ErrorCode::AlarmNoSpace
+    }
+
     /// Returns true if both problems have the same code and node. Their messages may differ, for example in the numbers
     /// that they contain.
     #[must_use]

@@ -15,7 +15,6 @@ use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::escape_control;
 use quorate_config::RawOptions;
-use quorate_plan::condition::HealthCondition;
 use quorate_services::auth_bypass;
 
 use crate::cli::command_config::{CommandAccess, load_config};
@@ -36,7 +35,8 @@ Examples:
 pub(super) struct StatusArgs {
     #[command(flatten)]
     client: ClientOptions,
-    /// Only report whether this server can serve clients. Exit 0 if it can, even if it is degraded
+    /// Only report whether this server can serve clients. Exit 0 if it can, even if it is degraded or its database is
+    /// full
     #[arg(long)]
     ready: bool,
     /// Also show the processes, URLs, IDs, old data and all incidents
@@ -64,16 +64,16 @@ pub(super) fn run(given: &RawOptions, args: &StatusArgs) -> Result<AppExitCode, 
     }
     // An older server only reports whether it is healthy, so derive the `health` field from that.
     let status = ServerStatus { health: status.condition(), ..status };
-    let is_ready = status.condition() != HealthCondition::Unhealthy;
     if !output::print_structured(&status, args.output)? {
-        let text = match (args.ready, is_ready) {
+        let text = match (args.ready, status.why_not_ready()) {
             (false, _) => table::render(&status, output::terminal_width().unwrap_or(DEFAULT_WIDTH), args.verbose),
-            (true, true) => "ready\n".to_owned(),
-            (true, false) => format!("not ready: {}\n", escape_control(status.reason.as_deref().unwrap_or("?"))),
+            (true, None) => "ready\n".to_owned(),
+            (true, Some(why)) => format!("not ready: {}\n", escape_control(why)),
         };
         output::print_stdout(&text)?;
     }
-    Ok(if is_ready && (args.ready || status.healthy) { AppExitCode::Done } else { AppExitCode::Failed })
+    let is_fine = if args.ready { status.why_not_ready().is_none() } else { status.healthy };
+    Ok(if is_fine { AppExitCode::Done } else { AppExitCode::Failed })
 }
 
 /// Returns the status of the server that uses `data`, with its cached information about the other servers.

@@ -215,7 +215,8 @@ fn an_alarm_is_ill_health() {
         eventually("the alarm in the status", || Some(node.quorate(&["status"])).filter(|ran| ran.code == Some(1)));
     assert_eq!(node.status_json()["problems"][0]["code"], "alarm-nospace");
     assert!(ran.out.contains("1 MiB") || ran.out.contains("1.0 MiB"), "the sizes are still shown: {ran:?}");
-    assert_eq!(http_get(node.ports.metrics(), "/readyz").0, 503);
+    assert_eq!(http_get(node.ports.metrics(), "/readyz").0, 200, "reads still work");
+    node.quorate(&["status", "--ready"]).succeeds();
     assert_eq!(node.status_json()["member"]["alarms"][0], "NOSPACE");
     let page = http_get(node.ports.metrics(), "/metrics").1;
     assert!(page.contains("quorate_etcd_alarm{alarm=\"NOSPACE\"} 1"), "{page}");

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use quorate_api::endpoint::TextReply;
-use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::HealthAssessment;
 use quorate_services::condition;
 use quorate_services::state::ServerState;
@@ -19,22 +18,17 @@ pub async fn live() -> Reply<TextReply> {
     Reply::new("ok\n")
 }
 
-/// `GET /readyz`: returns 200 if the server is healthy or degraded, and otherwise 503 with the reason. With `?verbose`,
+/// `GET /readyz`: returns 200 if the server should receive clients, and otherwise 503 with the reason. With `?verbose`,
 /// it lists all problems.
 pub async fn ready(State(state): State<Arc<ServerState>>, RawQuery(query): RawQuery) -> Reply<TextReply> {
     let found = condition::assess_now(&state);
-    let status =
-        if found.condition == HealthCondition::Unhealthy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let (status, short_body) = match found.problems.iter().find(|problem| problem.prevents_readiness()) {
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", problem.message)),
+        None => (StatusCode::OK, "ok\n".to_owned()),
+    };
     let is_verbose =
         query.is_some_and(|query| query.split('&').any(|part| part == "verbose" || part == "verbose=true"));
-    Reply::new((status, if is_verbose { verbose_body(&found) } else { short_body(&found) }))
-}
-
-fn short_body(found: &HealthAssessment) -> String {
-    match (found.condition, found.reason()) {
-        (HealthCondition::Unhealthy, Some(why)) => format!("{why}\n"),
-        _ => "ok\n".into(),
-    }
+    Reply::new((status, if is_verbose { verbose_body(&found) } else { short_body }))
 }
 
 fn verbose_body(found: &HealthAssessment) -> String {
