@@ -173,6 +173,7 @@ fn routine_work_causes_only_planned_incidents() {
     for (round, node) in cluster.nodes().iter().cycle().enumerate() {
         node.quorate(if round % 4 == 3 { &["rolling-restart"] } else { &["backup"] }).succeeds();
         writer.wait_for_more(100);
+        // Each server checks its member every ten seconds, so a false alarm needs that long to appear.
         std::thread::sleep(Duration::from_secs(10));
         for node in cluster.nodes() {
             let status = node.status_json();

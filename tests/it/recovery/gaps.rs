@@ -34,6 +34,7 @@ fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
     put(&node, "keys/wanted", "value");
     flush(&node);
     node.etcdctl(&["del", "keys/unwanted"]);
+    // Only a pause of this length makes the deletions unrelated.
     std::thread::sleep(Duration::from_millis(MAX_PAUSE_MS + 1000));
     node.etcdctl(&["del", "keys/wanted"]);
     let since = format!("--since={}", revision(&node));

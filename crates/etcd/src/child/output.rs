@@ -29,7 +29,7 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 const MAX_FIELD_CHARS: usize = 1 << 10;
 /// The number of lines to keep for a failure report.
 const MAX_TAIL_LINES: usize = 20;
-/// The maximum number of observations that wait to be taken. Nothing takes those of a temporary etcd.
+/// The maximum number of unread observations. They are never read for a temporary etcd, such as in a drill.
 const MAX_OBSERVATIONS: usize = 100;
 /// The maximum number of lines to hold back while etcd starts.
 const MAX_HELD_LINES: usize = 500;
