@@ -99,7 +99,7 @@ lint-scripts: setup-test pypi
 # Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
 # separate directory keeps that executable from replacing the result of `make build`.
 CARGO_BENCH = cargo bench --locked --no-fail-fast --target-dir target/bench
-BENCHES ?= launch cluster snapshot restore s3 archive dashboard datastore relay shared import pods
+BENCHES ?= launch cluster snapshot restore s3 archive accounting dashboard datastore relay shared import pods
 SELECTED_BENCHES = $(addprefix --bench ,$(BENCHES))
 
 # Only the pods need an embedded etcd. Every other benchmark chooses its own etcd.
@@ -114,7 +114,7 @@ bench: setup matrix container-tools ## Run the benchmarks in BENCHES beside plai
 	    $(CARGO_BENCH) $(SELECTED_BENCHES)
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults incidents recovery robustness upgrades clients sql databases versions pods compose repeat)
+SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients sql databases versions pods compose repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -135,6 +135,9 @@ soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose 
 
 soak-incidents: $(SOAK_TOOLS) ## Inject each cause of an election ten times, and check that routine work raises no alarm
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::incidents::
+
+soak-quota: $(SOAK_TOOLS) ## Fill small quotas with history, keys and leases, on every datastore and under Kubernetes
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 3 quota::
 
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
 	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::

@@ -142,6 +142,25 @@ tests:
             value: 1
           - {labels: 'ALERTS{alertname="QuorateDatabaseFull", alertstate="firing", severity="critical", cluster="full"}', value: 1}
 
+  - name: the database is forecast to fill
+    interval: 1m
+    input_series:
+      - {series: 'quorate_etcd_db_full_in_seconds{cluster="prod", instance="node1"}', values: '600 90000 600 stale'}
+      - {series: 'quorate_etcd_db_size_bytes{cluster="prod", instance="node1"}', values: '400 500 600 900x20'}
+      - {series: 'quorate_etcd_db_quota_bytes{cluster="prod", instance="node1"}', values: '1000x23'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 0m}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 1m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateDatabaseFilling", alertstate="firing", severity="warning", cluster="prod"}', value: 1}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="QuorateDatabaseNearQuota", alertstate="firing", severity="warning", cluster="prod", instance="node1"}'
+            value: 1
+
   - name: copies of a shared database differ
     interval: 1m
     input_series:

@@ -100,9 +100,25 @@ groups:
             `quorate certificate client NAME --owner USER`.
           runbook: docs/start/clients.md#on-another-machine
 
+      - alert: QuorateDatabaseFilling
+        expr: |
+          min by (cluster) (
+            quorate_etcd_db_full_in_seconds < 86400 and quorate_etcd_db_size_bytes / quorate_etcd_db_quota_bytes >= 0.5
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "The database of cluster {{ $labels.cluster }} will be full in {{ $value | humanizeDuration }}."
+          description: >-
+            Run `quorate status` to see which keys are growing. Stop the client that writes them, or raise the quota.
+          runbook: docs/recover/symptoms.md#database-full
+
       - alert: QuorateDatabaseNearQuota
         expr: |
-          etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes >= 0.9
+          (
+            etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes >= 0.9
+              or on (cluster) quorate_etcd_db_size_bytes / quorate_etcd_db_quota_bytes >= 0.9
+          )
             unless on (cluster) quorate_etcd_alarm{alarm="NOSPACE"} == 1
         for: 15m
         labels:

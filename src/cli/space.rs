@@ -14,11 +14,13 @@ use quorate_api::status::ServerStatus;
 use quorate_base::error::{AppError, AppExitCode, diagnostic, with_given_flags};
 use quorate_base::text::format_bytes;
 use quorate_config::{Config, RawOptions};
+use quorate_etcd::external::ExternalEtcd;
 use quorate_plan::defrag;
+use quorate_plan::health::is_near_quota;
+use quorate_plan::space::outlook::{GrowthCause, SpaceOutlook};
 use quorate_recovery::offline::is_restore_unfinished;
 use quorate_recovery::retired;
-use quorate_services::space;
-use quorate_services::space::SpaceLimits;
+use quorate_services::space::report::{self, MeasuredDatabase, SpaceLimits};
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
 use crate::cli::defrag::format_summary;
@@ -34,9 +36,9 @@ const SECOND_COLUMN_OFFSET: usize = 13;
 
 /// Show what uses space in the database, and reclaim space with --free
 ///
-/// Shows how much of the database is used by keys, history and free pages, and which prefixes use the most. With
-/// --free, the command compacts the history, defragments the database, and disarms the NOSPACE alarm if there is enough
-/// space again.
+/// Shows how much of the database is used by keys, history, leases and free pages, which prefixes use the most, and
+/// when the database will be full. With --free, the command compacts the history, defragments the database, and disarms
+/// the NOSPACE alarm if there is enough space again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -91,23 +93,39 @@ pub(super) fn run(given: &RawOptions, args: &SpaceArgs) -> Result<AppExitCode, A
         return delete_old_data(&load_config(given, CommandAccess::Write)?, args);
     }
     let config = load_config(given, CommandAccess::Read)?;
-    if EtcdctlFlags::default().resolve(&config, given)?.into_external().is_some() {
-        return Err(ExternalRefusal::Space.into());
-    }
-    if args.free {
-        return reclaim_space(&config, args).map_err(|why| or_config_error(given, why));
-    }
-    let data = config.data();
-    let report = block_on(async {
-        let status = status::fetch(&data, REQUEST_TIMEOUT).await?;
-        let quota = status.member.as_ref().map_or(0, |member| member.db_quota);
-        let limits = SpaceLimits { quota, disk_free: status.disk.free };
-        space::measure(&data, &status.local_client_url, limits, args.top).await
-    })??;
+    let external = EtcdctlFlags::default().resolve(&config, given)?.into_external().map(ExternalEtcd::new);
+    let report = match &external {
+        Some(_) if args.free => return Err(ExternalRefusal::Space.into()),
+        None if args.free => return reclaim_space(&config, args).map_err(|why| or_config_error(given, why)),
+        Some(etcd) => block_on(measure_external(&config, etcd, args.top))??,
+        None => block_on(measure_local(&config, args.top))??,
+    };
     if !output::print_structured(&report, args.output)? {
-        output::print_stdout(&render_report(&report, &config.invocation.command("space --free")))?;
+        let next = next_step(&report, &config, external.is_some()).unwrap_or_default();
+        output::print_stdout(&(render_report(&report) + &next))?;
     }
     Ok(AppExitCode::Done)
+}
+
+async fn measure_local(config: &Config, top: usize) -> Result<SpaceReport, AppError> {
+    let data = config.data();
+    let status = status::fetch(&data, REQUEST_TIMEOUT).await?;
+    let quota = status.member.as_ref().map_or(0, |member| member.db_quota);
+    let database = MeasuredDatabase::Local { data: &data, client_url: &status.local_client_url };
+    Ok(report::measure(database, SpaceLimits { quota, disk_free: status.disk.free }, top)
+        .await?
+        .with_outlook(status.space))
+}
+
+/// Measures an external etcd. Only the forecast needs a running server.
+async fn measure_external(config: &Config, etcd: &ExternalEtcd, top: usize) -> Result<SpaceReport, AppError> {
+    let data = config.data();
+    let status = status::fetch(&data, REQUEST_TIMEOUT).await.ok();
+    let known = status.as_ref().and_then(|status| status.member.as_ref()).map_or(0, |member| member.db_quota);
+    let limits = SpaceLimits { quota: etcd.quota().await.unwrap_or(known), disk_free: None };
+    let scratch_dir = &if status.is_some() { data.root().to_path_buf() } else { quorate_base::host::temp_dir() };
+    let report = report::measure(MeasuredDatabase::External { etcd, scratch_dir }, limits, top).await?;
+    Ok(report.with_outlook(status.map(|status| status.space).unwrap_or_default()))
 }
 
 fn delete_old_data(config: &Config, args: &SpaceArgs) -> Result<AppExitCode, AppError> {
@@ -158,14 +176,13 @@ fn reclaim_on_all_members(config: &Config, args: &SpaceArgs) -> Result<AppExitCo
     }
 }
 
-/// Formats the report. `free` is the command to suggest for reclaiming space.
-fn render_report(report: &SpaceReport, free: &str) -> String {
+fn render_report(report: &SpaceReport) -> String {
     let mut text = String::new();
     let mut row = |name: &str, value: String| {
         let _ =
             writeln!(text, "{name:<SECOND_COLUMN_OFFSET$}{}", wrap_text(&value, SECOND_COLUMN_OFFSET, DEFAULT_WIDTH));
     };
-    let quota = if report.quota == 0 { "none".into() } else { format_bytes(report.quota) };
+    let quota = if report.quota == 0 { "none known".into() } else { format_bytes(report.quota) };
     let unused = report.size.saturating_sub(report.in_use);
     row(
         "database",
@@ -182,14 +199,22 @@ fn render_report(report: &SpaceReport, free: &str) -> String {
         format!(
             "{} old values and deletions ({}), {since}; compaction removes them",
             report.records - report.keys - report.own_keys,
-            format_bytes(report.bytes - report.key_bytes - report.own_key_bytes)
+            format_bytes(report.history_bytes())
         ),
     );
+    if report.leases.count > 0 {
+        row("leases", format!("{} ({})", report.leases.count, format_bytes(report.leases.bytes)));
+    }
     if let Some(free) = report.disk_free {
         row("disk", format!("{} free", format_bytes(free)));
     }
     if !report.alarms.is_empty() {
         row("alarms", report.alarms.join(", "));
+    }
+    let (forecast, largest) = (report.forecast.clone(), report.largest.clone());
+    let findings = SpaceOutlook { forecast, largest, leases: None, shortened: report.shortened }.paragraph();
+    if !findings.is_empty() {
+        let _ = writeln!(text, "\n{}", wrap_text(&findings, 0, DEFAULT_WIDTH));
     }
     if !report.prefixes.is_empty() {
         let _ =
@@ -202,8 +227,39 @@ fn render_report(report: &SpaceReport, free: &str) -> String {
         let name = if name.is_empty() { "(other keys)" } else { name.as_str() };
         let _ = writeln!(text, "{:<32} {bytes:>10} {records:>10} {keys:>10} {key_bytes:>10}", truncate(name, 32));
     }
-    if report.alarms.iter().any(|alarm| alarm == "NOSPACE") {
-        let _ = writeln!(text, "\nnext: compact, defragment and disarm the alarm:\n  {free}");
-    }
     text
+}
+
+/// Returns the remedy for a database that is full or filling, which depends on what uses the space.
+fn next_step(report: &SpaceReport, config: &Config, is_external: bool) -> Option<String> {
+    let is_alarmed = report.alarms.iter().any(|alarm| alarm == "NOSPACE");
+    let cause = report.forecast.as_ref().map(|forecast| forecast.cause);
+    if !is_alarmed && !is_near_quota(report.size, report.quota) && cause.is_none() {
+        return None;
+    }
+    let reclaimable = report.history_bytes() + report.size.saturating_sub(report.in_use);
+    let ends_alarm = is_alarmed && defrag::has_room(report.size.saturating_sub(reclaimable), report.quota);
+    let is_leaking = matches!(cause, Some(GrowthCause::NewKeys | GrowthCause::Leases));
+    let (text, commands) = if ends_alarm || (reclaimable > report.size / 10 && !is_leaking) {
+        let etcdctl = config.invocation.command("etcdctl");
+        let commands = if is_external {
+            // The default timeout of five seconds is too short for a large database.
+            let (revision, patient) = (report.revision, "--command-timeout=10m");
+            let compact = (report.compact_revision < Some(revision))
+                .then(|| format!("{etcdctl} compaction --physical {patient} {revision}"));
+            let disarm = is_alarmed.then(|| format!("{etcdctl} alarm disarm"));
+            compact.into_iter().chain([format!("{etcdctl} defrag --cluster {patient}")]).chain(disarm).collect()
+        } else {
+            vec![config.invocation.command("space --free")]
+        };
+        ("discard the history and the free pages:".to_owned(), commands)
+    } else {
+        let remedy = if report.leases.bytes > report.key_bytes { "revoke the leases" } else { "delete the keys" };
+        let option = if is_external { "etcd's --quota-backend-bytes" } else { "etcd-quota-backend-bytes" };
+        let text = format!(
+            "compaction alone will not help for long. Raise {option}, or stop the growth and {remedy} that you do not need. Then check again:"
+        );
+        (text, vec![config.invocation.command("space")])
+    };
+    Some(format!("\nnext: {}\n  {}\n", wrap_text(&text, "next: ".len(), DEFAULT_WIDTH), commands.join("\n  ")))
 }

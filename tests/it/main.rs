@@ -16,6 +16,7 @@ mod fault_points;
 mod install;
 mod launch;
 mod pages;
+mod quota;
 mod recovery;
 mod released;
 mod released_paths;

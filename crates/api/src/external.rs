@@ -60,7 +60,7 @@ pub enum ExternalRefusal {
     Restore,
     #[error("quorate does not run this etcd, so it does not change its members")]
     Members,
-    #[error("quorate does not run this etcd, so it does not measure, compact or defragment its database")]
+    #[error("quorate does not run this etcd, so it does not compact or defragment its database")]
     Space,
     #[error("this is not available, because quorate does not run this etcd and only reads from it")]
     Other,
@@ -74,7 +74,7 @@ diagnostic! { ExternalRefusal {
     ),
     Self::Members => EtcdExternal("use etcdctl instead: quorate etcdctl member --help"),
     Self::Space => EtcdExternal(
-        "see the size of each member's database: quorate status. To defragment, run: quorate etcdctl defrag --cluster"
+        "see what is using the space: quorate space. To defragment, run: quorate etcdctl defrag --cluster"
     ),
     Self::Other => EtcdExternal("use the tool that manages this etcd"),
 }}

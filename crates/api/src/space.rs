@@ -1,5 +1,6 @@
 //! Types for `POST /v1/space`, which reports what uses the space in the database. All sizes are in bytes.
 
+use quorate_plan::space::outlook::{LargestPrefix, LeaseUsage, ShortenedHistory, SpaceForecast, SpaceOutlook};
 use serde::{Deserialize, Serialize};
 
 /// The request for `POST /v1/space`.
@@ -37,6 +38,29 @@ pub struct SpaceReport {
     pub alarms: Vec<String>,
     /// The largest key prefixes, followed by the sum of the rest.
     pub prefixes: Vec<PrefixSpace>,
+    /// The prefix that accounts for most of the space, which can be deeper than the entries of `prefixes`.
+    #[serde(default)]
+    pub largest: Option<LargestPrefix>,
+    #[serde(default)]
+    pub leases: LeaseUsage,
+    #[serde(default)]
+    pub forecast: Option<SpaceForecast>,
+    #[serde(default)]
+    pub shortened: Option<ShortenedHistory>,
+}
+
+impl SpaceReport {
+    /// Adds the findings that a single measurement cannot show.
+    #[must_use]
+    pub fn with_outlook(self, outlook: SpaceOutlook) -> Self {
+        Self { forecast: outlook.forecast, shortened: outlook.shortened, ..self }
+    }
+
+    /// Returns the size of the old values and deletions.
+    #[must_use]
+    pub fn history_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.key_bytes + self.own_key_bytes)
+    }
 }
 
 /// The space that the keys with one prefix use.

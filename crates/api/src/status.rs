@@ -17,6 +17,7 @@ use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::incident::{Incident, ServerEvidence};
 use quorate_plan::member_faults::MemberFaults;
+use quorate_plan::space::outlook::SpaceOutlook;
 use quorate_snapshot::manifest::{EncryptionKey, ManifestEncryption};
 use serde::{Deserialize, Serialize};
 
@@ -118,6 +119,9 @@ pub struct ServerStatus {
     #[serde(default)]
     pub rolling: Option<LocalRollingStatus>,
     pub disk: DiskStatus,
+    /// When the database will be full, and what fills it.
+    #[serde(default)]
+    pub space: SpaceOutlook,
     /// The data directories that resets and restores have retired, newest first.
     #[serde(default)]
     pub old_data: Vec<RetiredData>,
@@ -235,6 +239,8 @@ pub struct PolledStatus {
     pub member_faults: MemberFaults,
     #[serde(default)]
     pub evidence: Option<ServerEvidence>,
+    #[serde(default)]
+    pub space: SpaceOutlook,
 }
 
 impl PolledStatus {

@@ -195,6 +195,12 @@ impl EtcdConfig {
         self.args.iter().find(|arg| arg.key == key).map(|arg| arg.value.as_str())
     }
 
+    /// Checks whether the operator has chosen how much history etcd keeps.
+    #[must_use]
+    pub fn has_compaction_setting(&self) -> bool {
+        ["auto-compaction-mode", "auto-compaction-retention"].into_iter().any(|key| self.argument(key).is_some())
+    }
+
     /// Returns the quota in bytes, taking `etcd-arg` into account, or 0 if there is no limit.
     #[must_use]
     pub fn effective_quota(&self) -> u64 {
@@ -316,8 +322,8 @@ impl Config {
         (!self.bumps_by_clock).then_some(self.cluster_reset_bump_revision)
     }
 
-    /// Returns etcd's quota in bytes, or 0 if there is no limit or it is unknown. The quota of an external etcd is only
-    /// known if `etcd-arg` repeats it.
+    /// Returns the configured quota in bytes, or 0 if there is none. The quota of an external etcd is only configured
+    /// if `etcd-arg` repeats it.
     #[must_use]
     pub fn known_quota(&self) -> u64 {
         let is_unknown = self.external.is_some() && self.etcd.argument("quota-backend-bytes").is_none();

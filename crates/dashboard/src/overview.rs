@@ -52,6 +52,7 @@ pub async fn page(
         section.answer.(class) id="answer" aria-live="polite" {
             (layout::page_heading(class, &title))
             p { (status_summary(&status, now)) }
+            (super::space::render_outlook(&status))
             @if status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum) && !session.is_read_only() && status.external.is_none() {
                 p { "If the other servers are lost, run " code { "quorate restore" } " on this server, which keeps all of its writes. To go back to older data instead, " a href="snapshots#all" { "restore a snapshot without them" } "." }
             }

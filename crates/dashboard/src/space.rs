@@ -115,7 +115,7 @@ fn render_confirmation(session: &BrowserSession, status: &ServerStatus, report: 
                 }
                 @if let Some(report) = report {
                     ": " (with_thousands_separators(report.records.saturating_sub(report.keys + report.own_keys))) " old versions of keys, or "
-                    (format_bytes(report.bytes.saturating_sub(report.key_bytes + report.own_key_bytes)))
+                    (format_bytes(report.history_bytes()))
                 }
                 ". This cannot be undone. Current values and snapshots are kept."
             }
@@ -141,10 +141,13 @@ fn render_heading(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup
         Some(share @ QUOTA_WARNING_PERCENT..) => {
             ("attention", format!("Space is running low: the database uses {share}% of its quota."))
         }
+        Some(share) if status.space.forecast.is_some() => {
+            ("attention", format!("The database is growing, and uses {share}% of its quota."))
+        }
         Some(share) => ("good", format!("There is enough space: the database uses {share}% of its quota.")),
         None => ("good", "The database has no quota.".to_owned()),
     };
-    let history = report.map_or(0, |report| report.bytes.saturating_sub(report.key_bytes + report.own_key_bytes));
+    let history = report.map_or(0, SpaceReport::history_bytes);
     let free = size.saturating_sub(in_use) + history;
     html! {
         section.answer.(class) id="answer" {
@@ -153,8 +156,15 @@ fn render_heading(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup
                 "Its size is " (format_bytes(size))
                 @if free > 0 { ", of which about " (format_bytes(free)) " can be reclaimed." } @else { ", and there is nothing to reclaim." }
             }
+            (render_outlook(status))
         }
     }
+}
+
+/// Renders the forecast and its cause, if there is anything to say.
+pub(super) fn render_outlook(status: &ServerStatus) -> Markup {
+    let text = status.space.paragraph();
+    html! { @if !text.is_empty() { p id="outlook" { (breakable(&text)) } } }
 }
 
 /// Renders a bar that shows keys, history and free pages as shares of the quota.

@@ -13,6 +13,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quorate_boltdb::keyspace::{KeyChange, KeyRecord, Revision};
 use quorate_plan::archive::resume::RevisionHistory;
 
+use crate::browse::KeyAtRevision;
 use crate::client::{ClientError, EtcdClient, PROBE_KEY, with_request_timeout};
 
 /// A larger response is requested again in fragments. Decoding a response takes twice its size in memory.
@@ -217,6 +218,23 @@ impl EtcdClient {
             }
         }
         Ok(RevisionHistory::Compacted)
+    }
+
+    /// Returns the oldest revision that can be read, which is 1 before the first compaction. etcd has no request for
+    /// it, so this takes a binary search.
+    pub async fn oldest_revision(&mut self) -> Result<i64, ClientError> {
+        let (mut compacted, mut readable) = (0, self.revision().await?);
+        // A restore can bump the revision by billions, so approach the oldest revision from the current revision.
+        let mut stride: i64 = 1;
+        while readable - compacted > 1 {
+            let probed = readable - stride.min((readable - compacted) / 2);
+            match self.read_at(PROBE_KEY.as_bytes(), probed).await? {
+                KeyAtRevision::Compacted => compacted = probed,
+                KeyAtRevision::Exists(_) | KeyAtRevision::Missing => readable = probed,
+            }
+            stride = stride.saturating_mul(32);
+        }
+        Ok(readable)
     }
 
     /// Starts watching all keys at the revision `from`.

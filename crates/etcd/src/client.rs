@@ -412,6 +412,11 @@ impl EtcdClient {
     /// Disarms the NOSPACE alarms of this member and of removed members, because any one of these alarms blocks all
     /// writes. Returns true if it disarmed an alarm.
     pub async fn disarm_no_space(&mut self) -> Result<bool, ClientError> {
+        self.disarm_no_space_with(&[]).await
+    }
+
+    /// Like [`Self::disarm_no_space`], but also disarms the alarms of the members in `others`.
+    pub async fn disarm_no_space_with(&mut self, others: &[u64]) -> Result<bool, ClientError> {
         let status = with_request_timeout(self.client.status()).await?;
         let us = status.header().map_or(0, etcd_client::ResponseHeader::member_id);
         let raised = with_request_timeout(self.client.alarm(AlarmAction::Get, AlarmType::None, None)).await?;
@@ -421,7 +426,8 @@ impl EtcdClient {
             return Ok(false);
         }
         let members = self.member_list().await?;
-        let is_over = |id: &u64| *id == us || members.iter().all(|member| member.number() != *id);
+        let is_over =
+            |id: &u64| *id == us || others.contains(id) || members.iter().all(|member| member.number() != *id);
         self.disarm(AlarmType::Nospace, full.into_iter().filter(is_over).collect()).await
     }
 

@@ -2,16 +2,17 @@
 //!
 //! The quota applies to the whole file, including free pages, so a file that was filled by history is still full after
 //! a compaction. Defragmentation blocks the member while it copies the pages in use. It therefore only runs
-//! automatically if the file is close to the quota and at least half of it is free pages, or if the operator has
-//! configured a threshold.
+//! automatically if that ends an alarm, if it gains much room for a file that is close to the quota, or if the operator
+//! has configured a threshold.
 
 use std::time::Duration;
 
 /// The minimum time between two automatic defragmentations.
 pub const MIN_INTERVAL: Duration = Duration::from_secs(3600);
-/// The minimum time between two attempts while the NOSPACE alarm is active. It is shorter because writes are being
-/// rejected anyway.
-pub const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(300);
+/// The minimum time between two attempts if the database is full, or above 90% of its quota.
+pub const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(10);
+/// Room for a request of the largest size that etcd accepts by default.
+const MIN_ROOM_BYTES: u64 = 2 << 20;
 
 /// The facts on which the decision to defragment is based.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +35,7 @@ pub struct DatabaseStats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DefragAction {
     Nothing,
-    /// Defragment, because the file has reached 80% of the quota and at least half of it is free pages.
+    /// Defragment, because the file is close to the quota and that would make room.
     NearQuota,
     /// Defragment, because the reclaimable bytes have reached the configured threshold.
     Worth,
@@ -45,10 +46,18 @@ pub enum DefragAction {
 /// Decides whether to defragment the database, disarm the alarm, or do nothing.
 #[must_use]
 pub fn decide(seen: &DatabaseStats) -> DefragAction {
-    let pause = if seen.is_alarmed { MIN_INTERVAL_WHEN_FULL } else { MIN_INTERVAL };
-    let may_defragment = seen.since_last.is_none_or(|since| since >= pause);
-    let is_near = seen.quota > 0 && seen.size >= seen.quota / 10 * 8;
-    if may_defragment && is_near && seen.in_use <= seen.size / 2 {
+    let has_waited = |pause| seen.since_last.is_none_or(|since| since >= pause);
+    let may_defragment = has_waited(MIN_INTERVAL);
+    let has_reached = |tenths: u64| seen.quota > 0 && seen.size >= seen.quota / 10 * tenths;
+    let is_urgent = if seen.is_alarmed {
+        !has_room(seen.size, seen.quota) && has_room(seen.in_use, seen.quota)
+    } else {
+        // etcd reuses free pages, so the pause is only worthwhile if it doubles the room that is left.
+        let wanted = seen.quota.saturating_sub(seen.size).max(seen.quota / 20);
+        has_reached(9) && seen.size.saturating_sub(seen.in_use) >= wanted
+    };
+    let is_mostly_free = has_reached(8) && seen.in_use <= seen.size / 2;
+    if (is_urgent && has_waited(MIN_INTERVAL_WHEN_FULL)) || (is_mostly_free && may_defragment) {
         return DefragAction::NearQuota;
     }
     if may_defragment && seen.threshold.is_some_and(|threshold| seen.size.saturating_sub(seen.in_use) >= threshold) {
@@ -73,7 +82,15 @@ pub fn should_count(seen: &DatabaseStats) -> bool {
 /// again.
 #[must_use]
 pub fn has_room(size: u64, quota: u64) -> bool {
-    quota == 0 || size < quota / 10 * 9
+    quota == 0 || size < quota - (quota / 50).max(MIN_ROOM_BYTES).min(quota / 10)
+}
+
+/// Returns the size of the pages that `records` small records of `bytes` in total need at best, because etcd fills a
+/// page to 90%. A defragmentation may need more.
+#[must_use]
+pub fn packed_size(records: u64, bytes: u64) -> u64 {
+    const LEAF_ENTRY_BYTES: u64 = 16;
+    (bytes + records * LEAF_ENTRY_BYTES) * 10 / 9
 }
 
 /// Returns the timeout for defragmenting a database with `in_use` bytes in use, assuming a slow disk (4 MiB/s). Despite
@@ -107,17 +124,19 @@ mod tests {
             (DatabaseStats { in_use: 101, size: 6000, threshold: Some(5900), ..USUAL }, DefragAction::Nothing),
             (DatabaseStats { in_use: 100, quota: 0, ..USUAL }, DefragAction::Nothing),
             (DatabaseStats { is_alarmed: true, ..USUAL }, DefragAction::Disarm),
-            (DatabaseStats { is_alarmed: true, size: 7200, ..USUAL }, DefragAction::Nothing),
+            (DatabaseStats { is_alarmed: true, size: 8000, in_use: 7200, ..USUAL }, DefragAction::Nothing),
+            (DatabaseStats { is_alarmed: true, size: 8000, ..USUAL }, DefragAction::NearQuota),
+            (DatabaseStats { size: 7300, in_use: 6700, ..USUAL }, DefragAction::Nothing),
             (DatabaseStats { is_alarmed: true, size: 8000, in_use: 100, ..USUAL }, DefragAction::NearQuota),
             (
-                DatabaseStats { is_alarmed: true, size: 8000, in_use: 100, since_last: minute, ..USUAL },
+                DatabaseStats { is_alarmed: true, size: 8000, in_use: 100, since_last: Some(Duration::ZERO), ..USUAL },
                 DefragAction::Nothing,
             ),
             (
                 DatabaseStats { is_alarmed: true, size: 8000, in_use: 100, since_last: minutes, ..USUAL },
                 DefragAction::NearQuota,
             ),
-            (DatabaseStats { size: 8000, in_use: 100, since_last: minutes, ..USUAL }, DefragAction::Nothing),
+            (DatabaseStats { size: 8000, in_use: 100, since_last: minutes, ..USUAL }, DefragAction::NearQuota),
         ] {
             assert_eq!(decide(&seen), expected, "{seen:?}");
         }
@@ -125,12 +144,12 @@ mod tests {
 
     #[test]
     fn what_is_in_use_is_counted_only_if_it_keeps_a_full_database_full() {
-        let full = DatabaseStats { is_alarmed: true, size: 8000, in_use: 7000, ..USUAL };
+        let full = DatabaseStats { is_alarmed: true, size: 8000, in_use: 7900, ..USUAL };
         assert!(should_count(&full));
         for seen in [
             DatabaseStats { is_alarmed: false, ..full },
             DatabaseStats { in_use: 3000, ..full },
-            DatabaseStats { since_last: Some(Duration::from_secs(60)), ..full },
+            DatabaseStats { since_last: Some(Duration::from_secs(1)), ..full },
             DatabaseStats { size: 6000, ..full },
         ] {
             assert!(!should_count(&seen), "{seen:?}");

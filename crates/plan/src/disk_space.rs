@@ -18,6 +18,8 @@ use crate::condition::{HealthCondition, HealthProblem, problem};
 const DISK_FULL_BYTES: u64 = 16 << 20;
 /// With less free space than this, the operator is warned. It equals four WAL segments.
 const DISK_LOW_BYTES: u64 = 256 << 20;
+/// etcd always has two WAL segments of 64 MB, and briefly a third, so a log up to this size cannot be shrunk.
+const MIN_LOG_BYTES: u64 = 200 << 20;
 /// With fewer free inodes than this, the operator is warned. etcd creates a file for each WAL segment and Raft
 /// snapshot, and quorate creates files for each snapshot and manifest.
 const INODES_LOW: u64 = 1000;
@@ -82,7 +84,7 @@ pub struct DiskContents {
     pub mount: Option<MountedFileSystem>,
     /// The size of etcd's current data.
     pub etcd: u64,
-    /// The part of `etcd` that is taken up by the WAL, which the operator cannot shrink.
+    /// The part of `etcd` that is taken up by the WAL.
     pub log: u64,
     /// The path and size of each retired data directory that contains no writes missing from the cluster.
     pub old_data: Vec<(PathBuf, u64)>,
@@ -176,6 +178,15 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
     let database = contents.etcd.saturating_sub(contents.log);
     let largest = old.max(contents.kept).max(snapshots).max(database).max(rest);
     let size = format_bytes(largest);
+    let log = format!("{} is used by etcd's write-ahead log", format_bytes(contents.log));
+    if contents.log > largest.max(MIN_LOG_BYTES) {
+        let text = format!(
+            "{log}, which etcd only trims at a Raft snapshot. Never delete its files. To shrink it, add \
+             snapshot-count=100 and max-wals=1 to etcd-arg, make sure that 128 MiB is free, and restart this server"
+        );
+        return advise(&text, AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured));
+    }
+    let size = if contents.log > largest { format!("{log}, which needs that much. {size}") } else { size };
     if largest == rest {
         format!("{size} is used by files that do not belong to quorate; {search}").into()
     } else if largest == contents.kept {
@@ -296,6 +307,8 @@ mod tests {
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");
         assert!(next(DiskContents { etcd: 90 * GIB, ..DiskContents::default() }).ends_with("quorate space"));
+        let log = next(DiskContents { etcd: 90 * GIB, log: 70 * GIB, ..DiskContents::default() });
+        assert!(log.starts_with("70.0 GiB") && log.contains("snapshot-count="), "{log}");
     }
 
     #[test]

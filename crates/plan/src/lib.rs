@@ -80,6 +80,7 @@ pub mod schedule;
 pub mod snapshot_name;
 pub mod snapshot_owner;
 pub mod snapshot_select;
+pub mod space;
 pub mod stagger;
 pub mod start;
 pub mod timeout;

@@ -48,10 +48,6 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let child = state.context.child.borrow().clone();
     let health = state.context.health.borrow().clone();
     let history = state.snapshots.history();
-    let (alarms, db_size) = match &health {
-        EtcdHealth::Healthy(facts) => (facts.alarms.clone(), u64::try_from(facts.db_size).unwrap_or(0)),
-        _ => (Vec::new(), 0),
-    };
     let storage = state.storage.borrow().clone();
     // etcd's last error message is relevant until etcd serves again, or until the exit is older than
     // `CRASH_LOOP_WINDOW`.
@@ -90,9 +86,10 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         clone_url: health.facts().ok().and_then(|facts| facts.clone_url.clone()),
         is_settling,
         is_running: child.state.is_alive(),
-        alarms,
-        db_size,
-        db_quota: state.context.config.known_quota(),
+        alarms: health.facts().map(|facts| facts.alarms.clone()).unwrap_or_default(),
+        db_size: state.context.db_size().map_or(0, |size| size.file),
+        db_full_in: state.space.full_in_seconds(),
+        db_quota: state.context.quota(),
         recent_exits: state.recent_exits.lock().count_unexplained(&child, &storage),
         last_words,
         last_exit: child.last_exit,

@@ -10,7 +10,7 @@ use quorate_base::error::ErrorReport;
 use quorate_config::Config;
 use quorate_etcd::binary::InstalledEtcd;
 use quorate_etcd::child::handle::ChildStatus;
-use quorate_etcd::client::{ClientError, EtcdClient, MemberHealth};
+use quorate_etcd::client::{ClientError, DbSize, EtcdClient, MemberHealth};
 use quorate_etcd::cluster::record_file::RecordInput;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
@@ -90,6 +90,22 @@ impl ServerContext {
     /// Returns the local member's status from the last health check, or the reason why it is not serving.
     pub fn facts(&self) -> Result<MemberHealth, String> {
         self.health.borrow().facts().cloned().map_err(str::to_owned)
+    }
+
+    /// Returns the quota in bytes, or 0 if there is no limit or it is unknown.
+    #[must_use]
+    pub fn quota(&self) -> u64 {
+        let published = self.external.as_ref().and_then(|external| *external.quota.lock());
+        published.unwrap_or_else(|| self.config.known_quota())
+    }
+
+    /// Returns the size of the local member's database, or of the largest database of an external etcd.
+    pub(crate) fn db_size(&self) -> Option<DbSize> {
+        let own = self.health.borrow().facts().ok().map(|facts| (facts.db_size, facts.db_in_use))?;
+        let view = self.external.as_ref().map(|external| external.view());
+        let reports = view.iter().flat_map(|view| &view.members).filter_map(|member| member.report.as_ref());
+        let (file, in_use) = reports.map(|report| (report.db_size, report.db_in_use)).fold(own, Ord::max);
+        Some(DbSize { file: file.unsigned_abs(), in_use: in_use.unsigned_abs() })
     }
 
     /// Returns the faults that keep the local member from helping to form a quorum.

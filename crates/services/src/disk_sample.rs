@@ -84,6 +84,8 @@ struct BreakdownCache {
     /// The time of the last measurement, the free bytes on the data disk at that time, and the result.
     last: Mutex<Option<(Instant, Option<u64>, DiskBreakdown)>>,
     is_looking: AtomicBool,
+    /// Notified after each measurement.
+    measured: tokio::sync::watch::Sender<()>,
 }
 
 /// Samples the disk on demand, and caches the latest sample.
@@ -143,6 +145,15 @@ impl DiskSampler {
         self.last.lock().s3.clone()?.err()
     }
 
+    /// Waits briefly until [`Self::cached_breakdown`] is up to date, because it never is while a disk fills quickly.
+    pub async fn refresh_breakdown(&self, storage: &StorageFacts, data: &DataDir, snapshots: &SnapshotService) {
+        let mut measured = self.usage.measured.subscribe();
+        let is_missing = self.cached_breakdown(storage, data, snapshots).is_none();
+        if is_missing && self.usage.is_looking.load(Ordering::Relaxed) {
+            let _ = tokio::time::timeout(SAMPLE_TIMEOUT / 2, measured.changed()).await;
+        }
+    }
+
     /// Returns what is using the disks if one of them is nearly full or read-only. This never blocks. It returns the
     /// cached measurement, if any, and starts a new one in the background if that is out of date.
     pub fn cached_breakdown(
@@ -171,6 +182,7 @@ impl DiskSampler {
                 let found = measure_breakdown(&data, &dir);
                 *usage.last.lock() = Some((clock::monotonic(), free, found));
                 usage.is_looking.store(false, Ordering::Relaxed);
+                usage.measured.send_replace(());
             });
         }
         last.filter(|(_, then, _)| !has_changed(then)).map(|(.., contents)| contents)

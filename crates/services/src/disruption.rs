@@ -94,6 +94,13 @@ pub struct DisruptionService {
     known: Mutex<DisruptionState>,
 }
 
+/// The members that must agree to a disruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequiredMembers {
+    All,
+    Serving,
+}
+
 /// One attempt by this server to obtain a permit.
 #[derive(Clone, Debug)]
 struct PermitRequest {
@@ -193,6 +200,21 @@ impl DisruptionService {
         operation: Option<&RollingOperation>,
         wait: bool,
     ) -> Result<DisruptionPermit, AppError> {
+        self.acquire(operation, wait, RequiredMembers::All).await
+    }
+
+    /// Makes one attempt to obtain a permit from only the members that are serving. This can cost the quorum, so it is
+    /// only for a cluster that rejects writes anyway.
+    pub(crate) async fn acquire_emergency_permit(self: &Arc<Self>) -> Result<DisruptionPermit, AppError> {
+        self.acquire(None, false, RequiredMembers::Serving).await
+    }
+
+    async fn acquire(
+        self: &Arc<Self>,
+        operation: Option<&RollingOperation>,
+        wait: bool,
+        required: RequiredMembers,
+    ) -> Result<DisruptionPermit, AppError> {
         // A server of a shared database leaves the member list while it is down, so a list of one does not prove that
         // this server is alone.
         if self.cluster.facts()?.members == 1 && !self.cluster.context.binary.datastore.is_shared() {
@@ -201,7 +223,7 @@ impl DisruptionService {
         let begun = clock::monotonic();
         let mut fit = begun;
         loop {
-            let why = match self.try_acquire(operation).await? {
+            let why = match self.try_acquire(operation, required).await? {
                 Ok(attempt) => {
                     let service = self.clone();
                     let renewed = attempt.clone();
@@ -230,6 +252,7 @@ impl DisruptionService {
     async fn try_acquire(
         &self,
         operation: Option<&RollingOperation>,
+        required: RequiredMembers,
     ) -> Result<Result<PermitRequest, DisruptionDenied>, AppError> {
         if self.is_withdrawn(operation.map(|operation| operation.id.as_str())) {
             return Ok(Err(DisruptionDenied::Stopped("not all servers are taking part".into())));
@@ -240,11 +263,13 @@ impl DisruptionService {
         if self.lock_state().allowed.is_some() {
             return Ok(Err(DisruptionDenied::Busy));
         }
-        let view = match self.refreshed_members().await {
+        let mut view = match self.refreshed_members().await {
             Ok(seen) => seen,
             Err(failure) => return Ok(Err(self.busy_or_unfit(failure.to_report().message))),
         };
-        if let Some(why) =
+        if required == RequiredMembers::Serving {
+            view.members.retain(|member| member.serves() && member.votes());
+        } else if let Some(why) =
             obstacle(&view.members, view.own).or_else(|| self.describe_missing_server(operation?, &view.members))
         {
             return Ok(Err(self.busy_or_unfit(why)));

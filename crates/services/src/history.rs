@@ -53,7 +53,7 @@ impl HistoryService {
     pub fn to_response(&self) -> MetricsHistory {
         MetricsHistory {
             node: self.context.config.node_name.clone(),
-            quota: self.context.config.known_quota(),
+            quota: self.context.quota(),
             samples: self.samples.lock().iter().cloned().collect(),
         }
     }

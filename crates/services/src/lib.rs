@@ -10,7 +10,7 @@
 //! | Problems | `condition` turns those observations into problems. `on_event` runs the operator's hook, and `heartbeat` requests a monitor's URL |
 //! | Troubleshooting | `incidents` records the evidence about elections and stalls, and `diagnostics` collects a report |
 //! | Snapshots | `snapshots` saves, uploads, prunes and drills. `rescue` saves data whose files were deleted |
-//! | Database | `maintenance` compacts and defragments, `space` measures, `database_lock` serializes operations |
+//! | Database | `maintenance` compacts and defragments, `space` forecasts and reclaims, `database_lock` serializes operations |
 //! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members |
 //! | Token | `token` rotates the token and stores the sealed CAs in etcd |
 //! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
@@ -64,3 +64,4 @@ pub mod storage;
 pub mod token;
 pub mod token_copy;
 pub mod upgrade;
+mod write_meter;

@@ -1,8 +1,7 @@
 //! Compacts and defragments the local database.
 //!
-//! A defragmentation runs on request, or automatically if the database is near its quota or has enough free pages. A
-//! compaction only runs on request. The NOSPACE alarm is disarmed once there is room again. A defragmentation never
-//! overlaps with a snapshot, or with the disruption of another member.
+//! The steps run on request, or when `space` finds that they are due. The NOSPACE alarm is disarmed once there is room
+//! again. A defragmentation never overlaps with a snapshot, or with the disruption of another member.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,14 +10,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_api::maintenance::{DefragResult, ReclaimResult};
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
+use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::format_bytes;
-use quorate_base::{clock, faults, host, log_failure};
+use quorate_base::{clock, host};
 use quorate_boltdb::page::ReadError;
 use quorate_config::MaintenanceConfig;
-use quorate_etcd::client::{ClientError, DbSize, EtcdClient};
+use quorate_etcd::client::{ClientError, DbSize, EtcdClient, MemberHealth};
 use quorate_etcd::settings::ListenAddresses;
-use quorate_plan::defrag::{DatabaseStats, DefragAction};
 use quorate_plan::{defrag, timeout};
 use quorate_snapshot::pinned_database::PinnedDatabase;
 use quorate_snapshot::usage;
@@ -31,8 +29,6 @@ use crate::etcd_health::{EtcdHealth, MonitorSignals};
 use crate::maintenance_mode::MaintenanceModeService;
 use crate::snapshots::save::ServerSnapshotError;
 
-/// How often the server checks whether automatic maintenance is due.
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Disk space that must remain free during a defragmentation, because etcd's WAL grows on the same disk.
 const RESERVED_FREE_BYTES: u64 = 64 << 20;
 /// The name of the alarm that etcd raises when the database reaches its quota.
@@ -75,7 +71,7 @@ diagnostic! { MaintenanceError {
 #[derive(Debug)]
 pub struct MaintenanceService {
     pub context: Arc<ServerContext>,
-    maintenance_mode: Arc<MaintenanceModeService>,
+    pub(crate) maintenance_mode: Arc<MaintenanceModeService>,
     lock: Arc<DatabaseLock>,
     disruption: Arc<DisruptionService>,
     /// The maintenance settings, which a reload can change.
@@ -87,15 +83,6 @@ pub struct MaintenanceService {
     pub keeps_alarm: AtomicBool,
     /// When the last defragmentation was attempted.
     last: Mutex<Option<Instant>>,
-    counted: Mutex<Option<MeasuredUse>>,
-}
-
-/// A cached measurement of the bytes that are in use in the database.
-#[derive(Clone, Copy, Debug)]
-struct MeasuredUse {
-    /// The compact revision at the time of the measurement.
-    after: Option<i64>,
-    in_use: u64,
 }
 
 impl MaintenanceService {
@@ -117,16 +104,14 @@ impl MaintenanceService {
             disruption,
             last: Mutex::default(),
             keeps_alarm: AtomicBool::new(false),
-            counted: Mutex::default(),
         }
     }
 
-    fn since_last_attempt(&self) -> Option<Duration> {
+    pub(crate) fn since_last_attempt(&self) -> Option<Duration> {
         self.last.lock().map(|at| at.elapsed())
     }
 
     fn begin_defragmentation(&self) -> DefragGuard<'_> {
-        *self.counted.lock() = None;
         *self.last.lock() = Some(clock::monotonic());
         self.defragmentation.is_running.store(true, Ordering::Relaxed);
         DefragGuard(self)
@@ -158,6 +143,25 @@ pub async fn defragment(service: Arc<MaintenanceService>, wait: bool) -> Result<
         defragment_now(&service).await
     }))
     .await
+}
+
+/// Makes one attempt to defragment, and calls `announce` when it begins. If `is_full`, members that are down do not
+/// prevent it.
+pub(crate) async fn defragment_automatically(
+    service: &MaintenanceService,
+    is_full: bool,
+    announce: impl FnOnce(),
+) -> Result<DefragResult, AppError> {
+    let disruption = &service.disruption;
+    let permit = if is_full {
+        disruption.acquire_emergency_permit().await?
+    } else {
+        disruption.acquire_permit(None, false).await?
+    };
+    let _turn = lock_database(service, false).await?;
+    prepare_for_defrag(service, &permit).await?;
+    announce();
+    defragment_now(service).await
 }
 
 /// Compacts up to the current revision, and then defragments. It continues and fails in the same cases as
@@ -214,7 +218,11 @@ async fn compact(service: &MaintenanceService) -> Result<(i64, bool), AppError> 
 /// Waits until the local etcd has finished compacting up to `revision`. If another member has just requested the same
 /// compaction, etcd's own call returns without waiting. SQL datastores need no wait, because they finish a compaction
 /// before they defragment.
-async fn wait_for_compaction(service: &MaintenanceService, revision: i64, timeout: Duration) -> Result<(), AppError> {
+pub(crate) async fn wait_for_compaction(
+    service: &MaintenanceService,
+    revision: i64,
+    timeout: Duration,
+) -> Result<(), AppError> {
     if !service.context.binary.datastore.is_etcd() {
         return Ok(());
     }
@@ -252,7 +260,10 @@ async fn lock_database(service: &MaintenanceService, wait: bool) -> Result<Datab
     Ok(turn)
 }
 
-async fn connect(service: &MaintenanceService, timeout: Duration) -> Result<EtcdClient, ServerSnapshotError> {
+pub(crate) async fn connect(
+    service: &MaintenanceService,
+    timeout: Duration,
+) -> Result<EtcdClient, ServerSnapshotError> {
     let url = ListenAddresses::local_client_url(&service.context.config);
     EtcdClient::connect_for(&service.context.data, &url, timeout).await.map_err(ServerSnapshotError::Client)
 }
@@ -290,14 +301,14 @@ async fn defragment_now(service: &MaintenanceService) -> Result<DefragResult, Ap
         "defragmented"
     );
     let quota = service.context.config.etcd.effective_quota();
-    let is_disarmed = defrag::has_room(after.file, quota) && disarm_nospace_alarm(service, &mut client).await?;
+    let is_disarmed = defrag::has_room(after.file, quota) && disarm_nospace_alarm(service, &mut client, &[]).await?;
     // Run a health check, so that the status shows the result.
     service.defragmentation.check_now.notify_one();
     let mut health = service.context.health.clone();
     let is_seen = |health: &EtcdHealth| match health {
         EtcdHealth::Healthy(facts) => {
-            let has_alarm = facts.alarms.iter().any(|alarm| alarm == NOSPACE_ALARM);
-            !(is_disarmed && has_alarm) && (after == before || u64::try_from(facts.db_size) != Ok(before.file))
+            !(is_disarmed && has_nospace_alarm(facts))
+                && (after == before || u64::try_from(facts.db_size) != Ok(before.file))
         }
         _ => false,
     };
@@ -312,9 +323,14 @@ async fn require_room(service: &MaintenanceService, in_use: u64) -> Result<u64, 
     let Some(free) = host::free_bytes(&service.context.data.etcd()).filter(|free| *free < needed(in_use)) else {
         return Ok(in_use);
     };
-    let counted = read_pinned_database(service, |live| usage::in_use(live, live.size())).await?;
+    let counted = count_used_bytes(service).await?;
     let needed = needed(counted);
     if free < needed { Err(MaintenanceError::Space { needed, free }.into()) } else { Ok(counted) }
+}
+
+/// Returns the size of the pages in use. etcd's own figure lags by a commit.
+pub(crate) async fn count_used_bytes(service: &MaintenanceService) -> Result<u64, AppError> {
+    read_pinned_database(service, |live| usage::in_use(live, live.size())).await
 }
 
 /// Pins the live database, and runs `work` on it in a blocking thread.
@@ -331,24 +347,13 @@ async fn read_pinned_database<T: Send + 'static>(
     Ok(read.await.map_err(|_| MaintenanceError::Stopping)???)
 }
 
-/// Returns the number of bytes in use. It is measured once after each compaction, because nothing else frees much
-/// space.
-async fn measure_bytes_in_use(service: &MaintenanceService) -> Result<u64, AppError> {
-    let known = *service.counted.lock();
-    let counted = read_pinned_database(service, move |live| {
-        let compaction = usage::last_compaction(live, live.size())?;
-        match known.filter(|known| known.after == compaction) {
-            Some(known) => Ok(known),
-            None => Ok(MeasuredUse { after: compaction, in_use: usage::in_use(live, live.size())? }),
-        }
-    })
-    .await?;
-    *service.counted.lock() = Some(counted);
-    Ok(counted.in_use)
-}
-
-async fn disarm_nospace_alarm(service: &MaintenanceService, client: &mut EtcdClient) -> Result<bool, MaintenanceError> {
-    let done = client.disarm_no_space().await;
+/// Disarms the NOSPACE alarms of this member and of the members in `others`. Returns true if there were any.
+pub(crate) async fn disarm_nospace_alarm(
+    service: &MaintenanceService,
+    client: &mut EtcdClient,
+    others: &[u64],
+) -> Result<bool, MaintenanceError> {
+    let done = client.disarm_no_space_with(others).await;
     let is_disarmed = done.map_err(|source| MaintenanceError::Etcd { act: "disarm its alarm", source })?;
     if is_disarmed {
         tracing::info!(
@@ -360,78 +365,7 @@ async fn disarm_nospace_alarm(service: &MaintenanceService, client: &mut EtcdCli
     Ok(is_disarmed)
 }
 
-/// Defragments and disarms the NOSPACE alarm automatically, until the server stops.
-pub async fn run(service: Arc<MaintenanceService>) {
-    let period = faults::tunable("QUORATE_TEST_MAINTENANCE_MS", POLL_INTERVAL);
-    let (mut settings, mut health) = (service.settings.clone(), service.context.health.clone());
-    let is_full = |health: &EtcdHealth| {
-        health.facts().ok().is_some_and(|facts| facts.alarms.iter().any(|alarm| alarm == NOSPACE_ALARM))
-    };
-    let mut was_full = false;
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(period) => {}
-            // React at once to a new alarm, or to an alarm that is still active after a restart with a larger quota.
-            _ = health.wait_for(is_full), if !was_full => {}
-            changed = settings.changed() => if changed.is_err() {
-                return;
-            },
-        }
-        was_full = is_full(&health.borrow());
-        let config = settings.borrow_and_update().clone();
-        let Some(seen) = database_stats(&service, &config) else { continue };
-        match run_due_maintenance(&service, seen).await {
-            Err(failure) if failure.exit() != AppExitCode::Busy => {
-                log_failure!(error, failure.to_report(), "database maintenance failed");
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Defragments or disarms the NOSPACE alarm if that is due. Maintenance mode postpones a defragmentation, but not the
-/// disarming.
-async fn run_due_maintenance(service: &Arc<MaintenanceService>, mut seen: DatabaseStats) -> Result<(), AppError> {
-    if defrag::should_count(&seen) {
-        seen.in_use = measure_bytes_in_use(service).await?;
-    }
-    match defrag::decide(&seen) {
-        DefragAction::Nothing => return Ok(()),
-        DefragAction::Disarm => {
-            let mut client = connect(service, Duration::from_secs(5)).await?;
-            return Ok(disarm_nospace_alarm(service, &mut client).await.map(drop)?);
-        }
-        _ if service.maintenance_mode.current().await.is_some() => return Ok(()),
-        DefragAction::NearQuota => tracing::warn!(
-            event = "defragment-due",
-            size = format_bytes(seen.size),
-            quota = format_bytes(seen.quota),
-            "the database is near its quota and is mostly free space; defragmenting it"
-        ),
-        DefragAction::Worth => {}
-    }
-    let done = defragment(service.clone(), false).await;
-    let is_begun =
-        |failure: &AppError| failure.exit() != AppExitCode::Busy && failure.code() != ErrorCode::MembersUnfit;
-    if done.as_ref().is_err_and(is_begun) {
-        // After a failure, wait as long as after a success before the next attempt.
-        *service.last.lock() = Some(clock::monotonic());
-    }
-    done.map(drop)
-}
-
-/// Returns the facts for automatic maintenance, or `None` if it is disabled or etcd is not healthy.
-fn database_stats(service: &MaintenanceService, config: &MaintenanceConfig) -> Option<DatabaseStats> {
-    let health = service.context.health.borrow();
-    let EtcdHealth::Healthy(facts) = &*health else { return None };
-    let bytes = |number: i64| u64::try_from(number).unwrap_or(0);
-    config.auto_defrag.then(|| DatabaseStats {
-        size: bytes(facts.db_size),
-        in_use: bytes(facts.db_in_use),
-        quota: service.context.config.etcd.effective_quota(),
-        is_alarmed: !service.keeps_alarm.load(Ordering::Relaxed)
-            && facts.alarms.iter().any(|alarm| alarm == NOSPACE_ALARM),
-        threshold: config.defrag_threshold,
-        since_last: service.since_last_attempt(),
-    })
+/// Checks whether any member has raised the NOSPACE alarm.
+pub(crate) fn has_nospace_alarm(member: &MemberHealth) -> bool {
+    member.alarms.iter().any(|alarm| alarm == NOSPACE_ALARM)
 }

@@ -27,6 +27,7 @@ use crate::restore_all::service::RestoreService;
 use crate::rolling::RollingService;
 use crate::settings::SettingsService;
 use crate::snapshots::service::SnapshotService;
+use crate::space::service::SpaceService;
 use crate::token::TokenService;
 
 /// Handles to all services of a running server, and receivers for the state that its tasks publish.
@@ -37,6 +38,7 @@ pub struct ServerState {
     pub keys: KeyService,
     /// Compacts and defragments the database.
     pub maintenance: Arc<MaintenanceService>,
+    pub space: Arc<SpaceService>,
     pub cluster: Arc<ClusterService>,
     /// The latest poll of all servers.
     pub view: Arc<ViewService>,

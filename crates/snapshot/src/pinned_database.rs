@@ -9,7 +9,7 @@
 //! full instead, and so is the database of an SQL datastore.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,11 +19,13 @@ use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::durable;
 use quorate_base::durable::{DirError, WriteError};
 use quorate_base::error::diagnostic;
+use quorate_base::job::blocking;
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::page::{DatabaseCorruption, MetaPage, ReadAt, ReadError};
 use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_sql::datastore;
 use quorate_sql::datastore::DatastoreError;
+use tokio::io::AsyncWriteExt as _;
 
 /// How long the snapshot stream may be silent before it counts as failed.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -103,7 +105,35 @@ pub(super) async fn next_message(
     }
 }
 
+/// The first bytes of a snapshot stream, which include both meta pages.
+struct StreamStart {
+    begun: Vec<u8>,
+    size: u64,
+    page_size: u64,
+}
+
+async fn read_start(stream: &mut SnapshotStreaming) -> Result<StreamStart, PinnedDatabaseError> {
+    let mut begun: Vec<u8> = Vec::new();
+    let mut size = 0;
+    while begun.len() < META_PAGES_BYTES {
+        let Some(message) = next_message(stream).await? else { break };
+        if size == 0 {
+            size = message.blob().len() as u64 + message.remaining_bytes();
+        }
+        begun.extend_from_slice(message.blob());
+    }
+    let page_size = u64::from(MetaPage::read(&begun, 0).map_err(PinnedDatabaseError::MetaPage)?.page_size);
+    Ok(StreamStart { begun, size, page_size })
+}
+
 impl PinnedDatabase {
+    /// Receives the whole database of any etcd into an anonymous file in `dir`.
+    pub async fn receive(client: &mut EtcdClient, dir: &Path) -> Result<Self, PinnedDatabaseError> {
+        let mut stream = client.snapshot().await?;
+        let StreamStart { begun, size, page_size } = read_start(&mut stream).await?;
+        Self::receive_to_temporary_file(dir, dir, stream, begun, (size, page_size)).await
+    }
+
     /// Pins the database of the etcd that `client` is connected to. That etcd must be running on `data`.
     ///
     /// # Errors
@@ -111,16 +141,7 @@ impl PinnedDatabase {
     pub async fn pin(client: &mut EtcdClient, data: &DataDir) -> Result<Self, PinnedDatabaseError> {
         let path = &data.etcd_bolt();
         let mut stream = client.snapshot().await?;
-        let mut begun: Vec<u8> = Vec::new();
-        let mut size = 0;
-        while begun.len() < META_PAGES_BYTES {
-            let Some(message) = next_message(&mut stream).await? else { break };
-            if size == 0 {
-                size = message.blob().len() as u64 + message.remaining_bytes();
-            }
-            begun.extend_from_slice(message.blob());
-        }
-        let page_size = u64::from(MetaPage::read(&begun, 0).map_err(PinnedDatabaseError::MetaPage)?.page_size);
+        let StreamStart { begun, size, page_size } = read_start(&mut stream).await?;
         // The file of an SQL datastore does not contain the pages that the stream refers to.
         let is_of_etcd = data.datastore().is_none_or(Datastore::is_etcd);
         if size <= MAX_STREAMED_BYTES || !is_of_etcd {
@@ -173,12 +194,17 @@ impl PinnedDatabase {
         begun: Vec<u8>,
         (size, page_size): (u64, u64),
     ) -> Result<Self, PinnedDatabaseError> {
-        let mut file = durable::create_anonymous(dir)?;
         let failed = |source| WriteError { act: "write to", path: dir.to_path_buf(), source };
-        file.write_all(&begun).map_err(failed)?;
+        // Write on other threads, so that a slow disk does not block the server's tasks.
+        let owned_dir = dir.to_path_buf();
+        let created = blocking(move || durable::create_anonymous(&owned_dir)).await;
+        let mut file = tokio::fs::File::from_std(created.map_err(|panicked| failed(io::Error::other(panicked)))??);
+        file.write_all(&begun).await.map_err(failed)?;
         while let Some(message) = next_message(&mut stream).await? {
-            file.write_all(message.blob()).map_err(failed)?;
+            file.write_all(message.blob()).await.map_err(failed)?;
         }
+        file.flush().await.map_err(failed)?;
+        let file = file.into_std().await;
         Ok(Self { path: path.to_path_buf(), file, begun: Vec::new(), size, page_size, held: None })
     }
 

@@ -11,6 +11,8 @@ use quorate_boltdb::keyspace::KeyRecord;
 use quorate_boltdb::page::{DatabaseCorruption, ReadAt, ReadError};
 use quorate_boltdb::walk::{BucketVisitor, CONTINUE, WalkFlow};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::space::outlook::LeaseUsage;
+use quorate_plan::space::prefixes::{PrefixFigures, PrefixTable, prefixes_of};
 
 use crate::inspect::key_tracking::{KeyHasher, KeyShard, MemoryLimits, NewestRecords, SupersededRecords};
 use crate::inspect::meta_bucket::MetaBucket;
@@ -42,6 +44,16 @@ impl KeyUsage {
     }
 }
 
+impl PrefixFigures for KeyUsage {
+    fn add(&mut self, other: &Self) {
+        KeyUsage::add(self, other);
+    }
+
+    fn weights(&self) -> [u64; 2] {
+        [self.bytes, self.key_bytes]
+    }
+}
+
 /// The space that a database's keys and history use, in total and by prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceUsage {
@@ -58,16 +70,23 @@ pub struct KeyspaceUsage {
     pub others: KeyUsage,
 }
 
-/// Measures the space usage of a database of `length` bytes.
-pub fn measure<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<KeyspaceUsage, ReadError> {
-    measure_with_limits(image, length, MemoryLimits::DEFAULT)
+/// The usage of a database, with the details that explain why it is full.
+#[derive(Clone, Debug, Default)]
+pub struct DetailedUsage {
+    pub keyspace: KeyspaceUsage,
+    /// The prefix that accounts for most of the space, at whatever depth, and its usage.
+    pub largest: Option<(Vec<u8>, KeyUsage)>,
+    pub leases: LeaseUsage,
 }
 
-fn measure_with_limits<I: ReadAt + ?Sized>(
-    image: &I,
-    length: u64,
-    limits: MemoryLimits,
-) -> Result<KeyspaceUsage, ReadError> {
+/// Measures the space usage of a database of `length` bytes.
+pub fn measure<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<KeyspaceUsage, ReadError> {
+    Ok(measure_in_detail(image, length)?.keyspace)
+}
+
+/// Like [`measure`], but also returns the largest prefix and the leases.
+pub fn measure_in_detail<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<DetailedUsage, ReadError> {
+    let limits = MemoryLimits::DEFAULT;
     let database = BoltDatabase::open(image, length, LengthCheck::AtLeast)?;
     let marks = MetaBucket::read(&database)?;
     let keys = KeyHasher::default();
@@ -79,6 +98,7 @@ fn measure_with_limits<I: ReadAt + ?Sized>(
         place: 0,
         usage: KeyspaceUsage::default(),
         prefixes: HashMap::new(),
+        hierarchy: PrefixTable::default(),
         last: 1,
     };
     let mut share = Some(KeyShard::ALL);
@@ -94,14 +114,29 @@ fn measure_with_limits<I: ReadAt + ?Sized>(
         database.walk_bucket(b"key", &mut counter)?;
     }
     let compact = marks.compact_revision();
-    let UsagePass { mut usage, prefixes, last, .. } = counter;
+    let UsagePass { mut usage, prefixes, hierarchy, last, .. } = counter;
     usage.revision = last.max(compact.unwrap_or(1));
     usage.compact_revision = compact;
     usage.prefixes = prefixes.into_iter().collect();
     usage.prefixes.sort_by(|(left_name, left), (right_name, right)| {
         right.bytes.cmp(&left.bytes).then_with(|| left_name.cmp(right_name))
     });
-    Ok(usage)
+    let largest = hierarchy.dominant(|share| share.bytes).map(|(name, share)| (name.to_vec(), share.clone()));
+    let mut leases = LeasePass::default();
+    database.walk_bucket(b"lease", &mut leases)?;
+    Ok(DetailedUsage { keyspace: usage, largest, leases: leases.0 })
+}
+
+#[derive(Default)]
+struct LeasePass(LeaseUsage);
+
+impl BucketVisitor for LeasePass {
+    fn pair(&mut self, key: &[u8], value: &[u8], _: u64) -> Result<WalkFlow, DatabaseCorruption> {
+        self.0.count += 1;
+        // A lease is so small that its entry in the page matters.
+        self.0.bytes += quorate_plan::defrag::packed_size(1, (key.len() + value.len()) as u64);
+        Ok(CONTINUE)
+    }
 }
 
 /// Returns the revision of the last finished compaction. It reads only a few pages.
@@ -149,6 +184,7 @@ struct UsagePass<'a> {
     place: u64,
     usage: KeyspaceUsage,
     prefixes: HashMap<Vec<u8>, KeyUsage>,
+    hierarchy: PrefixTable<KeyUsage>,
     last: i64,
 }
 
@@ -176,6 +212,13 @@ impl BucketVisitor for UsagePass<'_> {
             self.usage.own.add(&share);
         }
         let prefix = grouping_prefix(record.key);
+        // quorate's own keys must never look like keys that an operator could delete.
+        if !record.key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) {
+            let mut levels = prefixes_of(record.key);
+            for level in std::iter::once(levels.next().unwrap_or(prefix)).chain(levels) {
+                self.hierarchy.add(level, &share);
+            }
+        }
         if let Some(known) = self.prefixes.get_mut(prefix) {
             known.add(&share);
             return Ok(CONTINUE);

@@ -4,7 +4,7 @@
 use quorate_api::members::MemberRole;
 use quorate_api::status::ServerStatus;
 use quorate_base::error::ErrorCode;
-use quorate_base::text::format_bytes;
+use quorate_base::text::{escape_control, format_bytes};
 use quorate_plan::condition::HealthCondition;
 
 use crate::cli::server_table;
@@ -55,11 +55,14 @@ pub(super) fn database(status: &ServerStatus) -> Option<String> {
     let sizes = others.filter_map(|server| server.db_size.zip(server.db_in_use));
     let (size, in_use) = sizes.fold((member.db_size, member.db_in_use), Ord::max);
     let (size, in_use) = (size.unsigned_abs(), format_bytes(in_use.unsigned_abs()));
-    Some(match size.saturating_mul(100).checked_div(member.db_quota) {
-        Some(percent) => {
-            format!("{percent}% of {}: {}, with {in_use} in use", format_bytes(member.db_quota), format_bytes(size))
-        }
+    let usage = match size.saturating_mul(100).checked_div(member.db_quota) {
+        Some(percent) => match (format_bytes(member.db_quota), &status.space.forecast) {
+            (quota, Some(forecast)) => format!("{percent}% of {quota}, {}", forecast.deadline()),
+            (quota, None) => format!("{percent}% of {quota}: {}, with {in_use} in use", format_bytes(size)),
+        },
         None if status.external.is_some() => format!("{}, with {in_use} in use", format_bytes(size)),
         None => format!("{}, with {in_use} in use; no quota", format_bytes(size)),
-    })
+    };
+    let findings = escape_control(&status.space.sentences().join(" "));
+    Some(if findings.is_empty() { usage } else { format!("{usage}. {findings}") })
 }

@@ -90,6 +90,18 @@ impl ControlPlane {
         self.spawn("kube-controller-manager", args)
     }
 
+    /// Starts `kubectl get --watch` with these space-separated arguments.
+    pub fn start_watch(&self, args: &str) -> Component {
+        let mut command = self.command("kubectl");
+        command.args(["--kubeconfig=kubeconfig", "get", "--watch"]).args(args.split_whitespace());
+        Component(command.stdout(File::create(self.dir.path().join("watched")).unwrap()).spawn().unwrap())
+    }
+
+    /// Returns the output of the watch so far.
+    pub fn watched(&self) -> String {
+        fs::read_to_string(self.dir.path().join("watched")).unwrap()
+    }
+
     fn try_kubectl(&self, args: &str) -> Ran {
         let mut command = self.command("kubectl");
         command.args(["--kubeconfig=kubeconfig", "--request-timeout=60s"]).args(args.split_whitespace());

@@ -12,11 +12,7 @@ use crate::kit::{Etcd, Mount, Node, eventually, http_get};
 fn a_frozen_disk_freezes_neither_signals_nor_routes() {
     let mut node = Node::new(&Etcd::usual());
     let Some(mount) = Mount::ext4(&node.data_dir, &node.dir.path().join("image"), 512) else { return };
-    for (name, value) in [
-        ("QUORATE_TEST_STORAGE_MS", "200"),
-        ("QUORATE_TEST_CERTIFICATE_MS", "200"),
-        ("QUORATE_TEST_MAINTENANCE_MS", "200"),
-    ] {
+    for (name, value) in [("QUORATE_TEST_STORAGE_MS", "200"), ("QUORATE_TEST_CERTIFICATE_MS", "200")] {
         node.env.push((name.into(), value.into()));
     }
     node.start_ready();

@@ -93,12 +93,10 @@ mod cases {
 
     /// Whatever etcd believes: 3.4 never learns what the compaction has freed, since nothing is written any more.
     pub fn near_the_quota_it_is_defragmented_automatically(etcd: &Etcd) {
-        let config = "etcd-quota-backend-bytes: 20MiB\n";
-        let mut node = Node::new(etcd).config(config).env("QUORATE_TEST_MAINTENANCE_MS", "100");
+        let config = "etcd-quota-backend-bytes: 20MiB\netcd-arg: auto-compaction-retention=2h\n";
+        let mut node = Node::new(etcd).config(config);
         node.start_ready();
-        assert!(!write_history(&node, "one", 500), "there is a quota");
-        eventually("the alarm", || has_alarm(&node).then_some(()));
-        assert!(!node.has_event("defragment-due"), "nothing is free before history is discarded");
+        eventually("the alarm", || (!write_history(&node, "one", 500) && has_alarm(&node)).then_some(()));
         let revision = space(&node)["revision"].to_string();
         node.etcdctl(&["compact", "--physical=true", &revision]);
         eventually("a healthy etcd", || (node.status().code == Some(0)).then_some(()));
@@ -110,7 +108,7 @@ mod cases {
 
 #[test]
 fn keys_that_fill_the_quota_are_named_and_nothing_is_said_to_be_well() {
-    let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 8MiB\n");
+    let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 8MiB\netcd-auto-defrag: false\n");
     node.start_ready();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut number = 0;
@@ -136,7 +134,7 @@ fn keys_that_fill_the_quota_are_named_and_nothing_is_said_to_be_well() {
 
 #[test]
 fn it_is_defragmented_automatically_where_it_is_worth_it() {
-    let mut node = Node::new(&Etcd::usual()).env("QUORATE_TEST_MAINTENANCE_MS", "100");
+    let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     assert!(write_history(&node, "one", 100));
     let revision = space(&node)["revision"].to_string();

@@ -1187,4 +1187,8 @@ codes! {
         "`token-file` does not contain this cluster's token, so it has no effect. The server works, but could not \
         rejoin if it lost its data. This is a warning, and does not affect the server's health.",
         "Replace the contents of the file with the output of `quorate token show`.";
+    QuotaFilling "quota-filling" Failed
+        "The database is at least half full, and will reach its quota within a day if it keeps growing.",
+        "Run `quorate space` to see what is growing. Stop the client that writes it, or raise the quota. The problem \
+        ends by itself once the growth has stopped.";
 }

@@ -486,8 +486,8 @@ pub const ETCD_AUTO_DEFRAG: OptionSpec = live(spec(
     "etcd-auto-defrag",
     OptionKind::Switch,
     "true",
-    "Defragment the database automatically when it approaches its quota and at least half of it is free space, and \
-     then disarm the NOSPACE alarm.",
+    "Compact early and defragment when the database approaches its quota, and disarm the NOSPACE alarm once there is \
+     room. An auto-compaction flag in etcd-arg turns off only the early compaction.",
 ));
 
 pub const ETCD_DEFRAG_THRESHOLD: OptionSpec = live(with_default_note(

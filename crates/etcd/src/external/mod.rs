@@ -156,6 +156,17 @@ impl ExternalEtcd {
         tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(transport::metrics_page(&self.config, url))).await.ok()?.ok()
     }
 
+    /// Returns the quota in bytes from the first endpoint that publishes it, or 0 if there is no limit.
+    pub async fn quota(&self) -> Option<u64> {
+        let ask = |url| async move {
+            let page = self.metrics_page(url).await?;
+            let value = page.lines().find_map(|line| line.strip_prefix("etcd_server_quota_backend_bytes "))?;
+            // Prometheus writes large numbers with an exponent, and a negative quota means no limit.
+            format!("{:.0}", value.trim().parse::<f64>().ok()?.max(0.0)).parse().ok()
+        };
+        quorate_base::job::first_some(self.config.endpoints.iter().map(ask).collect::<Vec<_>>()).await
+    }
+
     /// Returns the member list, as the member at `url` knows it.
     pub async fn members(&self, url: &EtcdUrl) -> Result<Vec<ListedMember>, ExternalError> {
         match self.client(url).await?.member_list().await {

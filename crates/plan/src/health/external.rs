@@ -1,14 +1,13 @@
 //! Reports the problems of an external etcd. quorate never repairs such an etcd, so the advice uses etcdctl.
 
 use quorate_base::error::ErrorCode;
-use quorate_base::text::format_bytes;
 
 use crate::check_row::EXPIRY_WARNING_DAYS;
 use crate::command::advise;
 use crate::condition::HealthCondition::{Degraded, Unhealthy};
 use crate::condition::{HealthProblem, problem};
 use crate::external::problems::{ExternalFacts, FailedEndpoint};
-use crate::health::facts::{QUOTA_WARNING_PERCENT, ServerFacts};
+use crate::health::facts::ServerFacts;
 
 /// Returns the problems of the external etcd itself. The problems of snapshots and disks are the same as on any server.
 pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<HealthProblem> {
@@ -48,12 +47,6 @@ pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<Health
         let next = "check that member. If it was removed, remove its URL from datastore-endpoint".to_owned();
         problem(Degraded, ErrorCode::MemberUnreachable, format!("etcd at {url} is not serving: {why}"), next).about(url)
     }));
-    if seen.db_quota > 0 && seen.db_size >= seen.db_quota / 100 * QUOTA_WARNING_PERCENT && seen.alarms.is_empty() {
-        let (size, quota) = (format_bytes(seen.db_size), format_bytes(seen.db_quota));
-        let next = format!("compact the history, and then defragment: {etcdctl} defrag --cluster");
-        let message = format!("the database is using {size} of its {quota} quota");
-        problems.push(problem(Degraded, ErrorCode::QuotaNear, message, next));
-    }
     if let Some(days) = external.certificate_days_left.filter(|days| *days < EXPIRY_WARNING_DAYS) {
         let next = "renew it with the tool that manages this etcd. quorate uses the new file without a restart";
         let message = format!("the client certificate in datastore-certfile expires in {days} days");

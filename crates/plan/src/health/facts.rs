@@ -19,6 +19,12 @@ use crate::rejoin::DivergedCluster;
 /// The server is degraded once the database reaches this percentage of its quota.
 pub const QUOTA_WARNING_PERCENT: u64 = 90;
 
+/// Checks whether a database file of `size` bytes has reached [`QUOTA_WARNING_PERCENT`]. A `quota` of 0 means no limit.
+#[must_use]
+pub fn is_near_quota(size: u64, quota: u64) -> bool {
+    quota > 0 && size >= quota / 100 * QUOTA_WARNING_PERCENT
+}
+
 /// Whether a file that etcd has open is still at the path where etcd opened it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum FilePresence {
@@ -128,6 +134,8 @@ pub struct ServerFacts {
     pub db_size: u64,
     /// The database quota in bytes, or 0 if there is no limit.
     pub db_quota: u64,
+    /// The seconds until the database reaches its quota, if it is growing.
+    pub db_full_in: Option<u64>,
     /// The number of unexpected etcd exits within `CRASH_LOOP_WINDOW`, excluding exits that another problem explains.
     pub recent_exits: usize,
     /// A description of etcd's most recent exit.

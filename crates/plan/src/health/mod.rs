@@ -12,7 +12,8 @@
 //! | `data-…`, `database-…`, `log-…` | `storage::file_problems` | `services::storage` |
 //! | `disk-…`, `snapshot-disk-…` | `storage::disk_problems` | `services::storage`, `services::disk_sample` |
 //! | `etcd-not-serving`, `alarm-…` | `serving_problems` | `services::etcd_health` |
-//! | `quota-near`, `etcd-restarting` | `degraded_problems` | `services::etcd_health`, the supervisor |
+//! | `quota-…` | `quota::assess` | `services::etcd_health`, `services::space` |
+//! | `etcd-restarting` | `degraded_problems` | The supervisor |
 //! | `no-quorum`, `member-…`, `clock-offset` | [`cluster_health::assess`] | `services::cluster::view` |
 //! | `disk-slow`, `frequent-elections` | [`crate::incident::problems`] | `services::incidents` |
 //! | `snapshot…`, `uploads-failing` | `upload_problem`, `overdue_problems` and others | `services::snapshots` |
@@ -40,16 +41,17 @@ mod drill;
 mod external;
 mod facts;
 mod heartbeat;
+mod quota;
 mod storage;
 
 use std::time::Duration;
 
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb, in_one_line};
-use quorate_base::text::{format_bytes, short_age};
+use quorate_base::text::short_age;
 
 pub use self::facts::{
     ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
-    QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk,
+    QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, is_near_quota,
 };
 pub use self::heartbeat::heartbeat_blocker;
 pub use self::storage::{is_of_open_files, stops_etcd};
@@ -183,12 +185,6 @@ fn lost_address_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     Some(problem(HealthCondition::Unhealthy, ErrorCode::AddressUnavailable, message, next))
 }
 
-/// Returns the next step for a database that has reached, or is close to, its quota.
-fn reclaim_space_step(seen: &ServerFacts) -> Advice {
-    let (look, free) = (seen.invocation.action(&["space"]), seen.invocation.action(&["space", "--free"]));
-    Advice::new(format!("see what is using the space: {look}. Then reclaim it: {free}"), [look, free])
-}
-
 fn corruption_step(seen: &ServerFacts) -> Advice {
     let compare = seen.invocation.etcdctl_action(&["endpoint", "hashkv", "--cluster"]);
     let text = format!(
@@ -229,7 +225,7 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
                 } else {
                     "NOSPACE (the database has reached its quota, so writes are rejected)"
                 },
-                reclaim_space_step(seen),
+                quota::reclaim_space_step(seen),
             ),
             "CORRUPT" => (
                 ErrorCode::AlarmCorrupt,
@@ -260,19 +256,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             advise("check the log", AdvisedAction::service(ServiceVerb::Log)),
         ));
     }
-    let is_near = seen.db_quota > 0 && seen.db_size >= seen.db_quota / 100 * QUOTA_WARNING_PERCENT;
-    if is_near && seen.external.is_none() && !seen.alarms.iter().any(|alarm| alarm == "NOSPACE") {
-        problems.push(problem(
-            HealthCondition::Degraded,
-            ErrorCode::QuotaNear,
-            format!(
-                "the database is using {} of its {} quota; etcd rejects writes once the quota is reached",
-                format_bytes(seen.db_size),
-                format_bytes(seen.db_quota)
-            ),
-            reclaim_space_step(seen),
-        ));
-    }
+    problems.extend(quota::assess(seen));
     if seen.snapshot_failures >= SNAPSHOT_FAILURE_THRESHOLD {
         let why = seen.snapshot_failure.as_deref().unwrap_or("see the log");
         problems.push(problem(

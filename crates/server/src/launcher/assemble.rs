@@ -53,13 +53,13 @@ use quorate_services::snapshots::{
     after_restore, after_rotation, after_upgrade, archive, bucket_watch, drill, key_files, schedule, timelines,
     upload_default, uploads as upload_queue,
 };
+use quorate_services::space::service::SpaceService;
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token::TokenService;
 use quorate_services::token_copy::CopiedTokens;
 use quorate_services::{
-    client_certs, heartbeat, history, maintenance as service_maintenance, on_event, rescue, rolling, root_user,
-    token as service_token,
+    client_certs, heartbeat, history, on_event, rescue, rolling, root_user, space, token as service_token,
 };
 use quorate_snapshot::catalog::served;
 use quorate_sql::flags;
@@ -368,7 +368,8 @@ fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: 
     tasks.spawn_finite("after-upgrade", after_upgrade::run(state.snapshots.clone(), decided()));
     tasks.spawn("timelines", timelines::run(state.snapshots.clone(), decided()));
     tasks.spawn_finite("root-user", root_user::run(state.context.clone(), decided()));
-    tasks.spawn("maintenance", service_maintenance::run(state.maintenance.clone()));
+    tasks.spawn("maintenance", space::reclaim::run(state.space.clone(), decided()));
+    tasks.spawn("space", space::monitor::run(state.space.clone()));
     tasks.spawn("rolling", rolling::worker::run(state.rolling.clone()));
     tasks.spawn("bootstrap", service_token::run(state.tokens.clone()));
     tasks.spawn("promotion", promotion::run(state.cluster.clone(), state.maintenance_mode.clone()));
@@ -442,6 +443,7 @@ impl ServiceInputs<'_> {
             IncidentService::start(context.clone(), view.clone(), lock).map_err(system_error("start a thread"))?;
         let restore = Arc::new(RestoreService::new(context.clone(), commands, self.is_undecided));
         Ok(ServerState {
+            space: Arc::new(SpaceService::new(snapshots.clone(), maintenance.clone(), view.clone())),
             keys: KeyService::new(snapshots.clone()),
             recent_exits: Mutex::default(),
             superseded_certs: Mutex::default(),

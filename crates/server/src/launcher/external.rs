@@ -33,7 +33,7 @@ use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, upload
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token_copy::CopiedTokens;
-use quorate_services::{condition, heartbeat, history, incidents, on_event};
+use quorate_services::{condition, heartbeat, history, incidents, on_event, space};
 use tokio::sync::{mpsc, watch};
 
 use crate::http;
@@ -191,6 +191,7 @@ fn start_tasks(
     tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
+    tasks.spawn("space", space::monitor::run(state.space.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("incidents", incidents::run(state.incidents.clone()));
     tasks.spawn("heartbeat", heartbeat::run(state.clone()));

@@ -279,10 +279,8 @@ pub const EVENTS: &[(&str, &str)] = &[
         "maintenance-mode",
         "Maintenance mode was turned on or off for the cluster. If it is on, `until` is the time at which it ends.",
     ),
-    (
-        "defragment-due",
-        "The database is close to its quota and consists mostly of free space, so quorate is defragmenting it.",
-    ),
+    ("history-shortened", "The database is close to its quota, so quorate has compacted it up to `compact_revision`."),
+    ("defragment-due", "The database is close to its quota and has free space, so quorate is defragmenting it."),
     ("defragmented", "The database was defragmented."),
     ("alarm-cleared", "The NOSPACE alarm was disarmed, and etcd is accepting writes again."),
     ("reset-discarded", "A reset or restore was interrupted before it changed anything. Its files were removed."),

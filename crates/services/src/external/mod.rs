@@ -31,6 +31,8 @@ pub struct ExternalService {
     pub etcd: ExternalEtcd,
     view: Mutex<Arc<ExternalView>>,
     record: Mutex<ExternalRecord>,
+    /// The quota that etcd has last published, in bytes.
+    pub(crate) quota: Mutex<Option<u64>>,
     /// When authentication was last checked, and whether it was enabled.
     auth_check: Mutex<Option<(Instant, bool)>>,
 }
@@ -72,6 +74,7 @@ impl ExternalService {
             etcd: ExternalEtcd::new(config),
             view: Mutex::default(),
             record: Mutex::new(record),
+            quota: Mutex::default(),
             auth_check: Mutex::default(),
         }
     }

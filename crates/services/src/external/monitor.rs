@@ -17,6 +17,7 @@ use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::store::SnapshotStore as _;
 use quorate_snapshot::store::local::LocalStore;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::etcd_health::EtcdHealth;
 use crate::external::{ExternalService, ExternalView, poll};
@@ -24,6 +25,8 @@ use crate::snapshots::service::{dir, refresh_history};
 use crate::state::ServerState;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const QUOTA_TTL: Duration = Duration::from_secs(60);
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a changed cluster ID or a rollback is reported, in seconds.
 const NOTICE_TTL_SECONDS: u64 = 86_400;
 
@@ -33,12 +36,21 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
     let _ = blocking(move || refresh_history(&snapshots)).await;
     let mut highest = None;
     let mut leader = None;
+    let mut quota_read_at = None;
     loop {
         // Read this before the poll, so that etcd cannot be behind the snapshot unless it has gone back.
         let newest = state.snapshots.history().last_good;
         let known = service.view().members.iter().map(|member| member.listed.clone()).collect();
         let view = poll::poll(&service.etcd, known).await;
+        // The quota can only change when etcd is restarted.
+        quota_read_at.take_if(|at: &mut Instant| view.serving.is_none() || at.elapsed() > QUOTA_TTL);
         if let Some(facts) = &view.serving {
+            if quota_read_at.is_none() {
+                quota_read_at = Some(Instant::now());
+                if let Ok(Some(quota)) = tokio::time::timeout(QUOTA_TIMEOUT, service.etcd.quota()).await {
+                    *service.quota.lock() = Some(quota);
+                }
+            }
             if leader.replace(facts.leader_id.clone()).is_some_and(|before| before != facts.leader_id) {
                 state.view.count_leader_change();
             }

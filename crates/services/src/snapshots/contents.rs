@@ -32,7 +32,7 @@ use quorate_snapshot::{browse, file, list, usage, verification_record, verify};
 use crate::snapshots::archive::moments;
 use crate::snapshots::manage;
 use crate::snapshots::service::{SnapshotService, refresh_history};
-use crate::space::largest_prefixes;
+use crate::space::report::largest_prefixes;
 
 /// The name of the temporary directory for a snapshot that is downloaded from S3.
 const DOWNLOAD_DIR: &str = "quorate-looked-at";

@@ -12,9 +12,9 @@ use quorate_api::space::{SpaceReport, SpaceRequest};
 use quorate_base::error::ErrorReport;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_services::maintenance::MaintenanceError;
-use quorate_services::space::SpaceLimits;
+use quorate_services::space::report::{self, MeasuredDatabase, SpaceLimits};
 use quorate_services::state::ServerState;
-use quorate_services::{maintenance, space, upgrade};
+use quorate_services::{maintenance, upgrade};
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
@@ -69,7 +69,8 @@ pub async fn space(
         let limits =
             SpaceLimits { quota: context.config.etcd.effective_quota(), disk_free: usage.map(|usage| usage.free) };
         let url = ListenAddresses::local_client_url(&context.config);
-        space::measure(&context.data, &url, limits, top.min(MAX_PREFIXES)).await
+        let database = MeasuredDatabase::Local { data: &context.data, client_url: &url };
+        Ok(report::measure(database, limits, top.min(MAX_PREFIXES)).await?.with_outlook(state.space.outlook()))
     })
 }
 

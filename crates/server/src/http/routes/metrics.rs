@@ -79,6 +79,7 @@ fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &Dr
         let help = "p99 fsync latency of the write-ahead log since etcd started";
         register_gauge(&mut registry, "etcd_wal_fsync_p99", help, Some(Unit::Seconds), seconds);
     }
+    register_space_metrics(&mut registry, server);
     register_snapshot_metrics(&mut registry, server);
     register_archive_metrics(&mut registry, server);
     register_risk_metrics(&mut registry, &at_risk(&server.snapshots, &server.view));
@@ -93,6 +94,17 @@ fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &Dr
     let help = "Number of client addresses that etcd rejected in the last 10 minutes because of an expired certificate";
     registry.register("refused_clients", help, refused);
     registry
+}
+
+#[allow(clippy::cast_precision_loss, reason = "sizes and durations are far below 2^53")]
+fn register_space_metrics(registry: &mut Registry, server: &ServerState) {
+    if let quota @ 1.. = server.context.quota() {
+        register_gauge(registry, "etcd_db_quota", "Size at which etcd rejects writes", Some(Unit::Bytes), quota as f64);
+    }
+    if let Some(seconds) = server.space.full_in_seconds() {
+        let help = "Estimated time until the database reaches its quota";
+        register_gauge(registry, "etcd_db_full_in", help, Some(Unit::Seconds), seconds as f64);
+    }
 }
 
 fn register_child_metrics(registry: &mut Registry, server: &ServerState) {

@@ -59,6 +59,8 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     }
     let view = async { if is_for_person { state.view.fresh().await } else { state.view.recent().await } };
     let (sample, view, ()) = tokio::join!(sample_disk(&state), view, users::observe(&state.snapshots, is_for_person));
+    let storage = state.storage.borrow().clone();
+    state.disk_sampler.refresh_breakdown(&storage, &state.context.data, &state.snapshots).await;
     let mut status = build_status(&state, &sample, condition::assess_now(&state));
     status.encryption = Some(encryption_status(&state).await);
     cluster_status::add_to_status(&mut status, &state, view.as_deref());
@@ -70,6 +72,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     status.warnings.extend(warning);
     status.warnings.extend(exported_certs::warnings(&state));
     status.incidents = state.incidents.incidents();
+    status.space = state.space.outlook();
     status.maintenance = state.maintenance_mode.current().await;
     stream::respond(Ok(status))
 }
@@ -130,7 +133,7 @@ fn build_status(
             revision: facts.revision,
             db_size: facts.db_size,
             db_in_use: facts.db_in_use,
-            db_quota: state.context.config.known_quota(),
+            db_quota: state.context.quota(),
             alarms: facts.alarms.clone(),
         }),
         _ => None,
@@ -197,6 +200,7 @@ fn build_status(
             free: sample.free,
             fsync_p99_ms: Some((state.context.fsync_p99.as_secs_f64() * 100_000.0).round() / 100.0),
         },
+        space: state.space.own_outlook(),
         problems,
         warnings: sample.token_warning.iter().cloned().chain(overridden_settings(state)).collect(),
     }

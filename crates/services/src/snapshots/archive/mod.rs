@@ -19,7 +19,7 @@ mod upkeep;
 mod upload;
 mod uploader;
 pub mod users;
-mod writer;
+pub(crate) mod writer;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -214,6 +214,7 @@ impl<'a> Recorder<'a> {
     /// Adds the revisions in `batch` to the open segment, and to further segments if it fills up.
     fn add(&mut self, batch: &ChangeBatch) -> Result<(), WatchError> {
         let now = read_clocks();
+        self.service.archive.writes.count(batch, self.backlog_end);
         for watched in batch.revisions() {
             if watched.revision != self.received() + 1 {
                 return Err(WatchError::Skipped { expected: self.received() + 1, found: watched.revision });

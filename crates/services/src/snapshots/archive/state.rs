@@ -20,6 +20,8 @@ use quorate_snapshot::archive::listing::{IgnoredFile, describe_ignored};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::write_meter::WriteMeter;
+
 /// How long a change may wait, in addition to `etcd-archive-interval`, before that is a problem. It leaves time for
 /// another server to take over the uploads.
 const MAX_DELAY: Duration = Duration::from_secs(180);
@@ -213,6 +215,7 @@ pub struct ArchiveService {
     pub(super) closing: watch::Sender<bool>,
     /// Becomes true once etcd has exited for good. The archive's task drops its receiver after its last upload.
     pub(super) exiting: watch::Sender<bool>,
+    pub(crate) writes: WriteMeter,
 }
 
 impl ArchiveService {

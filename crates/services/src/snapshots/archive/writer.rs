@@ -30,7 +30,7 @@ const LEASE_REQUESTS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CACHED_LEASES: usize = 100_000;
 
 /// Returns the disk space that the archive must leave free, so that etcd can still be snapshotted and defragmented.
-pub(super) fn reserved_bytes(service: &SnapshotService) -> u64 {
+pub(crate) fn reserved_bytes(service: &SnapshotService) -> u64 {
     RESERVED_FREE_BYTES + service.context.facts().map_or(0, |facts| facts.db_size.unsigned_abs())
 }
 

@@ -1,0 +1,48 @@
+//! Reports a database that is close to its quota, or will reach it soon.
+//!
+//! The messages name no keys, because `/readyz?verbose` shows them without credentials.
+
+use quorate_base::error::{Advice, ErrorCode};
+use quorate_base::text::format_bytes;
+
+use crate::command::advise;
+use crate::condition::{HealthCondition, HealthProblem, problem};
+use crate::health::facts::{ServerFacts, is_near_quota};
+use crate::space::outlook::rough_duration;
+
+/// A database that is at least half full is a problem if it will be full within this many seconds.
+const MAX_FILLING_SECONDS: u64 = 86_400;
+
+pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
+    if seen.alarms.iter().any(|alarm| alarm == "NOSPACE") {
+        return None;
+    }
+    let (code, next) = if is_near_quota(seen.db_size, seen.db_quota) {
+        (ErrorCode::QuotaNear, reclaim_space_step(seen))
+    } else if seen.db_size >= seen.db_quota / 2 && seen.db_full_in? < MAX_FILLING_SECONDS {
+        let text = "stop the growth, or raise the quota. To see what is growing";
+        (ErrorCode::QuotaFilling, advise(text, seen.invocation.action(&["space"])))
+    } else {
+        return None;
+    };
+    let forecast = seen.db_full_in.map(|seconds| format!(", and will be full in about {}", rough_duration(seconds)));
+    let message = format!(
+        "the database is using {} of its {} quota{}; etcd rejects writes once the quota is reached",
+        format_bytes(seen.db_size),
+        format_bytes(seen.db_quota),
+        forecast.unwrap_or_default()
+    );
+    Some(problem(HealthCondition::Degraded, code, message, next))
+}
+
+/// Returns the next step for a database that has reached, or is close to, its quota.
+pub(super) fn reclaim_space_step(seen: &ServerFacts) -> Advice {
+    let (look, free) = (seen.invocation.action(&["space"]), seen.invocation.action(&["space", "--free"]));
+    if seen.external.is_some() {
+        return advise("see what is using the space, and how to reclaim it", look);
+    }
+    let text = format!(
+        "see what is using the space: {look}. Delete any keys that are not needed, and reclaim the space: {free}"
+    );
+    Advice::new(text, [look, free])
+}

@@ -1,0 +1,146 @@
+//! Defragments and disarms the NOSPACE alarm automatically, as `quorate_plan::defrag` decides.
+
+use std::time::Duration;
+
+use quorate_base::error::{AppError, AppExitCode, ErrorCode};
+use quorate_base::text::format_bytes;
+use quorate_etcd::client::MemberHealth;
+use quorate_plan::defrag::{self, DatabaseStats, DefragAction};
+use quorate_plan::membership::Member;
+use quorate_plan::timeout;
+use tokio::time::Instant;
+
+use crate::maintenance::{self, has_nospace_alarm};
+use crate::space::service::SpaceService;
+
+/// The pause after a defragmentation has failed.
+const FAILURE_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a measurement, after disarming, or if the other members cannot spare this member.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// While writes are accepted, the pause after a defragmentation is this many times as long as the defragmentation.
+const PAUSE_FACTOR: u32 = 20;
+
+#[derive(Default)]
+pub(super) struct AutoDefragmenter {
+    /// Nothing is attempted before this time.
+    retry_at: Option<Instant>,
+    /// Before this time, only a full database is defragmented.
+    rested_at: Option<Instant>,
+    measured: Option<PackedSize>,
+    /// The packed size at which the last defragmentation has made no room.
+    futile_size: Option<u64>,
+}
+
+/// The estimated size of the database after a defragmentation, and the state in which it was measured.
+#[derive(Clone, Copy)]
+struct PackedSize {
+    oldest_revision: i64,
+    in_use: u64,
+    bytes: u64,
+}
+
+impl AutoDefragmenter {
+    /// Does what is due. Maintenance mode postpones a defragmentation, but not the disarming.
+    pub(super) async fn step(&mut self, service: &SpaceService) -> Result<(), AppError> {
+        let Some(member) = service.context.facts().ok().filter(|_| self.retry_at <= Some(Instant::now())) else {
+            return Ok(());
+        };
+        let mut seen = DatabaseStats {
+            size: member.db_size.unsigned_abs(),
+            in_use: member.db_in_use.unsigned_abs(),
+            quota: service.context.quota(),
+            is_alarmed: has_nospace_alarm(&member),
+            threshold: service.maintenance.settings.borrow().defrag_threshold,
+            since_last: service.maintenance.since_last_attempt(),
+        };
+        if seen.is_alarmed && defrag::has_room(seen.size, seen.quota) {
+            self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+            return disarm(service).await;
+        }
+        if !seen.is_alarmed {
+            (self.measured, self.futile_size) = (None, None);
+        }
+        if defrag::should_count(&seen) && !service.is_paused().await {
+            let packed = self.packed_size(service, &seen).await?;
+            if self.futile_size.is_none_or(|futile| packed.abs_diff(futile) > seen.quota / 200) {
+                seen.in_use = seen.in_use.min(packed);
+            }
+        }
+        let is_due = match defrag::decide(&seen) {
+            DefragAction::Nothing | DefragAction::Disarm => false,
+            _ if seen.is_alarmed => true,
+            DefragAction::NearQuota => self.rested_at <= Some(Instant::now()) && can_be_spared(service, &member),
+            DefragAction::Worth => true,
+        };
+        if is_due && !service.is_paused().await { self.defragment(service, &seen).await } else { Ok(()) }
+    }
+
+    async fn defragment(&mut self, service: &SpaceService, seen: &DatabaseStats) -> Result<(), AppError> {
+        let announce = || {
+            if defrag::decide(seen) == DefragAction::NearQuota {
+                let (size, quota) = (format_bytes(seen.size), format_bytes(seen.quota));
+                tracing::warn!(
+                    event = "defragment-due",
+                    size,
+                    quota,
+                    "the database is near its quota and has free space; defragmenting it"
+                );
+            }
+        };
+        let done = maintenance::defragment_automatically(&service.maintenance, seen.is_alarmed, announce).await;
+        let now = Instant::now();
+        match &done {
+            Ok(done) => {
+                self.rested_at = Some(now + Duration::from_millis(done.took_ms) * PAUSE_FACTOR);
+                self.futile_size = Some(seen.in_use).filter(|_| !defrag::has_room(done.after.file, seen.quota));
+                self.retry_at = None;
+            }
+            Err(failure) if failure.exit() == AppExitCode::Busy => {}
+            Err(failure) if failure.code() == ErrorCode::MembersUnfit => self.retry_at = Some(now + RETRY_INTERVAL),
+            Err(_) => self.retry_at = Some(now + FAILURE_INTERVAL),
+        }
+        done.map(drop)
+    }
+
+    /// Estimates the size after a defragmentation. etcd's own figure is stale while it commits nothing, and includes
+    /// the gaps that deleted keys have left in their pages.
+    async fn packed_size(&mut self, service: &SpaceService, seen: &DatabaseStats) -> Result<u64, AppError> {
+        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+        let oldest_revision = service.context.etcd().await?.oldest_revision().await?;
+        let is_current = |known: &PackedSize| (known.oldest_revision, known.in_use) == (oldest_revision, seen.in_use);
+        if let Some(known) = self.measured.filter(is_current) {
+            return Ok(known.bytes);
+        }
+        if oldest_revision > 1 {
+            maintenance::wait_for_compaction(&service.maintenance, oldest_revision, timeout::compaction(seen.size))
+                .await?;
+        }
+        let is_etcd = service.context.binary.datastore.is_etcd();
+        let mut bytes = if is_etcd { maintenance::count_used_bytes(&service.maintenance).await? } else { seen.in_use };
+        if !defrag::has_room(bytes, seen.quota) {
+            let Some(contents) = service.measure_contents().await? else { return Ok(bytes) };
+            bytes = bytes.min(defrag::packed_size(contents.records, contents.bytes) + contents.leases.bytes);
+        }
+        self.measured = Some(PackedSize { oldest_revision, in_use: seen.in_use, bytes });
+        Ok(bytes)
+    }
+}
+
+/// Checks that the cluster does not need both of its two voters. The permit ensures that all other members are serving.
+fn can_be_spared(service: &SpaceService, member: &MemberHealth) -> bool {
+    let voters = member.member_list.iter().filter(|listed| !listed.is_learner).count();
+    voters != 2 || service.context.binary.datastore.is_shared()
+}
+
+/// Disarms this member's alarm, and the alarms of members that are down and so cannot do it. If such a member returns
+/// without room, it raises its alarm again.
+async fn disarm(service: &SpaceService) -> Result<(), AppError> {
+    let view = service.view.fresh().await;
+    let down = view.iter().flat_map(|view| view.members()).filter(|member| !member.serves());
+    let down: Vec<u64> = down.map(Member::id).collect();
+    let mut client = service.context.etcd().await?;
+    if service.may_repair() {
+        maintenance::disarm_nospace_alarm(&service.maintenance, &mut client, &down).await?;
+    }
+    Ok(())
+}
