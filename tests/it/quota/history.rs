@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use super::{SQLITE, hot_key, node, sessions, unwrapped, with_quota, write};
+use super::{SQLITE, hot_key, node, sessions, start_cluster, unwrapped, with_quota, write};
 use crate::archive::{revision, start_archiving, value_at, wait_restorable};
 use crate::datastore::shared;
 use crate::kit::database::{Database, Kind};
 use crate::kit::kubernetes::ControlPlane;
-use crate::kit::{Cluster, Etcd, Node, eventually};
+use crate::kit::{Etcd, Node, eventually};
 
 crate::matrix!(hot_key_is_never_rejected: v3_6);
 
@@ -45,8 +45,7 @@ fn assert_has_every_revision(node: &Node, first: i64) {
 #[test]
 #[ignore = "make soak"]
 fn cluster_survives_a_key_that_would_fill_it_in_half_a_minute() {
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(with_quota);
-    cluster.start_ready();
+    let mut cluster = start_cluster();
     cluster.all(wait_restorable);
     overwrite(cluster.nodes(), 33, 3000);
     cluster.stop();

@@ -7,7 +7,8 @@ mod wal;
 
 use std::time::Duration;
 
-use crate::kit::{Access, Etcd, Node};
+use crate::cluster::join::wait_for_voters;
+use crate::kit::{Access, Cluster, Etcd, Node};
 
 const QUOTA_BYTES: usize = 16 << 20;
 const SQLITE: &str = "--datastore-endpoint=sqlite://";
@@ -20,6 +21,13 @@ fn with_quota(node: Node) -> Node {
 
 fn node() -> Node {
     with_quota(Node::new(&Etcd::usual()))
+}
+
+fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(with_quota);
+    cluster.start_in_order();
+    cluster.all(|node| wait_for_voters(node, 3));
+    cluster
 }
 
 /// Writes a value to each key at a steady rate. Returns false as soon as etcd rejects a write for lack of space.

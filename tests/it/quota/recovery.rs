@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use quorate_base::error::ErrorCode;
 
-use super::{SQLITE, hot_key, node, sessions, unwrapped, with_quota, write};
-use crate::kit::{Cluster, Etcd, Node, eventually};
+use super::{SQLITE, hot_key, node, sessions, start_cluster, unwrapped, write};
+use crate::kit::{Node, eventually};
 
 fn wait_for_writes(node: &Node) -> Duration {
     let began = Instant::now();
@@ -49,8 +49,7 @@ fn deleting_keys_ends_the_alarm_within_a_minute_on_sqlite() {
 #[test]
 #[ignore = "make soak"]
 fn full_cluster_recovers_while_the_member_with_the_alarm_is_down() {
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(with_quota);
-    cluster.start_ready();
+    let mut cluster = start_cluster();
     cluster[0].quorate(&["maintenance", "on"]).succeeds();
     assert!(!write(&cluster[2].access(), 500, hot_key(3000)));
     cluster[2].stop();
