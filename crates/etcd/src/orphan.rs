@@ -65,7 +65,7 @@ pub async fn clear(data: &DataDir, grace: Duration) -> Result<(), OrphanError> {
         }
     };
     if let Some(recorded) = recorded {
-        // Open the pidfd before checking the process, so that the process that is signaled is the one that was checked.
+        // Open the process before checking it, so that the process that is signaled is the one that was checked.
         let handle = ProcessHandle::open(recorded.pid).ok();
         let verdict =
             identify(&recorded, host::identify_process(recorded.pid).as_ref(), || inspect_process(recorded.pid, data));

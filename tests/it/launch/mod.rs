@@ -18,6 +18,7 @@ mod heartbeat;
 mod hints;
 mod mistakes;
 mod monitoring;
+mod old_kernels;
 mod programs;
 mod reload;
 mod secrets;

@@ -1,7 +1,7 @@
 //! Implements the supervisor's [`SpawnChild`] and [`SupervisedProcess`] traits for real processes.
 //!
 //! Each process is recorded on disk before the supervisor reports it as started, so that the next launcher can
-//! recognize it as an orphan. Its output is forwarded to the log, and its exit is detected through a pidfd.
+//! recognize it as an orphan. Its output is forwarded to the log, and its exit is detected by a [`ProcessHandle`].
 
 use std::io;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -29,7 +29,7 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the kernel's OOM kill counter is read. A SIGKILL is attributed to the OOM killer only if the counter has
 /// increased since the last reading.
 const OOM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often to check whether the process has exited, if its pidfd cannot be watched.
+/// How often to check whether the process has exited, if its handle cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl SpawnChild for ProcessSpawner {

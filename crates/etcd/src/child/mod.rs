@@ -11,5 +11,6 @@ pub mod child_process;
 pub mod handle;
 pub mod output;
 pub mod pinned;
+mod proc_dir;
 pub mod process;
 pub mod supervisor;

@@ -3,7 +3,7 @@
 //! The kernel sends the `PR_SET_PDEATHSIG` signal when the *thread* that spawned a process exits. The child is
 //! therefore spawned from a dedicated thread that lives as long as the launcher. Because the launcher could die between
 //! `fork` and `prctl`, the new process checks its parent again after `prctl`. Signals are sent through a pidfd, which
-//! is not affected by PID reuse.
+//! is not affected by PID reuse. If the kernel has no pidfds, the process's directory in `/proc` takes that role.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,10 +17,13 @@ use nix::sys::signal::Signal as NixSignal;
 use parking_lot::Mutex;
 use quorate_base::host::SystemUser;
 use quorate_base::{environment, host};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
+
+use crate::child::proc_dir::ProcDir;
 
 /// The PIDs of the child processes that some task will wait for. [`reap_adopted`] skips them.
 static OWN_CHILDREN: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
@@ -209,10 +212,16 @@ fn adopted_zombies(known: &BTreeSet<i32>) -> Vec<i32> {
         .collect()
 }
 
-/// A reference to a process through a pidfd, which stays valid even if the PID is reused.
+#[derive(Debug)]
+enum ProcessDescriptor {
+    Pidfd(AsyncFd<OwnedFd>),
+    ProcDir(ProcDir),
+}
+
+/// A reference to a process, which stays valid even if the PID is reused.
 #[derive(Debug)]
 pub struct ProcessHandle {
-    pidfd: AsyncFd<OwnedFd>,
+    descriptor: ProcessDescriptor,
     pub pid: i32,
 }
 
@@ -221,12 +230,19 @@ impl ProcessHandle {
     /// it.
     pub fn open(pid: i32) -> io::Result<Self> {
         let wanted = Pid::from_raw(pid).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
-        let pidfd = rustix::process::pidfd_open(wanted, PidfdFlags::NONBLOCK)?;
+        // `NONBLOCK` would need Linux 5.10, and makes no difference to polling.
+        let pidfd = match rustix::process::pidfd_open(wanted, PidfdFlags::empty()) {
+            // The call is missing before Linux 5.3, and a container's seccomp filter may forbid it.
+            Err(Errno::NOSYS | Errno::PERM) => {
+                return Ok(Self { descriptor: ProcessDescriptor::ProcDir(ProcDir::open(wanted)?), pid });
+            }
+            opened => opened?,
+        };
         // SAFETY: the `AsyncFd` owns the descriptor and is the only one to close it, and `OwnedFd` always returns the
         // same descriptor.
         #[allow(unsafe_code, reason = "tokio has no safe way to watch a descriptor that is neither socket nor pipe")]
         let pidfd = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) }?;
-        Ok(Self { pidfd, pid })
+        Ok(Self { descriptor: ProcessDescriptor::Pidfd(pidfd), pid })
     }
 
     /// Sends SIGTERM, and SIGCONT so that a stopped process can handle it.
@@ -241,12 +257,18 @@ impl ProcessHandle {
     }
 
     fn send(&self, signal: Signal) -> io::Result<()> {
-        rustix::process::pidfd_send_signal(self.pidfd.get_ref(), signal).map_err(io::Error::from)
+        match &self.descriptor {
+            ProcessDescriptor::Pidfd(pidfd) => Ok(rustix::process::pidfd_send_signal(pidfd.get_ref(), signal)?),
+            ProcessDescriptor::ProcDir(dir) => dir.send(signal),
+        }
     }
 
     /// Waits until the process exits, without reaping it.
     pub async fn ended(&self) -> io::Result<()> {
-        self.pidfd.readable().await.map(|_| ())
+        match &self.descriptor {
+            ProcessDescriptor::Pidfd(pidfd) => pidfd.readable().await.map(|_| ()),
+            ProcessDescriptor::ProcDir(dir) => dir.ended().await,
+        }
     }
 }
 

@@ -2,10 +2,11 @@
 //! conflict in many log lines, whereas these errors name the option and the process that holds the port.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::sys::socket::{Backlog, listen};
 use quorate_base::error::{ErrorReport, VerbatimCommand, diagnostic};
 use quorate_base::shell::quote;
@@ -210,7 +211,15 @@ async fn bind_with_retry((address, option): (SocketAddr, &'static str)) -> Resul
 
 fn bind(address: SocketAddr, option: &'static str) -> Result<TcpListener, PortError> {
     // The standard library sets `SO_REUSEADDR`, so lingering connections of an earlier etcd do not matter.
-    TcpListener::bind(address).map_err(|source| match source.kind() {
+    let bound = TcpListener::bind(address).or_else(|error| {
+        // `::` stands for all addresses of both families, so it must also work on a kernel without IPv6.
+        if address.ip() == Ipv6Addr::UNSPECIFIED && error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port()))
+        } else {
+            Err(error)
+        }
+    });
+    bound.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => {
             let holder = host::listener_on(address);
             holder.and_then(|pid| quorate_conflict_error(address, option, pid)).unwrap_or_else(|| PortError::InUse {
