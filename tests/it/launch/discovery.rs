@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use etcd_client::{Certificate, Client, ConnectOptions, TlsOptions};
+use etcd_client::{Certificate, Channel, Client, ConnectOptions, TlsOptions};
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
@@ -67,6 +67,15 @@ fn open_url_lists_itself(mut node: Node) {
             if round % 30 == 0 {
                 assert_eq!(client.get("large", None).await.unwrap().kvs()[0].value().len(), 1 << 20);
             }
+        }
+        // Regression test: a list that a small window had split arrived with the port that needs a certificate.
+        for window in [3, 40, 64] {
+            let endpoint = tonic::transport::Endpoint::from_shared(url.url.clone()).unwrap();
+            let channel = endpoint.initial_stream_window_size(window).connect().await.unwrap();
+            let mut client = Client::from_channel(Channel::Tonic(channel), None).await.unwrap();
+            client.put("small", vec![7; 100], None).await.unwrap();
+            assert_eq!(discover(&mut client).await, None, "{window}");
+            assert_eq!(client.get("small", None).await.unwrap().kvs()[0].value(), [7; 100]);
         }
     });
     let (_, body) = url.curl("/v3/cluster/member/list", &["-d", "{}"]).unwrap();

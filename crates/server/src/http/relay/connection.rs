@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http::relay::discovery::MemberListRewriter;
+use crate::http::relay::discovery::{MemberListRewriter, may_begin_member_list};
 use crate::http::relay::frames::{FrameScanner, ResponseEditor, WindowEditor, WindowOffset};
 use crate::http::relay::gateway;
 
@@ -147,7 +147,8 @@ async fn forward(
     let responses = async {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         let mut scanner = members.map(|members| {
-            FrameScanner::new(ResponseEditor::new(|message: &[u8]| members.rewrite_protobuf(message), &offset), 0)
+            let rewrite = |message: &[u8]| members.rewrite_protobuf(message);
+            FrameScanner::new(ResponseEditor::new(rewrite, may_begin_member_list, &offset), 0)
         });
         while from_server.read_buf(&mut buffer).await? > 0 {
             let ready = scanner.as_mut().map_or(buffer.len(), |scanner| scanner.scan(&mut buffer));

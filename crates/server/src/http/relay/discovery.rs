@@ -81,6 +81,22 @@ impl MemberListRewriter {
     }
 }
 
+/// Checks whether a protobuf message that begins with these bytes could be a member list, in which the header is
+/// followed by a member that begins with its ID.
+pub(super) fn may_begin_member_list(start: &[u8]) -> bool {
+    const HEADER_TAG: u8 = 0x0a;
+    const MEMBER_TAG: u8 = 0x12;
+    const ID_TAG: u8 = 0x08;
+    /// Leases and alarms also begin with an ID, but are too short to have a URL.
+    const MIN_MEMBER_BYTES: u8 = 14;
+    let [HEADER_TAG, header_length, rest @ ..] = start else { return start.len() < 2 };
+    match rest.get(usize::from(*header_length)..).unwrap_or_default() {
+        // The member's length takes one or two bytes.
+        [MEMBER_TAG, MIN_MEMBER_BYTES..0x80, ID_TAG, ..] | [MEMBER_TAG, 0x80..=0xff, _, ID_TAG, ..] => true,
+        member => member.len() < 4,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_plan::client_access::ClientAccess;
@@ -117,11 +133,22 @@ mod tests {
     }
 
     #[test]
+    fn every_beginning_of_a_member_list_is_recognized() {
+        for name_length in [0, 300] {
+            let mut list = list();
+            list.members[0].name = "n".repeat(name_length);
+            let message = list.encode_to_vec();
+            assert!((0..message.len()).all(|end| may_begin_member_list(&message[..end])));
+        }
+    }
+
+    #[test]
     fn other_responses_are_never_rewritten() {
         let MemberListResponse { header, members } = list();
         let (key, value) = (members[0].encode_to_vec().into(), list().encode_to_vec().into());
         let pair = KeyValue { key, value, ..KeyValue::default() };
         let range = RangeResponse { header, kvs: vec![pair], ..RangeResponse::default() };
+        assert!(!may_begin_member_list(&range.encode_to_vec()));
         let added = MemberAddResponse { header, member: Some(members[0].clone()), members };
         for message in [range.encode_to_vec(), added.encode_to_vec(), Vec::new()] {
             assert_eq!(rewriter(false).rewrite_protobuf(&message), None);

@@ -4,8 +4,12 @@
 //! can be replaced if it fills the first DATA frame of its stream, as any small response does unless flow control
 //! splits it. Both ends count the bytes of DATA frames, so the client's next `WINDOW_UPDATE` is corrected by the
 //! difference.
+//!
+//! A split response cannot be held back, because the server sends the rest only after the client has received the first
+//! part. If it should have been replaced, its last byte is dropped instead. That fails the request, but leaves the
+//! connection and its other streams intact.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 const HEADER_BYTES: usize = 9;
@@ -13,7 +17,9 @@ const HEADER_BYTES: usize = 9;
 const PREFIX_BYTES: usize = 5;
 /// The largest frame payload that every HTTP/2 client accepts.
 const MAX_PAYLOAD_BYTES: usize = 16_384;
-/// Limits the memory for streams that the client has reset before their first DATA frame.
+/// The largest message that is inspected, including its prefix. It is enough for a list of a hundred members.
+const MAX_MESSAGE_BYTES: usize = 32_768;
+/// Limits the memory for streams that the client has reset before the end of their first message.
 const MAX_NEW_STREAMS: usize = 4096;
 
 const DATA: u8 = 0;
@@ -35,7 +41,7 @@ pub(super) trait FrameEditor {
     /// Checks whether [`Self::edit`] needs the frame's payload. This is called once for each frame.
     fn wants(&mut self, frame: FrameHeader) -> bool;
     /// Returns a new payload, or `None` to keep `payload`.
-    fn edit(&mut self, payload: &[u8]) -> Option<Vec<u8>>;
+    fn edit(&mut self, frame: FrameHeader, payload: &[u8]) -> Option<Vec<u8>>;
 }
 
 /// Finds the frames in a stream of bytes, and passes them to an editor.
@@ -74,7 +80,7 @@ impl<E: FrameEditor> FrameScanner<E> {
                 (self.skip, self.is_waiting) = (0, true);
                 return at;
             }
-            if let Some(edited) = self.editor.edit(&buffer[payload.clone()]) {
+            if let Some(edited) = self.editor.edit(frame, &buffer[payload.clone()]) {
                 buffer[at..at + 3].copy_from_slice(&(edited.len() as u64).to_be_bytes()[5..]);
                 self.skip = HEADER_BYTES + edited.len();
                 buffer.splice(payload, edited);
@@ -90,39 +96,70 @@ pub(super) struct WindowOffset(AtomicI64);
 /// Replaces the first message of each response, if `rewrite` returns a replacement.
 pub(super) struct ResponseEditor<'a, F> {
     rewrite: F,
+    /// Checks whether `rewrite` could replace a message that begins with these bytes. Other messages are not copied.
+    may_rewrite: fn(&[u8]) -> bool,
     offset: &'a WindowOffset,
-    /// The streams whose next DATA frame begins with their first message.
-    new_streams: BTreeSet<u32>,
+    /// The streams whose first message is not complete yet, with the part that has been forwarded.
+    new_streams: BTreeMap<u32, Vec<u8>>,
 }
 
 impl<'a, F> ResponseEditor<'a, F> {
-    pub(super) const fn new(rewrite: F, offset: &'a WindowOffset) -> Self {
-        Self { rewrite, offset, new_streams: BTreeSet::new() }
+    pub(super) const fn new(rewrite: F, may_rewrite: fn(&[u8]) -> bool, offset: &'a WindowOffset) -> Self {
+        Self { rewrite, may_rewrite, offset, new_streams: BTreeMap::new() }
     }
 }
 
 impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
     fn wants(&mut self, frame: FrameHeader) -> bool {
-        if frame.kind == HEADERS && frame.flags & END_STREAM == 0 {
-            if self.new_streams.len() >= MAX_NEW_STREAMS {
-                self.new_streams.pop_first();
+        match frame.kind {
+            HEADERS if frame.flags & END_STREAM == 0 => {
+                if self.new_streams.len() >= MAX_NEW_STREAMS {
+                    self.new_streams.pop_first();
+                }
+                self.new_streams.insert(frame.stream, Vec::new());
+                false
             }
-            self.new_streams.insert(frame.stream);
-            return false;
+            DATA if frame.flags & PADDED == 0 && frame.length <= MAX_MESSAGE_BYTES => {
+                self.new_streams.contains_key(&frame.stream)
+            }
+            DATA | HEADERS => {
+                self.new_streams.remove(&frame.stream);
+                false
+            }
+            _ => false,
         }
-        let is_first = matches!(frame.kind, DATA | HEADERS) && self.new_streams.remove(&frame.stream);
-        is_first && frame.kind == DATA && frame.flags & PADDED == 0 && frame.length < MAX_PAYLOAD_BYTES
     }
 
-    fn edit(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
-        let (&[is_compressed, length @ ..], message) = payload.split_first_chunk::<PREFIX_BYTES>()?;
-        if is_compressed != 0 || u32::from_be_bytes(length) as usize != message.len() {
+    fn edit(&mut self, frame: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
+        let mut parts = self.new_streams.remove(&frame.stream)?;
+        let is_split = !parts.is_empty();
+        if is_split {
+            parts.extend_from_slice(payload);
+        }
+        let received = if is_split { parts.as_slice() } else { payload };
+        let Some((&[is_compressed, length @ ..], message)) = received.split_first_chunk::<PREFIX_BYTES>() else {
+            self.new_streams.insert(frame.stream, received.to_vec());
+            return None;
+        };
+        let length = u32::from_be_bytes(length) as usize;
+        if is_compressed != 0 || !(message.len()..=MAX_MESSAGE_BYTES - PREFIX_BYTES).contains(&length) {
             return None;
         }
-        let rewritten = (self.rewrite)(message).filter(|new| PREFIX_BYTES + new.len() <= MAX_PAYLOAD_BYTES)?;
-        let new_length = u32::try_from(rewritten.len()).ok()?;
-        self.offset.0.fetch_add(i64::from(new_length) - i64::from(u32::from_be_bytes(length)), Ordering::Relaxed);
-        Some([&[0][..], &new_length.to_be_bytes(), &rewritten].concat())
+        if message.len() < length {
+            if (self.may_rewrite)(message) {
+                self.new_streams.insert(frame.stream, received.to_vec());
+            }
+            return None;
+        }
+        let rewritten = (self.rewrite)(message)?;
+        let edited = if is_split || PREFIX_BYTES + rewritten.len() > MAX_PAYLOAD_BYTES {
+            payload.split_last()?.1.to_vec()
+        } else {
+            [&[0][..], &u32::try_from(rewritten.len()).ok()?.to_be_bytes(), &rewritten].concat()
+        };
+        let growth = i64::try_from(edited.len()).ok()? - i64::try_from(payload.len()).ok()?;
+        self.offset.0.fetch_add(growth, Ordering::Relaxed);
+        Some(edited)
     }
 }
 
@@ -135,7 +172,7 @@ impl FrameEditor for WindowEditor<'_> {
         frame.kind == WINDOW_UPDATE && frame.stream == 0 && frame.length == size_of::<u32>()
     }
 
-    fn edit(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
+    fn edit(&mut self, _: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
         let offset = Some(self.0.0.load(Ordering::Relaxed)).filter(|offset| *offset != 0)?;
         let increment = i64::from(u32::from_be_bytes(payload.try_into().ok()?) & 0x7fff_ffff);
         // An increment of zero is a protocol error, so the rest of the offset waits for the next update.
@@ -180,10 +217,33 @@ mod tests {
             for read_size in 1..responses(b"list").len() {
                 let offset = WindowOffset::default();
                 let rewrite = |message: &[u8]| (message == b"list").then(|| replacement.to_vec());
-                let output = forward(ResponseEditor::new(rewrite, &offset), 0, &responses(b"list"), read_size);
+                let output =
+                    forward(ResponseEditor::new(rewrite, |_| true, &offset), 0, &responses(b"list"), read_size);
                 assert_eq!(output, responses(replacement), "{read_size}");
                 assert_eq!(offset.0.into_inner() + 4, i64::try_from(replacement.len()).unwrap());
             }
+        }
+    }
+
+    #[test]
+    fn message_that_cannot_be_replaced_is_never_completed() {
+        let responses = |list: &[u8], size: usize| {
+            let mut frames = [frame(HEADERS, 0, 1, b"h"), frame(HEADERS, 0, 3, b"h")].concat();
+            let mut parts = list.chunks(size);
+            for other in b"\0\0\0\0\x04keys".chunks(size) {
+                frames.extend(frame(DATA, 0, 1, parts.next().unwrap_or_default()));
+                frames.extend(frame(DATA, 0, 3, other));
+            }
+            frames
+        };
+        let list = b"\0\0\0\0\x04list";
+        for size in 1..=list.len() {
+            let offset = WindowOffset::default();
+            let new_length = if size == list.len() { MAX_PAYLOAD_BYTES } else { 1 };
+            let rewrite = |message: &[u8]| (message == b"list").then(|| vec![0; new_length]);
+            let output = forward(ResponseEditor::new(rewrite, |_| true, &offset), 0, &responses(list, size), 7);
+            assert_eq!(output, responses(&list[..8], size), "{size}");
+            assert_eq!(offset.0.into_inner(), -1);
         }
     }
 
