@@ -130,7 +130,8 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
 /// misspelled.
 pub fn unknown_variables<'v>(variables: impl Iterator<Item = &'v OsString>) -> Vec<ConfigProblem> {
     // These variables are valid, although they are not options.
-    const OTHERS: [&str; 3] = [options::CONFIG_VARIABLE, options::LOG_VARIABLE, "QUORATE_COMMIT"];
+    const OTHERS: [&str; 4] =
+        [options::CONFIG_VARIABLE, options::LOG_VARIABLE, "QUORATE_COMMIT", "QUORATE_PREVIOUS_NODES"];
     let known: Vec<String> = OPTIONS.iter().map(OptionSpec::variable).collect();
     let is_known = |name: &str| known.iter().any(|known| known == name) || OTHERS.contains(&name);
     let mut problems: Vec<ConfigProblem> = variables

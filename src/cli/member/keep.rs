@@ -3,6 +3,7 @@
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::members::{KeepMembersRequest, KeepMembersResponse};
+use quorate_base::environment;
 use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::escape_control;
 
@@ -11,6 +12,10 @@ use crate::cli::output;
 use crate::cli::output::OutputFormat;
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::{call_server, query_server};
+
+/// The servers that a Helm release had before a rollback, separated by commas. This is not a flag, because the chart
+/// may run an older image, which would reject the flag.
+const PREVIOUS_NODES_VARIABLE: &str = "QUORATE_PREVIOUS_NODES";
 
 /// Remove every member except the named servers
 ///
@@ -48,6 +53,20 @@ fn parse_node(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode, AppError> {
+    let is_unchanged = environment::var(PREVIOUS_NODES_VARIABLE).is_some_and(|nodes| nodes == args.nodes.join(","));
+    match keep(target, args) {
+        Err(error) if is_unchanged => {
+            output::print_failure(&error);
+            output::print_note(&format!(
+                "ignoring this error, because {PREVIOUS_NODES_VARIABLE} names the same servers\n"
+            ));
+            Ok(AppExitCode::Done)
+        }
+        result => result,
+    }
+}
+
+fn keep(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode, AppError> {
     let request =
         KeepMembersRequest { nodes: args.nodes.clone(), confirmed: None, no_snapshot: args.no_snapshot, dry_run: true };
     let mut response: KeepMembersResponse = query_server(target, endpoints::KEEP_MEMBERS, &request)?;

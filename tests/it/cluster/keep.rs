@@ -72,3 +72,15 @@ fn nothing_is_removed_if_the_named_servers_have_no_quorum() {
     wait_for_voters(&cluster[0], 1);
     cluster[0].stop();
 }
+
+/// Regression test: the chart's rollback failed if the upgrade had broken the server.
+#[test]
+fn unchanged_servers_need_no_running_server() {
+    let node = Node::new(&Etcd::usual());
+    let keep =
+        |previous| node.quorate_with(&[("QUORATE_PREVIOUS_NODES", previous)], &["member", "keep", "a", "b", "--yes"]);
+    keep("a,b").succeeds();
+    for previous in ["", "a", "a,b,c"] {
+        assert_ne!(keep(previous).code, Some(0), "{previous}");
+    }
+}
