@@ -55,6 +55,17 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     put(&node, "/app/later2", "bad");
     let sibling = json(&node.quorate(&["revert", "/app/later", "--dry-run", "-ojson"]));
     assert!(sibling["notes"].to_string().contains("/app/later2"), "{sibling}");
+
+    // The printed commands carry out the plan that was shown, and leave later writes alone.
+    let to = format!("--to={}", ["/plan/a", "/plan/b"].map(|key| put(&node, key, "good"))[1]);
+    let until = format!("--until={}:", ["/plan/a", "/plan/b"].map(|key| put(&node, key, "bad"))[1]);
+    node.quorate(&["revert", "/plan/"]).fails(ErrorCode::Usage, &[&until]);
+    node.quorate(&["revert", "/plan/", &to]).fails(ErrorCode::Usage, &[&until]);
+    let plan = node.quorate(&["revert", "/plan/", &to, "--dry-run"]).out;
+    let command = plan.rsplit_once("run:").unwrap().1.split_whitespace().collect::<Vec<_>>().join(" ");
+    put(&node, "/plan/b", "fixed");
+    node.type_hint(&format!("{command} --yes"))[0].succeeds();
+    assert_eq!(["/plan/a", "/plan/b"].map(|key| value(&node, key)), ["good", "fixed"]);
     node.stop();
 }
 
@@ -76,8 +87,38 @@ fn key_that_changes_after_the_plan_is_left_alone() {
         put(&node, key, "fixed");
     }
     hold.release();
-    Ran::of(&reverting.wait_with_output().unwrap()).fails(ErrorCode::KeysChanged, &["3 keys", "/app/new"]);
+    let ran = Ran::of(&reverting.wait_with_output().unwrap());
+    ran.fails(ErrorCode::KeysChanged, &["3 keys", "/app/new"]);
     assert_eq!(values(&node), ["fixed", "fixed", "fixed", "good", ""]);
     assert_eq!(value(&node, "/app/surplus"), "");
+
+    let done = serde_json::Deserializer::from_str(&ran.out).into_iter::<serde_json::Value>().next().unwrap().unwrap();
+    node.type_hint(&format!("{} --yes", done["undo"].as_str().unwrap()))[0].succeeds();
+    assert_eq!(values(&node), ["fixed", "fixed", "fixed", "bad", ""]);
+    node.stop();
+}
+
+#[test]
+fn revert_names_the_writes_of_other_clients_that_its_undo_covers() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let good = ["/app/a", "/app/b", "/app/gone", "/app/same"].map(|key| put(&node, key, "good"))[3].to_string();
+    node.etcdctl(&["del", "/app/gone"]);
+    put(&node, "/app/surplus", "bad");
+    let hold = FaultHold::new();
+    let mut command = node.quorate_command(&["revert", "/app/", "--to", &good, "--delete-created", "--yes", "-ojson"]);
+    let at_second_transaction = hold.at("copy_back::transaction").replacen('=', "=1*off->", 1);
+    command.env("FAILPOINTS", at_second_transaction).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let reverting = command.spawn().unwrap();
+    hold.wait_reached();
+    for key in ["/app/a", "/app/new", "/other"] {
+        put(&node, key, "later");
+    }
+    node.etcdctl(&["del", "/app/b"]);
+    put_leased(&node, "/app/lock", "held");
+    hold.release();
+    let ran = Ran::of(&reverting.wait_with_output().unwrap());
+    assert_eq!(keys(&json(&ran)["undo_conflicts"]), ["/app/a", "/app/b", "/app/new"]);
+    assert!(ran.err.contains("/app/new"), "{}", ran.err);
     node.stop();
 }

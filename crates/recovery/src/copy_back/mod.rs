@@ -7,6 +7,7 @@
 
 pub mod namespaces;
 pub mod revert;
+pub mod undo;
 pub mod writer;
 
 use std::collections::BTreeMap;

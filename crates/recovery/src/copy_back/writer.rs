@@ -5,11 +5,12 @@
 //! default (`server/etcdserver/v3_server.go`, `processInternalRaftRequestOnce`). If a server has lower limits, a
 //! transaction is split until the server accepts it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd_client::{
     Certificate, Client, Compare, CompareOp, ConnectOptions, GetOptions, GetResponse, Identity, KeyValue, KvClient,
-    TlsOptions, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    ResponseHeader, TlsOptions, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, Diagnostic, ErrorCode, system_error};
@@ -141,6 +142,15 @@ pub struct KeyWriter<'a> {
     job: &'a JobControl,
     /// Describes the cluster, if it is an external etcd.
     pub external_cluster: Option<String>,
+    pub(super) written: WrittenRevisions,
+}
+
+/// The revisions that a [`KeyWriter`] has created.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WrittenRevisions {
+    pub confirmed: BTreeSet<i64>,
+    /// True if a transaction may have been applied without a response.
+    pub may_have_more: bool,
 }
 
 impl<'a> KeyWriter<'a> {
@@ -158,7 +168,14 @@ impl<'a> KeyWriter<'a> {
                 let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
                 let external_cluster =
                     Some(format!("the cluster {} at {}", source.status.report.cluster_id, source.url));
-                return Ok(Self { runtime, client, config, job, external_cluster });
+                return Ok(Self {
+                    runtime,
+                    client,
+                    config,
+                    job,
+                    external_cluster,
+                    written: WrittenRevisions::default(),
+                });
             }
         };
         let launcher = data.certificate("launcher");
@@ -173,7 +190,7 @@ impl<'a> KeyWriter<'a> {
         let connected = runtime.block_on(Client::connect(endpoints, Some(options)));
         let client = connected.map_err(|source| request_error(config, false, source))?;
         let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(Self { runtime, client, config, job, external_cluster: None })
+        Ok(Self { runtime, client, config, job, external_cluster: None, written: WrittenRevisions::default() })
     }
 
     fn get(&mut self, key: &[u8]) -> Result<GetResponse, KeyRequestFailed> {
@@ -200,13 +217,25 @@ impl<'a> KeyWriter<'a> {
         first: &[u8],
         end: &[u8],
         with_values: bool,
+        see: impl FnMut(&KeyValue),
+    ) -> Result<(), KeyRequestFailed> {
+        self.each_in_range_at(0, first, end, with_values, see)
+    }
+
+    /// Like [`Self::each_in_range`], but reads at `revision`. As in etcd, 0 means the current revision.
+    pub(super) fn each_in_range_at(
+        &mut self,
+        revision: i64,
+        first: &[u8],
+        end: &[u8],
+        with_values: bool,
         mut see: impl FnMut(&KeyValue),
     ) -> Result<(), KeyRequestFailed> {
         let mut from = if first.is_empty() { vec![0] } else { first.to_vec() };
         // etcd counts the whole range for every page, so small pages take quadratic time.
         let mut limit = if with_values { PAGE_KEYS } else { 16 * PAGE_KEYS };
         loop {
-            let mut options = GetOptions::new().with_range(end).with_limit(limit);
+            let mut options = GetOptions::new().with_range(end).with_limit(limit).with_revision(revision);
             if !with_values {
                 options = options.with_keys_only();
             }
@@ -252,6 +281,9 @@ impl<'a> KeyWriter<'a> {
                 return Ok(());
             }
             let (answer, is_repeated) = self.transact(&batch.writes);
+            let header = answer.as_ref().ok().filter(|answer| answer.succeeded()).and_then(TxnResponse::header);
+            self.written.confirmed.extend(header.map(ResponseHeader::revision));
+            self.written.may_have_more |= is_repeated || answer.as_ref().is_err_and(is_transient);
             let mut end_all = |outcome| batch.writes.iter().for_each(|write| ended(outcome, &write.key));
             match answer {
                 Ok(answer) if answer.succeeded() => end_all(KeyWriteOutcome::Written),

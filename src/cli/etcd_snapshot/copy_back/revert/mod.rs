@@ -6,13 +6,17 @@
 mod args;
 mod target;
 
+use std::collections::BTreeSet;
+
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_base::shell::quote;
 use quorate_config::RawOptions;
+use quorate_etcd::changes::ClusterHead;
 use quorate_plan::archive::name::Timeline;
 use quorate_recovery::copy_back::revert::{RevertPlan, RevertScope};
+use quorate_recovery::copy_back::undo::UndoPeriod;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::browse::{self, ValueDetail};
@@ -36,7 +40,7 @@ const MAX_NAMED_KEYS: usize = 5;
 enum RevertError {
     #[error("--yes requires --to, because a second run would undo the first and bring the bad values back")]
     NoTarget { preview: String },
-    #[error("undoing the last change must be confirmed, and there is no terminal to ask on; nothing was written")]
+    #[error("the revert must be confirmed, and there is no terminal to ask on; nothing was written")]
     Unconfirmed { command: String },
     #[error("there are no keys {keys}, neither now nor at revision {revision}; nothing was written")]
     NoKeys { keys: String, revision: i64, advice: String },
@@ -58,6 +62,19 @@ struct Revert {
     summary: CopyBackSummary,
     /// The command that undoes the revert, once it may have changed something.
     undo: Option<String>,
+    /// The keys that other clients have changed during the revert, and that `undo` would revert too.
+    undo_conflicts: BTreeSet<Vec<u8>>,
+    /// The flags that carry out this plan later, without overwriting newer writes.
+    flags: String,
+}
+
+/// Returns a prefix that all selected keys share.
+fn common_prefix<'a>(command: &HistoryCommand<'a>) -> &'a [u8] {
+    if command.scope.namespace.is_none() { command.scope.prefix() } else { REGISTRY_PREFIX.as_bytes() }
+}
+
+fn first_keys<'a>(keys: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
+    keys.into_iter().take(MAX_NAMED_KEYS).map(|key| shortened_key(key)).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns a note if the plan changes a longer key, although the operator seems to have named a single key.
@@ -93,12 +110,13 @@ impl Revert {
         let had_keys = !earlier.is_empty() || until.as_ref().is_some_and(|keys| !keys.is_empty());
         let is_key_named = earlier.contains_key(command.scope.prefix());
         let scope = RevertScope {
-            prefix: if selection.namespaces.is_empty() { command.scope.prefix() } else { REGISTRY_PREFIX.as_bytes() },
+            prefix: common_prefix(command),
             is_selected: &|key| selection.contains(key),
             range_prefix: &selection.range_prefix(),
             until: until.as_ref(),
             deletes_created: args.delete_created,
         };
+        let flags = target.flags_until(args, &writer.head(command.scope.prefix())?);
         let plan = RevertPlan::compare(earlier, &scope, writer)?;
         // Keys that were created and deleted since are not a typo, and a revert that has deleted them can be repeated.
         let has_keys = !(plan.writes.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
@@ -115,7 +133,7 @@ impl Revert {
             ..CopyBackSummary::default()
         };
         target.notes.extend(is_key_named.then(|| longer_key_note(command, &plan)).flatten());
-        Ok(Self { target, plan, summary, undo: None })
+        Ok(Self { target, plan, summary, undo: None, undo_conflicts: BTreeSet::new(), flags })
     }
 
     /// Describes the result if no key is written.
@@ -160,7 +178,7 @@ impl Revert {
 
     fn to_json(&self) -> impl Serialize {
         #[derive(Serialize)]
-        struct Report<'a, M, R, L, C> {
+        struct Report<'a, M, R, L, C, U> {
             dry_run: bool,
             complete: bool,
             timeline: &'a Timeline,
@@ -174,6 +192,7 @@ impl Revert {
             skipped_leased: L,
             skipped_changed: C,
             undo: &'a Option<String>,
+            undo_conflicts: U,
             notes: &'a [String],
         }
         let (plan, summary) = (&self.plan, &self.summary);
@@ -191,12 +210,46 @@ impl Revert {
             skipped_leased: KeyItems(plan.leased.iter()),
             skipped_changed: KeyItems(plan.changed.iter().chain(&summary.changed)),
             undo: &self.undo,
+            undo_conflicts: KeyItems(self.undo_conflicts.iter()),
             notes: &self.target.notes,
         }
     }
 
     const fn reverted(&self) -> usize {
         self.summary.copied + self.summary.overwritten + self.summary.deleted
+    }
+
+    /// Sets the command that undoes the revert, and warns if it would revert the writes of other clients too.
+    fn plan_undo(&mut self, command: &HistoryCommand<'_>, begun: &ClusterHead, writer: &mut KeyWriter<'_>) {
+        let (prefix, selection) = (command.scope.prefix(), command.scope.selection());
+        let (period, timeline) = (UndoPeriod::of(writer, prefix, begun.revision), self.target.timeline_suffix(begun));
+        let scope = RevertScope {
+            prefix: common_prefix(command),
+            is_selected: &|key| selection.contains(key),
+            range_prefix: &selection.range_prefix(),
+            until: None,
+            deletes_created: self.summary.copied + self.summary.unknown > 0,
+        };
+        let after = period.after.map_or_else(|| "latest".to_owned(), |after| after.to_string());
+        let deletes = if scope.deletes_created { " --delete-created" } else { "" };
+        let flags = format!(" --to={}{timeline} --until={after}{timeline}{deletes}", period.before);
+        self.undo = Some(command.command_for("revert", &flags, prefix));
+
+        let skipped: BTreeSet<&[u8]> = self.summary.changed.iter().map(Vec::as_slice).collect();
+        let is_own_deletion = |key: &[u8]| self.plan.writes.surplus.contains_key(key) && !skipped.contains(key);
+        let conflicts = period.foreign_keys(&scope, is_own_deletion, writer);
+        let keys = match &conflicts {
+            Some(keys) if keys.is_empty() => return,
+            Some(keys) => format!("{}, including {},", plural(keys.len(), "key"), first_keys(keys)),
+            None => "keys".to_owned(),
+        };
+        let note = format!(
+            "other clients may have changed {keys} during the revert. The undo command would revert those changes \
+             too, so check its plan with --dry-run first"
+        );
+        output::print_stderr(&format!("quorate: warning: {note}\n"));
+        self.target.notes.push(note);
+        self.undo_conflicts = conflicts.unwrap_or_default();
     }
 
     fn write(
@@ -206,21 +259,12 @@ impl Revert {
         writer: &mut KeyWriter<'_>,
         job: &JobControl,
     ) -> Result<AppExitCode, AppError> {
-        // Each key is only written if it is unchanged since the plan, so this revision has the value that is replaced.
-        let before = writer.head(command.scope.prefix())?;
-        let timeline = Some(&self.target.head).filter(|head| head.cluster_id == before.cluster_id);
-        let timeline = timeline.map(|timeline| format!(":{timeline}")).unwrap_or_default();
-        let values = &self.target.state.file;
-        let written = transfer::write_keys(values, &self.plan.writes, writer, job, &mut self.summary, again.clone())?;
-        let may_have_created = self.summary.copied + self.summary.unknown > 0;
-        // Without an end, the undo would also revert what clients write from now on.
-        let after = writer
-            .head(command.scope.prefix())
-            .map_or_else(|_| "latest".to_owned(), |after| after.revision.to_string());
-        let deletes = if may_have_created { " --delete-created" } else { "" };
-        let flags = format!(" --to={}{timeline} --until={after}{timeline}{deletes}", before.revision);
-        let undo = command.command_for("revert", &flags, command.scope.prefix());
-        self.undo = (self.reverted() + self.summary.unknown > 0).then_some(undo);
+        let begun = writer.head(command.scope.prefix())?;
+        let (values, resume) = (&self.target.state.file, command.command(&self.flags));
+        let written = transfer::write_keys(values, &self.plan.writes, writer, job, &mut self.summary, resume)?;
+        if self.reverted() + self.summary.unknown > 0 {
+            self.plan_undo(command, &begun, writer);
+        }
         if !output::print_structured(&self.to_json(), command.flags.output)?
             && let Some(undo) = &self.undo
         {
@@ -229,8 +273,7 @@ impl Revert {
         }
         written?;
         let changed = &self.summary.changed;
-        let keys: Vec<String> = changed.iter().take(MAX_NAMED_KEYS).map(|key| shortened_key(key)).collect();
-        let refusal = RevertError::Changed { count: changed.len(), keys: keys.join(", "), again };
+        let refusal = RevertError::Changed { count: changed.len(), keys: first_keys(changed), again };
         if changed.is_empty() { Ok(AppExitCode::Done) } else { Err(refusal.into()) }
     }
 }
@@ -249,13 +292,13 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         return Err(RevertError::NoTarget { preview: command.command(" --dry-run") }.into());
     }
     let mut revert = Revert::plan(&command, args, target::find(&command, args)?, &mut writer)?;
-    let again = revert.target.flags(args);
+    let planned = command.command(&revert.flags);
     if flags.dry_run || revert.summary.keys == 0 {
         revert.plan.writes.count_dry_run(&mut revert.summary);
         if !output::print_structured(&revert.to_json(), flags.output)? {
             let result = match revert.summary.keys {
                 0 => revert.empty_result(&command),
-                _ => format!("Dry run: nothing was written. To carry out this plan, run: {}", command.command(&again)),
+                _ => format!("Dry run: nothing was written. To carry out this plan, run: {planned}"),
             };
             output::print_stdout(&(revert.to_text() + &output::format_advice(&result, 0)))?;
         }
@@ -263,9 +306,9 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
     }
     let question = format!("Revert {}?", plural(revert.summary.keys, "key"));
     flags.review(&revert.to_text(), &question, &writer, &revert.plan.writes).map_err(|failure| {
-        let confirmed = command.command(&format!("{again} --yes"));
+        let confirmed = command.command(&format!("{} --yes", revert.flags));
         let is_usage = failure.code() == ErrorCode::Usage;
-        if is_usage && args.to.is_none() { RevertError::Unconfirmed { command: confirmed }.into() } else { failure }
+        if is_usage { RevertError::Unconfirmed { command: confirmed }.into() } else { failure }
     })?;
-    revert.write(&command, command.command(&again), &mut writer, &job)
+    revert.write(&command, command.command(&revert.target.flags(args)), &mut writer, &job)
 }

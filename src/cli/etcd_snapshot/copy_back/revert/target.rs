@@ -4,6 +4,7 @@
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::text::{escape_control, format_ago};
+use quorate_etcd::changes::ClusterHead;
 use quorate_plan::archive::moment::{ArchivePosition, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
@@ -37,6 +38,19 @@ pub(super) struct RevertTarget {
 }
 
 impl RevertTarget {
+    /// Returns what follows a revision of the running cluster in `--to` and `--until`.
+    pub(super) fn timeline_suffix(&self, live: &ClusterHead) -> String {
+        if self.head.cluster_id == live.cluster_id { format!(":{}", self.head) } else { String::new() }
+    }
+
+    /// Like [`Self::flags`], but the revert leaves the keys alone that have changed after `planned`.
+    pub(super) fn flags_until(&self, args: &RevertArgs, planned: &ClusterHead) -> String {
+        match self.until {
+            Some(_) => self.flags(args),
+            None => format!("{} --until={}{}", self.flags(args), planned.revision, self.timeline_suffix(planned)),
+        }
+    }
+
     /// Returns the flags that repeat this revert, each with a leading space.
     pub(super) fn flags(&self, args: &RevertArgs) -> String {
         let ArchivePoint { timeline, revision } = &self.point;
@@ -170,13 +184,15 @@ async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertT
         None => None,
     };
     let (OpenArchive { reader, options, .. }, mut bar) = (&mut archive, ProgressDisplay::new("replaying the archive"));
+    let head = reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |history| history.head);
     let mut open_state = async |point: &ArchivePoint| {
         let shown = format!("revision {}", point.revision);
         Box::pin(reader.open_state(point, &shown, options, &mut |done, all| bar.set(done, all))).await
     };
     let (state, mut until) = (open_state(&point).await?, None);
     if let Some(end) = end {
-        if end.revision <= point.revision {
+        // The current timeline can have lower revisions than a timeline that it has replaced.
+        if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
             return Err(TargetError::EmptyPeriod.into());
         }
         description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
@@ -189,7 +205,6 @@ async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertT
             ChangeFilter { revisions: point.revision + 1..=command.live.revision, limit: 1, ..command.scope.filter() };
         has_later_changes = reader.changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
     }
-    let head = reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |history| history.head);
     Ok(RevertTarget { point, state, until, description, head, has_later_changes, notes })
 }
 
