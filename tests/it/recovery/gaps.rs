@@ -34,13 +34,16 @@ fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
     put(&node, "keys/wanted", "value");
     flush(&node);
     node.etcdctl(&["del", "keys/unwanted"]);
+    let preview = format!("--since={}", revision(&node));
     // Only a pause of this length makes the deletions unrelated.
     std::thread::sleep(Duration::from_millis(MAX_PAUSE_MS + 1000));
     node.etcdctl(&["del", "keys/wanted"]);
     let since = format!("--since={}", revision(&node));
     crash(&mut node);
     node.start_ready();
-    node.quorate(&["undelete", "keys/", "--yes"]).fails(ErrorCode::ArchiveGap, &[&since]);
+    node.quorate(&["undelete", "keys/", "--yes"]).fails(ErrorCode::ArchiveGap, &[&preview, "--dry-run"]);
+    let plan = super::json(&node.quorate(&["undelete", "keys/", &preview, "--dry-run", "-ojson"])).to_string();
+    assert!(plan.contains("keys/unwanted") && plan.contains("keys/wanted"), "{plan}");
     node.quorate(&["undelete", "keys/", &since, "--yes"]).succeeds();
     assert_eq!([value(&node, "keys/unwanted"), value(&node, "keys/wanted")], ["", "value"]);
     node.stop();

@@ -325,12 +325,15 @@ impl HistoryCommand<'_> {
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
             }
-            None if gap.kind == GapKind::Late => format!(
-                "select the changes by revision, such as with {}={}. To list the revisions, run: quorate etcd-snapshot \
-                 changes",
-                if self.verb == "undelete" { "--since" } else { "--to" },
-                gap.last
-            ),
+            None if gap.kind == GapKind::Late => {
+                let first = gap.first.unwrap_or(gap.last);
+                let start =
+                    if self.verb == "undelete" { format!("--since={first}") } else { format!("--to={}", first - 1) };
+                format!(
+                    "select the changes by revision. Preview them with {start} --dry-run, and choose a later revision \
+                     if that includes unrelated changes. To list the revisions, run: quorate etcd-snapshot changes"
+                )
+            }
             None if unusable.as_ref().is_some_and(|unusable| unusable.code == ErrorCode::ReadFailed) => {
                 "the file may be intact, so fix the cause of the read error, and try again".to_owned()
             }
