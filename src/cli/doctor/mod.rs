@@ -14,7 +14,7 @@ use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::host::HostFacts;
 use quorate_config::{Config, ConfigErrors, LoadedConfig, RawOptions};
 use quorate_plan::check_row::{CheckResult, CheckRow};
-use quorate_server::launcher::doctor;
+use quorate_server::launcher::{doctor, doctor_fsync};
 
 use crate::cli::command_config::{CommandAccess, config_from_loaded, with_running_etcd};
 use crate::cli::etcd_snapshot::s3_findings;
@@ -45,6 +45,9 @@ pub(super) struct DoctorArgs {
     /// names or values. The command then exits 0 if it has written the report
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
+    /// Only measure the fsync latency in this data directory
+    #[arg(long = doctor_fsync::PROBE_FLAG, value_name = "DIR", hide = true)]
+    probe_fsync: Option<PathBuf>,
 }
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +55,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const SECOND_COLUMN_OFFSET: usize = 14;
 
 pub(super) fn run(given: &RawOptions, args: &DoctorArgs) -> Result<AppExitCode, AppError> {
+    if let Some(dir) = &args.probe_fsync {
+        output::print_stdout(&doctor_fsync::probe(&DataDir::new(dir)))?;
+        return Ok(AppExitCode::Done);
+    }
     let host = HostFacts::observe();
     let loaded = quorate_config::load_for_command(given, &host);
     let mut found = configuration_findings(quorate_config::load(given, &host), loaded.config.as_ref().err());

@@ -22,6 +22,7 @@ fn a_frozen_disk_freezes_neither_signals_nor_routes() {
     let is_unhealthy = || (http_get(node.ports.metrics(), "/readyz").0 == 503).then_some(());
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| node.quorate(&["etcdctl", "--", "--command-timeout=5s", "put", "a", "b"]));
+        let doctor = scope.spawn(|| node.quorate(&["doctor", "--report=-"]));
         for _ in 0..4 {
             let asked = Instant::now();
             assert_eq!(http_get(node.ports.metrics(), "/livez").0, 200);
@@ -30,6 +31,9 @@ fn a_frozen_disk_freezes_neither_signals_nor_routes() {
             assert!(asked.elapsed() < Duration::from_secs(20), "only a hang takes this long");
         }
         writing.join().unwrap();
+        let report: serde_json::Value = serde_json::from_str(doctor.join().unwrap().succeeds()).unwrap();
+        let fsync = report["checks"].as_array().unwrap().iter().find(|row| row["check"] == "fsync").unwrap();
+        assert_eq!(fsync["result"], "bad", "{fsync}");
     });
     eventually("the server to be called unhealthy", is_unhealthy);
     node.signal(Signal::SIGTERM);

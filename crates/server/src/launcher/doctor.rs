@@ -41,9 +41,10 @@ use quorate_snapshot::{data_checks, list};
 
 use crate::launcher::doctor_encryption::check_encryption;
 use crate::launcher::doctor_external::check_external;
+use crate::launcher::doctor_fsync::check_fsync;
 use crate::launcher::start::empty_start::NewClusterSource;
 use crate::launcher::start::ports::RemotePortNeed;
-use crate::launcher::start::{clone_detection, empty_start, fsync_probe, host_checks, ports};
+use crate::launcher::start::{clone_detection, empty_start, host_checks, ports};
 
 const MAX_INCIDENT_ROWS: usize = 10;
 
@@ -82,7 +83,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     found.push(check_etcd_data(config, data, running).await);
     found.extend(data.check_owners().err().map(|error| diagnostic_row("owner", &error)));
     found.extend(check_file_modes(data));
-    let fsync = check_fsync(data);
+    let fsync = check_fsync(data).await;
     found.extend(check_disks(
         config,
         data,
@@ -333,24 +334,6 @@ fn check_file_system(data: &DataDir) -> CheckRow {
             "move the data to a disk, or it will be lost on reboot",
         ),
     }
-}
-
-fn check_fsync(data: &DataDir) -> Result<CheckRow, AppError> {
-    let dir = data.storage();
-    if !dir.is_dir() {
-        return Ok(CheckRow::ok("fsync", "not measured, because there is no data directory yet"));
-    }
-    let p99 = fsync_probe::fsync_p99(&data.open_storage()?)?;
-    let millis = p99.as_secs_f64() * 1000.0;
-    Ok(if p99 > fsync_probe::SLOW_FSYNC_THRESHOLD {
-        CheckRow::note(
-            "fsync",
-            format!("p99 latency is {millis:.1} ms; etcd recommends under 10 ms"),
-            "use a faster disk. In a multi-member cluster, increase etcd-heartbeat-interval and etcd-election-timeout",
-        )
-    } else {
-        CheckRow::ok("fsync", format!("p99 latency is {millis:.1} ms in a short test"))
-    })
 }
 
 fn check_clock(data: &DataDir) -> CheckRow {

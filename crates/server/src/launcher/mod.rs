@@ -21,6 +21,7 @@ mod damage_check;
 pub mod doctor;
 mod doctor_encryption;
 mod doctor_external;
+pub mod doctor_fsync;
 mod effects;
 mod external;
 mod handover;
