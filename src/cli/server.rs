@@ -254,7 +254,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
     warnings.extend(quorate_config::secrets_in_flags(&given, &resolved));
     let (logging, last_lines) = process::start_log(&config, &warnings)?;
     let runtime = process::runtime()?;
-    let reloader = ConfigReloader { given, running: resolved, logging, pending_restart: Vec::new() };
+    let reloader = ConfigReloader { given, running: resolved, logging, pending_restart: Vec::new(), warnings };
     let ran = runtime.block_on(launcher::run(config, reloader));
     // Let a small file be written to the end, but do not wait for a thread that a disk has blocked.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));

@@ -42,5 +42,5 @@ pub(super) fn warning(resolved: &ResolvedOptions, config: &Config) -> Option<Con
     let off = if snapshot.archive.is_on { options::ETCD_S3.name } else { options::ETCD_ARCHIVE.name };
     let message = format!("`etcd-s3-archive` has no effect, because `{off}` is off");
     let is_ignored = snapshot.archive.uploads && !snapshot.uploads_archive();
-    is_ignored.then(|| ConfigProblem::new(resolved.origin(&options::ETCD_S3_ARCHIVE), message))
+    is_ignored.then(|| ConfigProblem::no_effect(resolved.origin(&options::ETCD_S3_ARCHIVE), message))
 }

@@ -201,7 +201,7 @@ pub(super) fn init_and_server_warning(resolved: &ResolvedOptions, config: &Confi
     (config.cluster_init && !config.servers.is_empty() && is_past_first_start(config)).then(|| {
         let message = "`cluster-init` and `server` are both set. Neither has any effect because this server already \
              has data, but without data it would not start; keep one of them";
-        ConfigProblem::new(resolved.origin(&options::CLUSTER_INIT), message)
+        ConfigProblem::no_effect(resolved.origin(&options::CLUSTER_INIT), message)
     })
 }
 
@@ -264,7 +264,7 @@ pub(super) fn disabled_dashboard_warning(resolved: &ResolvedOptions, config: &Co
     ];
     let set = OTHERS.into_iter().find(|spec| resolved.is_set(spec)).filter(|_| config.dashboard.is_none())?;
     let message = format!("`{}` has no effect without `dashboard: true`", set.name);
-    Some(ConfigProblem::new(resolved.origin(set), message))
+    Some(ConfigProblem::no_effect(resolved.origin(set), message))
 }
 
 /// Warns about dashboard files that cannot be used. These are not errors, because they must not prevent etcd from

@@ -86,7 +86,7 @@ pub(super) fn warning(resolved: &ResolvedOptions, config: &Config) -> Option<Con
     let is_set = [&ETCD_SNAPSHOT_RECIPIENTS_FILE, &ETCD_SNAPSHOT_ENCRYPTION].map(|spec| resolved.is_set(spec));
     let message = "`etcd-snapshot-recipients-file` has no effect, because `etcd-snapshot-encryption` is off";
     (is_set == [true; 2] && !config.snapshot.encryption.is_on())
-        .then(|| ConfigProblem::new(resolved.origin(&ETCD_SNAPSHOT_RECIPIENTS_FILE), message))
+        .then(|| ConfigProblem::no_effect(resolved.origin(&ETCD_SNAPSHOT_RECIPIENTS_FILE), message))
 }
 
 fn read_keys<T>(

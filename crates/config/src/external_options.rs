@@ -61,7 +61,8 @@ pub(super) fn apply(builder: &mut OptionParser<'_>, config: &mut Config, has_dat
 /// Warns about options that have no effect, and about a password that is sent unencrypted.
 pub(super) fn warnings(resolved: &ResolvedOptions, config: &Config) -> Vec<ConfigProblem> {
     let ignored = |spec: &OptionSpec, why: &str| {
-        let warning = || ConfigProblem::new(resolved.origin(spec), format!("`{}` has no effect, {why}", spec.name));
+        let warning =
+            || ConfigProblem::no_effect(resolved.origin(spec), format!("`{}` has no effect, {why}", spec.name));
         resolved.is_set(spec).then(warning)
     };
     let Some(external) = &config.external else {

@@ -75,12 +75,18 @@ pub enum ProblemKind {
     SuspiciousValue,
     /// The S3 settings cannot be used.
     UnusableS3Setting,
+    /// The setting is valid, but the server does not use it.
+    NoEffect,
     Other,
 }
 
 impl ConfigProblem {
     pub(super) fn new(origin: OptionOrigin, message: impl Into<String>) -> Self {
         Self { origin, message: message.into(), may_pass: false, option: None, kind: ProblemKind::Other }
+    }
+
+    pub(super) fn no_effect(origin: OptionOrigin, message: impl Into<String>) -> Self {
+        Self::new(origin, message).with_kind(ProblemKind::NoEffect)
     }
 
     /// Attributes the problem to the value of this option.

@@ -77,6 +77,8 @@ pub struct ServerContext {
     pub root_setup_failure: Mutex<Option<ErrorReport>>,
     /// The options that a reload found changed, but that only take effect at the next restart.
     pub pending_restart: Mutex<Vec<&'static str>>,
+    /// The warnings about the configuration, as of the start or the last successful reload.
+    pub config_warnings: Mutex<Vec<quorate_config::ConfigProblem>>,
     /// Becomes true as soon as the server begins to stop.
     pub stopping: watch::Receiver<bool>,
 }

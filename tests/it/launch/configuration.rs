@@ -375,13 +375,14 @@ fn the_file_can_be_named_by_a_variable_and_must_then_exist() {
 #[test]
 fn option_that_etcd_arg_overrides_is_reported() {
     let yaml = "etcd-arg: [quota-backend-bytes=67108864, election-timeout=500]\n\
-                etcd-quota-backend-bytes: 16GiB\netcd-election-timeout: 500\n";
+                etcd-quota-backend-bytes: 16GiB\netcd-election-timeout: 500\netcd-s3-archive: true\n";
     let mut node = Node::new(&Etcd::usual()).config(yaml);
     let printed = node.run_server_with(&["--print-config"]);
     node.start_ready();
     for ran in [printed, node.quorate(&["status"]), node.quorate(&["doctor"])] {
         let text = format!("{}{}", ran.out, ran.err).split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(text.contains("`etcd-quota-backend-bytes` has no effect") && text.contains("=67108864"), "{text}");
+        assert!(text.contains("`etcd-s3-archive` has no effect"), "{text}");
         assert!(!text.contains("`etcd-election-timeout` has no effect"), "the two values are equal: {text}");
     }
     let status = node.status_json();

@@ -140,6 +140,7 @@ pub(super) fn assemble(
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
         root_setup_failure: Mutex::default(),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
+        config_warnings: Mutex::new(reloader.warnings.clone()),
         binary,
         external: None,
         data,

@@ -150,6 +150,7 @@ fn assemble(
         host_not_switched: None,
         root_setup_failure: Mutex::default(),
         pending_restart: Mutex::default(),
+        config_warnings: Mutex::new(reloader.warnings.clone()),
         stopping: stopping_seen,
     });
     let services = ServiceInputs {
@@ -243,6 +244,7 @@ impl Watcher {
             Err(panicked) => panicked.to_string(),
         };
         self.state.context.pending_restart.lock().clone_from(&self.reloader.pending_restart);
+        self.state.context.config_warnings.lock().clone_from(&self.reloader.warnings);
         self.snapshot_settings.send_replace(self.config.snapshot.clone());
         heartbeat::configure(&self.state, self.config.heartbeat_url.as_ref());
         self.renew_certificates().await;

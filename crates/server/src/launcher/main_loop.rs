@@ -379,6 +379,7 @@ impl Launcher {
     fn on_config_read(&mut self, read: reload::ReloadedConfig) {
         let outcome = self.reloader.apply(read, &mut self.config);
         self.state.context.pending_restart.lock().clone_from(&self.reloader.pending_restart);
+        self.state.context.config_warnings.lock().clone_from(&self.reloader.warnings);
         self.effects.check_certificates(&self.state.context.data, self.config.certificate_names());
         self.snapshot_settings.send_modify(|running| {
             let default = *self.state.context.uploads_by_default.borrow();

@@ -7,7 +7,7 @@ use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_config::layers::compare;
 use quorate_config::options::DEFAULT_CONFIG;
-use quorate_config::{Config, LoadedConfig, RawOptions, ResolvedOptions, options};
+use quorate_config::{Config, ConfigProblem, LoadedConfig, RawOptions, ResolvedOptions, options};
 use quorate_etcd::binary::BinaryError;
 use quorate_etcd::rehearsal;
 use quorate_snapshot::protection::keyring;
@@ -26,6 +26,8 @@ pub struct ConfigReloader {
     pub logging: LogControl,
     /// The options whose change, according to the last successful reload, takes effect at the next restart.
     pub pending_restart: Vec<&'static str>,
+    /// The warnings about the configuration that was last accepted.
+    pub warnings: Vec<ConfigProblem>,
 }
 
 /// A configuration that has been read and checked, but not yet applied.
@@ -55,6 +57,7 @@ impl ConfigReloader {
         match loaded.config {
             Ok(wanted) if wanted.data_dir == config.data_dir && wanted.external.is_none() => {
                 (*config, self.running, self.pending_restart) = (wanted, loaded.resolved, Vec::new());
+                self.warnings = loaded.warnings;
                 keyring::configure_server(config);
                 self.logging.set(config.log_format, config.debug);
             }
@@ -88,7 +91,7 @@ impl ConfigReloader {
     /// systemd's status line.
     pub(crate) fn apply(&mut self, read: ReloadedConfig, config: &mut Config) -> String {
         let LoadedConfig { config: wanted, resolved, warnings, .. } = read.loaded;
-        for warning in warnings {
+        for warning in &warnings {
             tracing::warn!(origin = %warning.origin, "{}", warning.message);
         }
         let wanted = match wanted {
@@ -113,6 +116,7 @@ impl ConfigReloader {
             log_failure!(error, ErrorReport::of(&error), "reload failed; the configuration is unchanged");
             return "etcd does not accept `etcd-arg`; the configuration was not reloaded".into();
         }
+        self.warnings = warnings;
         let changes = compare(&self.running, &resolved);
         for change in &changes {
             let (key, from, to) = (change.key, &change.from, &change.to);

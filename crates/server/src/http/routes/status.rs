@@ -15,7 +15,7 @@ use quorate_api::status::{
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 use quorate_config::overridden::{OverriddenOption, overridden_options};
-use quorate_config::{ClientUrl, Config, Datastore};
+use quorate_config::{ClientUrl, Config, Datastore, ProblemKind};
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::child::output;
 use quorate_etcd::settings::ListenAddresses;
@@ -202,11 +202,11 @@ fn build_status(
         },
         space: state.space.own_outlook(),
         problems,
-        warnings: sample.token_warning.iter().cloned().chain(overridden_settings(state)).collect(),
+        warnings: sample.token_warning.iter().cloned().chain(ineffective_settings(state)).collect(),
     }
 }
 
-fn overridden_settings(state: &ServerState) -> Vec<SecurityWarning> {
+fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
     let warning = |overridden: OverriddenOption| SecurityWarning {
         code: ErrorCode::SettingOverridden,
         message: overridden.to_string(),
@@ -214,7 +214,14 @@ fn overridden_settings(state: &ServerState) -> Vec<SecurityWarning> {
     };
     let context = &state.context;
     let runs_etcd = context.external.is_none() && context.binary.datastore.is_etcd();
-    overridden_options(&context.config.etcd).into_iter().filter(|_| runs_etcd).map(warning).collect()
+    let overridden = overridden_options(&context.config.etcd).into_iter().filter(|_| runs_etcd).map(warning);
+    let warnings = context.config_warnings.lock();
+    let unused = warnings.iter().filter(|one| one.kind == ProblemKind::NoEffect).map(|one| SecurityWarning {
+        code: ErrorCode::SettingOverridden,
+        message: one.to_string(),
+        next: "correct or remove the setting, and restart this server: systemctl restart quorate-server".to_owned(),
+    });
+    overridden.chain(unused).collect()
 }
 
 fn client_listeners(state: &ServerState) -> Vec<ClientListenerStatus> {
