@@ -410,3 +410,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="QuorateServerDegraded", alertstate="firing", severity="warning", cluster="prod", instance="node1", condition="degraded"}', value: 1}
           - {labels: 'ALERTS{alertname="QuorateDrillFailed", alertstate="firing", severity="warning", cluster="prod", instance="node3"}', value: 1}
+
+  - name: pending and unrelated alerts do not hide a degraded server
+    interval: 1m
+    input_series:
+      - {series: 'quorate_health{cluster="prod", instance="node1", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_health{cluster="prod", instance="node2", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_health{cluster="prod", instance="node3", condition="degraded"}', values: '1x70'}
+      - {series: 'quorate_certificate_days_left{cluster="prod", instance="node1"}', values: '20x70'}
+      - {series: 'quorate_snapshot_drill_failed{cluster="prod", instance="node2"}', values: '0x30 1 1 0x38'}
+      - {series: 'quorate_disk_free_bytes{cluster="prod", instance="node3", disk="data"}', values: '5000000000x70'}
+      - {series: 'quorate_disk_size_bytes{cluster="prod", instance="node3", disk="data"}', values: '100000000000x70'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuorateServerDegraded"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{}', value: 3}

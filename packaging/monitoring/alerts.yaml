@@ -363,14 +363,19 @@ groups:
             check round-trip times and other problems, run `quorate status`.
           runbook: docs/recover/symptoms.md#slow-cluster-leader-changes
 
-      # This covers the problems that have no alert of their own. A cluster of two voters is always degraded.
+      # This covers the problems that have no alert of their own. A cluster of two voters is always degraded. An
+      # exported certificate or a disk that is 90% full can raise an alert for weeks without degrading the server, so
+      # those alerts do not suppress this alert.
       - alert: QuorateServerDegraded
         expr: |
           quorate_health{condition="degraded"} == 1
             unless on (cluster, instance) (quorate_cluster_voters == 2 and quorate_cluster_failures_tolerated == 0)
-            unless on (cluster, instance) ALERTS{alertname=~"Quorate.+", alertname!="QuorateServerDegraded"}
-            unless on (cluster) ALERTS{alertname=~"Quorate.+", instance=""}
-            unless on (cluster) ALERTS{alertname="QuorateServerDown"}
+            unless on (cluster, instance) ALERTS{alertstate="firing", alertname=~"Quorate.+",
+              alertname!~"QuorateServerDegraded|QuorateCertificateExpires|QuorateDiskAlmostFull"}
+            unless on (cluster, instance)
+              ALERTS{alertstate="firing", alertname="QuorateDiskAlmostFull", severity="critical"}
+            unless on (cluster) ALERTS{alertstate="firing", alertname=~"Quorate.+", instance=""}
+            unless on (cluster) ALERTS{alertstate="firing", alertname="QuorateServerDown"}
         for: 1h
         labels:
           severity: warning
