@@ -41,6 +41,18 @@ impl<'a> Participant<'a> {
 
     /// Returns the fault, exit or stop that has kept the server from taking part until the end of the term.
     fn obstacle(&self) -> Option<&'a Observation> {
+        self.last_fault().filter(|_| !self.has_noticed_exit_late()).or(self.process_end())
+    }
+
+    /// Checks whether etcd has exited at some time while the launcher could not run. A late timer does not show that
+    /// etcd was paused too.
+    fn has_noticed_exit_late(&self) -> bool {
+        self.end.is_some_and(|end| matches!(end.event, ObservedEvent::Exit { .. }))
+            && self.last_fault().and_then(Observation::fault) == Some(FaultKind::LateTimer)
+    }
+
+    /// Returns the fault that has lasted until the end of the term.
+    fn last_fault(&self) -> Option<&'a Observation> {
         let (end_ms, timeout_ms) = (self.end_ms(), self.server.election_ms);
         // After a fault, a member needs up to two election timeouts to notice that the term is over.
         let slack_ms = if self.process_end().is_some() { MAX_NOTICE_DELAY_MS } else { timeout_ms.saturating_mul(2) };
@@ -55,7 +67,7 @@ impl<'a> Participant<'a> {
             };
             has_begun && is_long(seen.longest_ms()) && seen.to_ms.saturating_add(slack_ms) >= end_ms
         };
-        main_fault(self.server.faults().filter(explains)).or(self.process_end())
+        main_fault(self.server.faults().filter(explains))
     }
 
     /// Checks whether the server has noticed the end of the term by itself, without a fault anywhere near it.
@@ -137,15 +149,23 @@ impl<'a> TermEnd<'a> {
         }
         let leader = self.former_leader();
         let has_crashed = leader.is_some_and(|leader| leader.ended_with(&ObservedEvent::Start));
+        let closes = self.followers().filter(|one| one.saw_close_by(self.leader.id)).count();
         let Some(leader) = leader.filter(|_| !has_crashed) else {
-            let has_ended = self.followers().any(|one| one.saw_close_by(self.leader.id));
+            // A proxy can close a connection too, so a single follower's evidence needs confirmation.
+            let running = self.followers().filter(|one| one.was_running()).count();
+            let has_ended = closes >= if has_crashed { 1 } else { running.max(2) };
             return plain(match (has_ended, has_crashed) {
                 (true, true) => Finding::new(IncidentCause::Exit, "quorate and etcd ended without a clean shutdown."),
-                (true, false) => Finding::new(IncidentCause::Exit, "Its etcd ended, and closed its connections."),
+                (true, false) => {
+                    Finding::new(IncidentCause::Exit, "Its connections to the followers closed, as when etcd ends.")
+                }
                 (false, true) => Finding::unknown(", but that server did not shut down cleanly"),
                 (false, false) => Finding::unknown(", because no evidence from that server is available"),
             });
         };
+        if leader.has_noticed_exit_late() && closes == 0 {
+            return plain(Finding::unknown(", because its etcd may have exited before or after the election"));
+        }
         if let Some(obstacle) = leader.obstacle() {
             return ElectionFinding { finding: Finding::of(obstacle), explained: vec![(leader.server, obstacle)] };
         }

@@ -93,6 +93,10 @@ impl Observation {
         if let ObservedEvent::Fault { longest_ms, .. } = self.event { longest_ms } else { 0 }
     }
 
+    pub(super) const fn is_process_change(&self) -> bool {
+        matches!(self.event, ObservedEvent::Start | ObservedEvent::Stop | ObservedEvent::Exit { .. })
+    }
+
     /// Checks whether the observation lies within `slack_ms` of the period.
     pub(super) const fn is_near(&self, from_ms: u64, to_ms: u64, slack_ms: u64) -> bool {
         self.from_ms <= to_ms.saturating_add(slack_ms) && from_ms <= self.to_ms.saturating_add(slack_ms)
@@ -167,6 +171,15 @@ impl ServerEvidence {
 
     pub(super) fn faults(&self) -> impl Iterator<Item = &Observation> {
         self.observations.iter().filter(|seen| seen.fault().is_some())
+    }
+
+    /// Returns for how many milliseconds of `fault` the member had a leader.
+    pub(super) fn ms_with_leader(&self, fault: &Observation) -> u64 {
+        let overlap = |known: KnownLeader<'_>| {
+            let end_ms = self.end_of(&known).map_or(u64::MAX, |end| end.from_ms);
+            end_ms.min(fault.to_ms).saturating_sub(known.at_ms.max(fault.from_ms))
+        };
+        self.leaders().map(overlap).fold(0, u64::saturating_add)
     }
 
     /// Returns the first event after `leader` that has ended the member's contact with that leader.

@@ -25,6 +25,8 @@ pub use self::slow_disk::{SlowDiskDetector, SyncTotals};
 const MIN_STALL_MS: u64 = 1000;
 /// The longest time by which a health check follows the event that makes it fail.
 const MAX_CHECK_DELAY_MS: u64 = 12_000;
+/// The longest time that etcd is given to exit.
+const MAX_STOP_MS: u64 = 30_000;
 /// The number of incidents that are reported.
 const MAX_INCIDENTS: usize = 50;
 
@@ -66,7 +68,7 @@ pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
         incidents.extend(stalls(cluster, server, &explained));
         incidents.extend(lost_contacts(cluster, server));
         let is_listed = |term| incidents.iter().any(|incident| incident.term == Some(term));
-        let outage = current_outage(server, is_listed);
+        let outage = current_outage(cluster, server, is_listed);
         incidents.extend(outage);
     }
     incidents.sort_by_key(|incident| std::cmp::Reverse((incident.at_ms, incident.term)));
@@ -122,7 +124,15 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
         match seen.fault() {
             None => matches!(seen.event, ObservedEvent::Exit { .. }),
             Some(_) if seen.longest_ms() < MIN_STALL_MS => false,
-            Some(FaultKind::NotServing) => near(MAX_CHECK_DELAY_MS).all(|other| other.fault() == seen.fault()),
+            Some(FaultKind::NotServing) => {
+                let is_cause = |other: &Observation| match other.fault() {
+                    Some(fault) => fault != FaultKind::NotServing && other.longest_ms() >= MIN_STALL_MS,
+                    None => other.is_process_change(),
+                };
+                // An election only explains the failed checks while the member has no leader.
+                near(MAX_CHECK_DELAY_MS).all(|other| other.fault() == seen.fault())
+                    || (server.ms_with_leader(seen) > MAX_CHECK_DELAY_MS && !near(MAX_CHECK_DELAY_MS).any(is_cause))
+            }
             Some(_) => {
                 let together = || server.faults().filter(|other| other.is_near(seen.from_ms, seen.to_ms, 0));
                 !together().any(is_explained) && main_fault(together()).is_some_and(|main| std::ptr::eq(main, *seen))
@@ -142,7 +152,32 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
     server.observations.iter().filter(is_stall).filter(|seen| !is_explained(seen)).map(describe).collect()
 }
 
-/// Describes the times when a follower has lost its leader, and has found it again in the same term.
+/// Checks whether an outage of `length_ms` is clearly longer than the time that some server has spent without a leader
+/// between two terms. Only lengths are compared, so the clocks need not agree.
+fn outlasts_elections(cluster: &ClusterEvidence, from_term: u64, to_term: u64, length_ms: u64) -> bool {
+    let limit_ms = |other: &ServerEvidence| {
+        let mut last = other.leaders().rfind(|known| known.term == from_term)?;
+        let mut total_ms = other.election_ms.saturating_mul(3);
+        for next in other.leaders().filter(|known| known.term > from_term) {
+            let end = other.end_of(&last)?;
+            let lost_ms = match end.event {
+                // The server has crashed at an unknown time.
+                ObservedEvent::Start => last.at_ms,
+                ObservedEvent::Stop => end.from_ms.saturating_sub(MAX_STOP_MS),
+                _ => end.from_ms,
+            };
+            total_ms = total_ms.saturating_add(next.at_ms.saturating_sub(lost_ms));
+            if next.term >= to_term {
+                return Some(total_ms);
+            }
+            last = next;
+        }
+        None
+    };
+    cluster.servers.iter().filter_map(limit_ms).any(|limit_ms| length_ms > limit_ms)
+}
+
+/// Describes the times when a follower had no leader, unless an election accounts for them.
 fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Incident> {
     let describe = |(before, after): (KnownLeader<'_>, KnownLeader<'_>)| {
         let lost = server.end_of(&before).filter(|end| end.event == ObservedEvent::LeaderLost)?;
@@ -150,9 +185,10 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
         let is_during = |seen: &&Observation| seen.is_near(lost.from_ms, after.at_ms, timeout_ms.saturating_mul(2));
         let has_own_cause = server.observations.iter().filter(is_during).any(|seen| match seen.fault() {
             Some(fault) => fault != FaultKind::NotServing,
-            None => matches!(seen.event, ObservedEvent::Start | ObservedEvent::Stop | ObservedEvent::Exit { .. }),
+            None => seen.is_process_change(),
         });
-        if before.term != after.term || has_own_cause || length_ms < MIN_STALL_MS {
+        let is_election = before.term != after.term && !outlasts_elections(cluster, before.term, after.term, length_ms);
+        if is_election || has_own_cause || length_ms < MIN_STALL_MS {
             return None;
         }
         // Another follower that has kept this leader throughout proves that the leader was running. The margin allows
@@ -166,22 +202,30 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
                 known.at_ms.saturating_add(margin_ms) < lost.from_ms && end_ms > after.at_ms && !is_impaired
             })
         };
-        let finding = if length_ms >= margin_ms && cluster.servers.iter().any(is_leader_proven) {
-            Finding::new(IncidentCause::Network, "The network cut it off, while other followers kept their leader.")
-        } else {
-            Finding::unknown("")
-        };
+        let finding =
+            if before.term == after.term && length_ms >= margin_ms && cluster.servers.iter().any(is_leader_proven) {
+                Finding::new(IncidentCause::Network, "The network cut it off, while other followers kept their leader.")
+            } else {
+                Finding::unknown("")
+            };
         let summary = format!("{} had no leader for {}.", server.node, format_length(length_ms));
         Some(Incident::stall(lost.from_ms, &server.node, summary, finding))
     };
     server.leaders().zip(server.leaders().skip(1)).filter_map(describe).collect()
 }
 
-/// Describes that `server` has no leader now, unless the end of its last term is listed as an election.
-fn current_outage(server: &ServerEvidence, is_listed: impl Fn(u64) -> bool) -> Option<Incident> {
-    let leader = server.leaders().next_back().filter(|leader| !server.is_outdated && !is_listed(leader.term))?;
+/// Describes that `server` has no leader now, unless a listed election accounts for that.
+fn current_outage(
+    cluster: &ClusterEvidence,
+    server: &ServerEvidence,
+    is_listed: impl Fn(u64) -> bool,
+) -> Option<Incident> {
+    let leader = server.leaders().next_back().filter(|_| !server.is_outdated)?;
     let lost = server.end_of(&leader).filter(|end| end.event == ObservedEvent::LeaderLost)?;
     let length_ms = server.taken_ms.checked_sub(lost.from_ms).filter(|length_ms| *length_ms >= MIN_STALL_MS)?;
+    if is_listed(leader.term) && !outlasts_elections(cluster, leader.term, leader.term.saturating_add(1), length_ms) {
+        return None;
+    }
     let summary = format!("{} has had no leader for {}.", server.node, format_length(length_ms));
     Some(Incident::stall(lost.from_ms, &server.node, summary, Finding::unknown(" so far")))
 }

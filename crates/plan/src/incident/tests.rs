@@ -54,7 +54,7 @@ const ELECTIONS: &[([&str; 3], IncidentCause)] = &[
     (["50000 stop", SEES_EXIT, SEES_EXIT], Planned),
     (["51000 step-down, 90000 leader a 3", "49000 stop, 90000 leader a 3", "49500 stop, 90000 leader a 3"], Planned),
     (["50000 exit, 52000 leader b 3", SEES_EXIT, SEES_EXIT], Exit),
-    (["", SEES_EXIT, ELECTS], Exit),
+    (["", SEES_EXIT, SEES_EXIT], Exit),
     (["60000 start, 61000 leader b 3", SEES_EXIT, SEES_EXIT], Exit),
     (["51000 step-down, 55000 leader a 3", "49000 exit, 55000 leader a 3", "9000 stop, 55000 leader a 3"], Exit),
     (["51510 leader b 3, 52400 sync 2400", ELECTS, ELECTS], Disk),
@@ -66,6 +66,8 @@ const ELECTIONS: &[([&str; 3], IncidentCause)] = &[
     (["51700 step-down, 56000 leader b 3", ELECTS, ""], Network),
     // The evidence is missing, too weak or ambiguous.
     (["", ELECTS, ELECTS], Unknown),
+    (["", SEES_EXIT, ELECTS], Unknown),
+    (["", SEES_EXIT, ""], Unknown),
     (["", "20000 closed a, 51500 lost, 51510 leader b 3", ELECTS], Unknown),
     (["60000 start, 61000 leader b 3", ELECTS, ELECTS], Unknown),
     (["51700 step-down", "", ""], Unknown),
@@ -105,6 +107,33 @@ fn faults_at_other_times_are_stalls_and_never_the_cause_of_an_election() {
         let found = explain(&cluster(servers));
         let causes: Vec<_> = found.iter().map(|one| (&*one.node, one.cause)).collect();
         assert_eq!(causes, expected, "{servers:?}: {found:#?}");
+    }
+}
+
+#[test]
+fn late_timer_does_not_outrank_an_exit() {
+    for (follower, cause) in [(SEES_EXIT, Exit), (ELECTS, Unknown)] {
+        let found = explain(&cluster(["55000 late 6000, 55001 exit, 57000 leader b 3", follower, follower]));
+        assert_eq!(found.iter().find(|one| one.kind == IncidentKind::Election).unwrap().cause, cause);
+    }
+}
+
+#[test]
+fn outage_of_a_follower_is_listed_if_it_outlasts_the_election() {
+    const MOVES: &str = "50000 transfer b 2, 50001 lost, 50002 leader b 3";
+    const RESTARTS: &str = "50000 stop, 89000 start, 90000 leader b 3";
+    for (others, follower, is_listed) in [
+        (MOVES, "9000 lost, 90000 leader b 3, 91000 failing 80000", true),
+        (MOVES, "9000 lost, 90000 failing 80000", true),
+        (MOVES, "50001 lost, 50002 leader b 3, 90000 failing 80000", true),
+        (MOVES, "50001 lost, 51500 leader b 3, 56000 failing 5000", false),
+        (MOVES, "9000 stop, 60000 start, 61000 leader b 3, 90000 failing 29000", false),
+        (RESTARTS, "45000 lost, 90000 leader b 3, 95000 failing 45000", false),
+        ("50000 stop", "51000 lost, 95000 failing 40000", false),
+    ] {
+        let found = explain(&cluster([others, others, follower]));
+        let stalls: Vec<_> = found.iter().filter(|one| one.node == "c").map(|one| one.cause).collect();
+        assert_eq!(stalls, is_listed.then_some(Unknown).as_slice(), "{follower}: {found:#?}");
     }
 }
 
