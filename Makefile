@@ -135,6 +135,7 @@ soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose 
 
 soak-incidents: $(SOAK_TOOLS) ## Inject each cause of an election ten times, and check that routine work raises no alarm
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::incidents::
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::tolerance::
 
 soak-quota: $(SOAK_TOOLS) ## Fill small quotas with history, keys and leases, on every datastore and under Kubernetes
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 3 quota::

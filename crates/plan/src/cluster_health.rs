@@ -14,7 +14,8 @@ use quorate_base::version::EtcdVersion;
 use crate::command::advise;
 use crate::command::{CliInvocation, listed, on};
 use crate::condition::{HealthCondition, HealthProblem, problem};
-use crate::membership::{BlockedLink, ClusterSize, Member, blocked_links, check_names};
+use crate::member_faults::MemberStall;
+use crate::membership::{BlockedLink, ClusterSize, Member, MemberRole, blocked_links, check_names};
 
 /// A larger difference between two servers' clocks is reported as a problem.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
@@ -145,8 +146,10 @@ pub fn assess(servers: &[ObservedServer], heartbeat: Duration, invocation: &CliI
         return vec![local_fault_problem(own, invocation)];
     }
     let others = || servers.iter().filter(|server| !server.member.is_self);
-    let mut problems: Vec<_> = servers.iter().filter_map(|server| stall_problem(server, invocation)).collect();
-    problems.extend(blocked_links(servers.iter().map(|server| &server.member)).into_iter().map(blocked_link_problem));
+    let blocked = blocked_links(servers.iter().map(|server| &server.member));
+    let connected = servers.iter().filter(|server| !is_cut_off_from_leader(&server.member, &blocked));
+    let mut problems: Vec<_> = connected.filter_map(|server| stall_problem(server, invocation)).collect();
+    problems.extend(blocked.into_iter().map(blocked_link_problem));
     problems.extend(quorum_problem(servers, invocation));
     problems.extend(
         others().filter(|server| !server.member.serves()).map(|server| unreachable_member_problem(server, invocation)),
@@ -235,7 +238,7 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
                  {dependable} can be relied on to commit writes",
                 size.quorum()
             ),
-            "do not stop a working server until the stalled member or the blocked link is fixed".into(),
+            "do not stop a working server until the other problems are fixed".into(),
         ),
         (_, None) => (
             format!(
@@ -248,12 +251,19 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
     Some(problem(HealthCondition::Degraded, ErrorCode::NoFailureTolerated, message, next))
 }
 
+/// Checks whether a follower's link to the leader is blocked, which explains why it makes no progress.
+fn is_cut_off_from_leader(member: &Member, blocked: &[BlockedLink<'_>]) -> bool {
+    let has_leader = |link: &BlockedLink<'_>| [link.from.role, link.to.role].contains(&MemberRole::Leader);
+    member.role != MemberRole::Leader && blocked.iter().any(|link| link.involves(member) && has_leader(link))
+}
+
 fn stall_problem(server: &ObservedServer, invocation: &CliInvocation) -> Option<HealthProblem> {
     let (node, stall) = (server.node(), server.member.faults.stall.filter(|_| server.member.serves())?);
     let remove = invocation.action(&["member", "remove", node]).when(ActionCondition::ServersLost);
+    let port = if stall == MemberStall::Raft { ", and check that the other servers reach its peer port" } else { "" };
     let text = format!(
-        "check the data disk of {node}, for example with dmesg and iostat -x. If the disk cannot be repaired, remove \
-         that server: {remove}"
+        "check the data disk of {node}, for example with dmesg and iostat -x{port}. If the fault cannot be repaired, \
+         remove that server: {remove}"
     );
     let message = format!("{node} cannot persist writes: {}", stall.evidence());
     Some(problem(HealthCondition::Degraded, ErrorCode::MemberStalled, message, Advice::new(text, [remove])).about(node))
@@ -590,6 +600,21 @@ mod tests {
         ];
         for (text, expected) in table {
             assert_eq!(found(&servers(text)), *expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn blocked_link_to_the_leader_is_not_blamed_on_the_disk() {
+        for (stall, from, expected) in [
+            (MemberStall::Raft, 1, &["peer-link-blocked", "no-failure-tolerated"][..]),
+            (MemberStall::Raft, 2, &["member-stalled", "peer-link-blocked", "no-failure-tolerated"]),
+            (MemberStall::Disk, 1, &["member-stalled", "no-failure-tolerated"]),
+        ] {
+            let members = crate::fixtures::with_blocked_links(crate::fixtures::members("VVV"), &[[from, 3]]);
+            let mut all: Vec<_> =
+                servers("VVV").into_iter().zip(members).map(|(one, member)| ObservedServer { member, ..one }).collect();
+            all[2].member.faults.stall = Some(stall);
+            assert_eq!(found(&all), expected, "{stall:?} {from}");
         }
     }
 

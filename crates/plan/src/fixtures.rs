@@ -10,6 +10,7 @@ use crate::membership::{ListedMember, Member, MemberReport, assign_roles};
 /// - `v` is a voter that does not respond.
 /// - `x` is a voter that responds but has no leader.
 /// - `s` is a voter that is serving, but stalled.
+/// - `u` is a voter that is serving, but whose launcher has not reported its faults.
 /// - `L` is a learner that is serving.
 /// - `l` is a learner that does not respond.
 pub fn members(text: &str) -> Vec<Member> {
@@ -22,10 +23,14 @@ pub fn members(text: &str) -> Vec<Member> {
         },
         node: format!("node{id}"),
         is_self: id == 1,
-        report: "VLxs"
+        report: "VLxsu"
             .contains(letter)
             .then(|| MemberReport { leader_id: (letter != 'x').into(), ..running("3.5.30") }),
-        faults: MemberFaults { stall: (letter == 's').then_some(MemberStall::Disk), ..MemberFaults::default() },
+        faults: MemberFaults {
+            stall: (letter == 's').then_some(MemberStall::Disk),
+            is_unreported: letter == 'u',
+            ..MemberFaults::default()
+        },
         ..Member::default()
     };
     let mut all: Vec<Member> = (1..).zip(text.chars()).map(member).collect();

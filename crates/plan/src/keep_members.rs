@@ -34,7 +34,9 @@ pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Membe
         members.iter().filter(|member| !is_named(member, names) && !is_joining(member)).collect();
     let blocked = blocked_links(members);
     surplus.sort_by_key(|member| {
-        let has_no_faults = member.faults.stall.is_none() && !blocked.iter().any(|link| link.to.id() == member.id());
+        let has_no_faults = member.faults.stall.is_none()
+            && !member.faults.is_unreported
+            && !blocked.iter().any(|link| link.to.id() == member.id());
         (member.is_self, member.serves(), has_no_faults, member.votes(), member.id())
     });
     let unknown = names.iter().find(|name| !members.iter().any(|member| is_named(member, std::slice::from_ref(name))));
@@ -68,6 +70,7 @@ mod tests {
             ("VVVVV", &[1, 2, 3][..], Some(&[4, 5][..])),
             ("VVV", &[1, 2, 3, 4, 5], Some(&[])),
             ("VVv", &[1], Some(&[3, 2])),
+            ("VVu", &[1], Some(&[3, 2])),
             ("VVV", &[3], Some(&[2, 1])),
             ("VVVL", &[1, 2], Some(&[4, 3])),
             // The members that would remain have no quorum.

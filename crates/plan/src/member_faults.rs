@@ -49,6 +49,9 @@ pub struct MemberFaults {
     pub stall: Option<MemberStall>,
     /// This includes the peers that are simply down.
     pub unreachable_peers: Vec<UnreachablePeer>,
+    /// True if the member has a launcher that has not responded, so that any fault could go unnoticed.
+    #[serde(skip)]
+    pub is_unreported: bool,
 }
 
 /// Returns the size of the largest subset of `members` that contains none of the `blocked` pairs.
@@ -76,7 +79,7 @@ mod tests {
     #[test]
     fn unknown_stall_from_a_later_release_still_counts() {
         let faults: MemberFaults = serde_json::from_str(r#"{"stall": "memory"}"#).unwrap();
-        assert_eq!(faults, MemberFaults { stall: Some(MemberStall::Raft), unreachable_peers: Vec::new() });
+        assert_eq!(faults, MemberFaults { stall: Some(MemberStall::Raft), ..MemberFaults::default() });
     }
 
     proptest! {

@@ -10,7 +10,7 @@ use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_record::ServerRecord;
-use crate::member_faults::{MemberFaults, UnreachablePeer, largest_connected};
+use crate::member_faults::{MemberFaults, MemberStall, UnreachablePeer, largest_connected};
 
 /// A member that is at most this many entries behind counts as caught up when choosing the next leader. Smaller
 /// differences change with every write.
@@ -145,6 +145,13 @@ impl Member {
         self.votes() && self.serves() && self.faults.stall.is_none()
     }
 
+    /// Returns true if the member can commit, and its launcher is not silent. An idle etcd serves reads even while its
+    /// disk hangs, so only the launcher would notice that.
+    #[must_use]
+    pub fn is_dependable(&self) -> bool {
+        self.can_commit() && !self.faults.is_unreported
+    }
+
     /// Returns the member's etcd version, if it reported one.
     #[must_use]
     pub fn version(&self) -> Option<EtcdVersion> {
@@ -185,7 +192,7 @@ pub fn assign_roles(members: &mut [Member]) -> u64 {
     leader
 }
 
-/// Two voters that could both commit writes, although `from` cannot connect to `to`.
+/// Two serving voters without a known disk fault, of which `from` cannot connect to `to`.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockedLink<'a> {
     pub from: &'a Member,
@@ -193,11 +200,23 @@ pub struct BlockedLink<'a> {
     pub failure: &'a UnreachablePeer,
 }
 
+impl BlockedLink<'_> {
+    /// Returns true if `member` is at either end of the link.
+    #[must_use]
+    pub fn involves(&self, member: &Member) -> bool {
+        [self.from.id(), self.to.id()].contains(&member.id())
+    }
+}
+
 /// Returns the blocked links among `members`, with one entry for each pair. A failure at an address that the peer no
 /// longer has is ignored.
 #[must_use]
 pub fn blocked_links<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<BlockedLink<'a>> {
-    let voters: Vec<&Member> = members.into_iter().filter(|member| member.can_commit()).collect();
+    // A blocked link can be the reason why a member makes no progress.
+    let is_checked = |member: &&Member| {
+        member.votes() && member.serves() && matches!(member.faults.stall, None | Some(MemberStall::Raft))
+    };
+    let voters: Vec<&Member> = members.into_iter().filter(is_checked).collect();
     let link = |from: &'a Member, to: &'a Member| {
         let is_it = |peer: &&UnreachablePeer| peer.id == to.listed.id && to.listed.peer_urls.contains(&peer.url);
         Some(BlockedLink { from, to, failure: from.faults.unreachable_peers.iter().find(is_it)? })
@@ -239,7 +258,7 @@ impl ClusterSize {
     #[must_use]
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let members: Vec<&Member> = members.into_iter().collect();
-        let committing: Vec<u64> = members.iter().filter(|member| member.can_commit()).map(|one| one.id()).collect();
+        let committing: Vec<u64> = members.iter().filter(|member| member.is_dependable()).map(|one| one.id()).collect();
         let blocked = blocked_links(members.iter().copied());
         let blocked: Vec<_> = blocked.iter().map(|link| [link.from.id(), link.to.id()]).collect();
         Self {
@@ -304,20 +323,33 @@ pub fn plan_removal(members: &[Member], id: u64) -> Result<RemovalEffect, Remova
     let effect = RemovalEffect { now, after };
     // A cluster that already depends on a faulty member may still remove a member that it cannot rely on.
     let is_safe = after.has_quorum() && (after.dependable >= after.quorum() || after.dependable == now.dependable);
-    if is_safe { Ok(effect) } else { Err(RemovalRefusal::QuorumWouldBeLost(effect)) }
+    // Both ends of a blocked link still commit through the leader, so the quorum may need both.
+    let committing = || members.iter().filter(|member| member.can_commit());
+    let is_needed = committing().any(|member| member.id() == id) && committing().count() <= after.quorum();
+    if is_safe && !is_needed { Ok(effect) } else { Err(RemovalRefusal::QuorumWouldBeLost(effect)) }
 }
 
 /// Chooses the voter to which the member `own` should transfer leadership.
 ///
 /// The voter that is least behind takes over fastest. Among voters that have caught up, one with the same etcd version
-/// as `own` is preferred, because it behaves like the current leader.
+/// as `own` is preferred, because it behaves like the current leader. A stalled voter is never chosen, and a voter with
+/// a blocked link or a silent launcher is the last resort.
 #[must_use]
 pub fn successor(members: &[Member], own: u64) -> Option<&Member> {
     let own_version = members.iter().find(|member| member.id() == own).and_then(Member::version);
     let can_lead = |member: &&Member| member.id() != own && member.can_commit();
+    let blocked = blocked_links(members);
     members.iter().filter(can_lead).min_by_key(|member| {
         let lag = member.lag.unwrap_or(u64::MAX);
-        (lag > MAX_SUCCESSOR_LAG_ENTRIES, member.version() != own_version, lag, member.id())
+        let links = blocked.iter().filter(|link| link.involves(member)).count();
+        (
+            links,
+            member.faults.is_unreported,
+            lag > MAX_SUCCESSOR_LAG_ENTRIES,
+            member.version() != own_version,
+            lag,
+            member.id(),
+        )
     })
 }
 
@@ -527,6 +559,11 @@ mod tests {
             ("VVVVV", vec![[1, 2], [3, 4]], 0, vec![1, 2, 3, 4]),
             ("VVVss", vec![], 0, vec![4, 5]),
             ("VVss", vec![], 0, vec![3, 4]),
+            ("VVVss", vec![[2, 3]], 0, vec![4, 5]),
+            ("VVu", vec![], 0, vec![3]),
+            ("Vuu", vec![], 0, vec![2, 3]),
+            ("Vus", vec![], 0, vec![3]),
+            ("VVVVu", vec![], 1, all_removable(5)),
         ] {
             let all = crate::fixtures::with_blocked_links(members(text), &links);
             assert_eq!(ClusterSize::of(&all).failures_tolerated(), tolerated, "{text} {links:?}");
@@ -555,6 +592,9 @@ mod tests {
         assert_eq!(next(&members("V")), None);
         assert_eq!(next(&members("VvLl")), None);
         assert_eq!(next(&members("VvLV")), Some(4));
+        assert_eq!(next(&members("VsuV")), Some(4));
+        assert_eq!(next(&members("Vsu")), Some(3));
+        assert_eq!(next(&crate::fixtures::with_blocked_links(members("VVVV"), &[[2, 3]])), Some(4));
         assert_eq!(next(&with([(0, 30), (3, 30), (2, 30), (4, 30)])), Some(3));
         // A slightly smaller lag does not outweigh a different version, but a much smaller lag does.
         assert_eq!(next(&with([(0, 30), (3, 31), (20, 30), (4, 31)])), Some(3));

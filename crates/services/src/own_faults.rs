@@ -87,6 +87,6 @@ impl OwnFaults {
             DiskProbe { has_failed: true, .. } => Some(MemberStall::DiskError),
             _ => stalled.map(|_| MemberStall::Raft),
         };
-        MemberFaults { stall, unreachable_peers }
+        MemberFaults { stall, unreachable_peers, is_unreported: false }
     }
 }

@@ -255,9 +255,11 @@ fn a_launcher_that_hangs_is_distinguished_from_an_etcd_that_does() {
     wait_for(&cluster[0], &[]);
 
     cluster[1].signal(Signal::SIGSTOP);
-    let status = wait_until_seen(&cluster[0], "node2", "etcd", &["launcher-unreachable"]);
+    let status = wait_until_seen(&cluster[0], "node2", "etcd", &["no-failure-tolerated", "launcher-unreachable"]);
     assert_ne!(row(&status, "node2")["role"], "unreachable");
-    assert_eq!(status["failures_tolerated"], 1);
+    assert_eq!(status["failures_tolerated"], 0, "nothing shows that the disk of node2 works");
+    cluster[0].quorate(&["member", "remove", "node3", "--dry-run"]).fails(ErrorCode::QuorumWouldBeLost, &["node3"]);
+    cluster[0].quorate(&["member", "remove", "node2", "--dry-run"]).succeeds();
     // A program is not kept waiting for it. The shortest of several counts: the machine may be busy.
     let ask = || {
         let begun = Instant::now();

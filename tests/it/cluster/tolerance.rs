@@ -2,8 +2,9 @@
 
 use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
+use quorate_plan::membership::member_number;
 
-use super::partitions::{leader_of, voters};
+use super::partitions::{clients, leader_of, voters};
 use crate::kit::{Cluster, Node, SlowSyncs, eventually, files_under};
 
 /// Waits until `node` reports the problem `code`, and that no server may fail. Returns the problem's message.
@@ -88,11 +89,92 @@ fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
     let hanging = SlowSyncs::hanging(cluster[one].launcher_pid(), &[]);
     assert!(wait_for_fault(&cluster[other], ErrorCode::MemberStalled).starts_with(&cluster[one].name));
     assert_eq!(cluster.all(Node::is_serving), [true; 3], "the checks do not affect readiness");
+    let move_leader = |to: &[&str]| cluster[leader].quorate(&[&["member", "move-leader"], to].concat());
+    move_leader(&[&cluster[one].name]).fails(ErrorCode::MembershipRefused, &[&cluster[one].name]);
+    for expected in [other, leader] {
+        move_leader(&[]).succeeds();
+        assert_eq!(leader_of(&cluster), expected);
+    }
     drop(hanging);
     wait_for_tolerance(&cluster);
     assert_eq!(cluster[leader].status_revision(), revision);
 
     cluster[leader].stop();
-    eventually("a write without the leader", || super::partitions::clients(&cluster)[one].put("key"));
+    eventually("a write without the leader", || clients(&cluster)[one].put("key"));
+    cluster.stop();
+}
+
+#[test]
+#[ignore = "make soak"]
+fn follower_that_drops_packets_to_its_peer_port_is_not_blamed_on_its_disk() {
+    let Some(mut cluster) = voters(3) else { return };
+    wait_for_tolerance(&cluster);
+    let leader = leader_of(&cluster);
+    let (blocked, good) = ((leader + 1) % 3, (leader + 2) % 3);
+    let port = cluster[blocked].ports.peer();
+    if !cluster.network().drop_incoming(blocked, port) {
+        return;
+    }
+    let begun = std::time::Instant::now();
+    for node in cluster.nodes() {
+        let message = wait_for_fault(node, ErrorCode::PeerLinkBlocked);
+        assert!(message.contains(&cluster[blocked].name) && message.contains(&port.to_string()), "{message}");
+    }
+    println!("all servers named the link after {:?}", begun.elapsed());
+    // The follower's own check needs this long to find that it makes no progress.
+    std::thread::sleep(std::time::Duration::from_secs(30));
+    for node in cluster.nodes() {
+        println!("{}", node.quorate(&["status"]).out);
+        let problems = node.status_json()["problems"].to_string();
+        let reported =
+            [ErrorCode::PeerLinkBlocked, ErrorCode::MemberStalled].map(|code| problems.contains(code.name()));
+        assert_eq!(reported, [true, false], "{problems}");
+    }
+    assert_needed(&cluster[leader], &cluster[good]);
+    cluster[leader]
+        .quorate(&["rolling-restart", "--dry-run"])
+        .fails(ErrorCode::MembersUnfit, &[&cluster[blocked].name]);
+    cluster[leader].quorate(&["member", "remove", &cluster[blocked].name, "--dry-run"]).succeeds();
+    cluster.network().accept_incoming(blocked);
+    wait_for_tolerance(&cluster);
+    cluster.stop();
+}
+
+#[test]
+#[ignore = "make soak"]
+fn five_servers_survive_the_failure_that_they_tolerate_during_a_fault() {
+    let Some(mut cluster) = voters(5) else { return };
+    for fault in [ErrorCode::MemberStalled, ErrorCode::PeerLinkBlocked] {
+        for node in cluster.nodes() {
+            eventually("two tolerated failures", || (node.status_json()["failures_tolerated"] == 2).then_some(()));
+        }
+        let leader = leader_of(&cluster);
+        // The follower with the lowest ID would be the successor if it had no fault.
+        let mut followers: Vec<usize> = (0..5).filter(|node| *node != leader).collect();
+        followers
+            .sort_by_cached_key(|node| member_number(cluster[*node].status_json()["member"]["id"].as_str().unwrap()));
+        let (faulty, good) = (followers[0], followers[3]);
+        let mut hanging = Vec::new();
+        if fault == ErrorCode::MemberStalled {
+            let wal = files_under(&cluster[faulty].etcd_dir().join("member/wal"));
+            hanging.push(SlowSyncs::hanging(cluster[faulty].child_pid().unwrap(), &wal));
+            hanging.push(SlowSyncs::hanging(cluster[faulty].launcher_pid(), &[]));
+        } else {
+            cluster.network().partition(faulty, followers[1]);
+        }
+        cluster[leader].hint(fault, "");
+        eventually("one tolerated failure", || {
+            (cluster[leader].status_json()["failures_tolerated"] == 1).then_some(())
+        });
+        cluster[leader].stop();
+        let log = cluster[leader].log_since_start();
+        let moved = log.lines().rfind(|line| line.contains("leadership-moved")).unwrap();
+        assert!(!moved.contains(&cluster[faulty].name), "{moved}");
+        eventually("a write without the leader", || clients(&cluster)[good].put("key"));
+        eventually("no tolerated failure", || (cluster[good].status_json()["failures_tolerated"] == 0).then_some(()));
+        drop(hanging);
+        cluster.network().heal();
+        cluster[leader].start_ready();
+    }
     cluster.stop();
 }

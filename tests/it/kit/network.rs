@@ -135,6 +135,27 @@ impl Network {
         is_done
     }
 
+    /// Drops the packets that arrive at a port, as a firewall does, until [`Self::accept_incoming`] is called. Skips
+    /// the test and returns false if iptables does not work.
+    pub fn drop_incoming(&self, node: usize, port: u16) -> bool {
+        let is_done = self.iptables(node, &format!("-A INPUT -i eth0 -p tcp --dport {port} -j DROP"));
+        if !is_done {
+            skip_optional("this machine cannot drop the packets to a port (iptables)");
+        }
+        is_done
+    }
+
+    pub fn accept_incoming(&self, node: usize) {
+        assert!(self.iptables(node, "-F INPUT"));
+    }
+
+    fn iptables(&self, node: usize, args: &str) -> bool {
+        ["iptables", "iptables-legacy"].iter().any(|program| {
+            let done = command_in(&self.namespace(node), Path::new(program)).args(args.split(' ')).output();
+            done.is_ok_and(|done| done.status.success())
+        })
+    }
+
     /// Drops all packets between two nodes, in both directions.
     pub fn partition(&self, a: usize, b: usize) {
         self.cut(a, b);

@@ -10,6 +10,13 @@ use crate::context::ServerContext;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns the faults of a member without a report, and without a test read. A member that has no launcher is not
+/// expected to report.
+pub(crate) fn unreported(context: &ServerContext, member: &Member) -> MemberFaults {
+    let is_unreported = context.directory.control_url(&member.listed.id).is_some();
+    MemberFaults { is_unreported, ..MemberFaults::default() }
+}
+
 /// Reports a stall if a linearizable read succeeds on the local member, but times out on `member`.
 pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> MemberFaults {
     let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
@@ -20,5 +27,5 @@ pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> Membe
     };
     let own = tokio::time::timeout(READ_TIMEOUT / 2, async { context.etcd().await?.revision().await });
     let is_stalled = matches!(tokio::join!(Box::pin(theirs), Box::pin(own)), (Some(true), Ok(Ok(_))));
-    MemberFaults { stall: is_stalled.then_some(MemberStall::Raft), ..MemberFaults::default() }
+    MemberFaults { stall: is_stalled.then_some(MemberStall::Raft), ..unreported(context, member) }
 }

@@ -25,8 +25,8 @@ pub enum MembersError {
     )]
     QuorumLost(ClusterSize),
     #[error(
-        "without {node}, the cluster would lose quorum: {} of the {} remaining voting members can commit writes, and \
-         {} are needed",
+        "without {node}, the cluster would lose quorum: {} of the {} remaining voting members can be relied on to \
+         commit writes, and {} are needed",
         effect.after.dependable, effect.after.voters, effect.after.quorum()
     )]
     QuorumWouldBeLost { node: String, effect: RemovalEffect },
@@ -45,7 +45,7 @@ pub enum MembersError {
     Membership(#[from] MembershipError),
     #[error("{node} is not a learner; it is already a voting member")]
     NotALearner { node: String },
-    #[error("no other voting member is reachable to take over leadership")]
+    #[error("no other voting member is able to take over leadership")]
     NoSuccessor,
     #[error("{node} cannot become the leader: {why}")]
     CannotLead { node: String, why: &'static str },

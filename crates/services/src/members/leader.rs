@@ -20,6 +20,8 @@ use crate::members::{
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The part of [`MOVE_TIMEOUT`] that is allowed for querying the members' status.
 const STATUS_BEFORE_STOP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The part of [`MOVE_TIMEOUT`] that is allowed for asking the launchers for their members' faults.
+const FAULTS_BEFORE_STOP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The part of [`MOVE_TIMEOUT`] that each candidate gets to take over. A transfer either succeeds within a few round
 /// trips or not at all.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +31,8 @@ const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn move_leader(service: &MembersService, request: MoveLeaderRequest) -> Result<LeaderTransfer, MembersError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     service.check_changeable()?;
-    let view = service.view().await?;
+    let mut view = service.view().await?;
+    view.load_faults(&service.context).await;
     let target = match &request.node {
         Some(name) => view.select(name)?,
         None => membership::successor(&view.members, view.leader).ok_or(MembersError::NoSuccessor)?,
@@ -40,6 +43,9 @@ pub async fn move_leader(service: &MembersService, request: MoveLeaderRequest) -
     }
     if !target.serves() {
         return refused("it is unreachable");
+    }
+    if let Some(stall) = target.faults.stall.filter(|_| target.id() != view.leader) {
+        return refused(stall.evidence());
     }
     transfer(&service.context, &view, target).await
 }
@@ -54,10 +60,11 @@ pub async fn move_away(service: &MembersService) -> Result<(), MembersError> {
         return Ok(());
     }
     let _turn = service.changing.lock().await;
-    let view = service.view().await?;
+    let mut view = service.view().await?;
     if view.leader != view.own {
         return Ok(());
     }
+    view.load_faults(&service.context).await;
     let target = membership::successor(&view.members, view.leader).ok_or(MembersError::NoSuccessor)?;
     transfer(&service.context, &view, target).await.map(drop)
 }
@@ -119,10 +126,11 @@ pub async fn move_before_stop(context: &ServerContext) {
 async fn try_move_before_stop(context: &ServerContext) -> Result<(), MembersError> {
     faults::point("stop::before_move").map_err(MembersError::Step)?;
     let begun = clock::monotonic();
-    let (view, mut client) = query_members(context, STATUS_BEFORE_STOP_TIMEOUT).await?;
+    let (mut view, mut client) = query_members(context, STATUS_BEFORE_STOP_TIMEOUT).await?;
     if view.leader != view.own {
         return Ok(());
     }
+    view.load_faults_within(context, FAULTS_BEFORE_STOP_TIMEOUT).await;
     let mut candidates = view.members.clone();
     loop {
         let Some(target) = membership::successor(&candidates, view.own).cloned() else {

@@ -143,6 +143,11 @@ impl MembershipView {
     /// Asks the launcher of each serving member for that member's faults. A decision that depends on the number of
     /// tolerated failures needs them.
     pub async fn load_faults(&mut self, context: &ServerContext) {
+        self.load_faults_within(context, Duration::MAX).await;
+    }
+
+    /// Like [`Self::load_faults`], but treats the faults that are not known after `timeout` as unreported.
+    async fn load_faults_within(&mut self, context: &ServerContext, timeout: Duration) {
         if !context.binary.datastore.is_etcd() || self.members.len() < 2 {
             return;
         }
@@ -165,10 +170,10 @@ impl MembershipView {
                 None => Some(read_probe::faults_of(context, member).await),
             }
         };
-        let asked: Vec<_> = self.members.iter().map(ask).collect();
+        let asked: Vec<_> = self.members.iter().map(|member| tokio::time::timeout(timeout, ask(member))).collect();
         let answers = join_all(asked).await;
         for (member, faults) in self.members.iter_mut().zip(answers) {
-            member.faults = faults.unwrap_or_default();
+            member.faults = faults.map_or_else(|_| read_probe::unreported(context, member), Option::unwrap_or_default);
         }
     }
 
