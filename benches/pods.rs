@@ -89,7 +89,9 @@ fn quorate(runs: usize) {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     node.add_volumes(runs);
     println!("\nquorate");
-    report(&Release::install(&node, "clients=open"), &[&REPLACEMENTS[..], &[Event::LostVolume]].concat(), runs);
+    // Like plain etcd, pace a rolling update with `minReadySeconds`, so that readiness shows the startup time.
+    let release = Release::install(&node, "clients=open,readinessDelaySeconds=0");
+    report(&release, &[&REPLACEMENTS[..], &[Event::LostVolume]].concat(), runs);
 }
 
 fn report(release: &Release, events: &[Event], runs: usize) {

@@ -28,6 +28,15 @@ token:
 rootPassword:
   # A Secret with the key `password`. It is used only with `clients: password`.
   existingSecret: ""
+# Generate the Secrets even if Helm cannot see the cluster. Applying such output again replaces the token.
+allowOfflineSecrets: false
+
+# Upgrade even if a pod is down and replacing the other pods would cost the quorum.
+allowQuorumLoss: false
+
+# How long a server stays unready after it starts, so that DNS has its new address before a drain or an upgrade stops
+# the next server. Set it to the time for which your cluster caches DNS answers.
+readinessDelaySeconds: 30
 
 # If you set a bucket, the servers upload their snapshots and the archive of changes to it.
 s3:
@@ -50,6 +59,9 @@ config: {}
 monitoring:
   podMonitor: false
   alerts: false
+  # The label matchers that limit the alerts to this release, such as `job="etcd"`. With podMonitor, the default is
+  # `cluster="NAMESPACE/NAME"`. Otherwise, the alerts cover all metrics by default.
+  alertSelector: ""
   # The labels by which your Prometheus selects PodMonitors and PrometheusRules.
   labels: {}
 
@@ -67,15 +79,19 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 
+# If you set limits.memory, etcd's GOMEMLIMIT is 75% of it, unless `env` sets that variable.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
 
-# By default, the servers prefer to run on different nodes.
+# By default, the servers prefer to run on different nodes and in different zones.
 affinity: {}
+# A constraint without a labelSelector selects this release's servers.
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 serviceAccountName: ""
+podLabels: {}
 podAnnotations: {}
 env: []
 extraVolumes: []

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::{Value, json};
+
 use crate::kit::{Ran, executable, has, repository, skip, skip_without_conda};
 
 const HELM: &str = "target/tools/helm/bin/helm";
@@ -21,7 +23,15 @@ fn helm(arguments: &[&str], chart: &Path) -> Ran {
 
 /// Renders the chart as the release `etcd`, with `values` in the format of `helm --set`.
 fn render(values: &str) -> Ran {
-    helm(&["template", "etcd", &format!("--set={values}")], &repository("packaging/helm"))
+    helm(
+        &[
+            "template",
+            "etcd",
+            "--set=token.existingSecret=mine,rootPassword.existingSecret=mine",
+            &format!("--set={values}"),
+        ],
+        &repository("packaging/helm"),
+    )
 }
 
 fn objects<'a>(manifest: &'a str, kind: &str) -> Vec<&'a str> {
@@ -34,6 +44,14 @@ fn block(object: &str, header: &str) -> String {
     let lines = object.lines().skip_while(|line| *line != header).skip(1);
     let nested = lines.map_while(|line| line.strip_prefix(&indentation).or(line.is_empty().then_some("")));
     nested.map(|line| format!("{line}\n")).collect()
+}
+
+fn parse(manifest: &str, kind: &str) -> Value {
+    serde_yaml::from_str(objects(manifest, kind)[0]).unwrap()
+}
+
+fn pod_template(values: &str) -> Value {
+    parse(&render(values).succeeds(), "StatefulSet")["spec"]["template"].take()
 }
 
 fn first_pod_config(values: &str) -> String {
@@ -77,6 +95,8 @@ fn invalid_values_are_rejected() {
         ("config.server=https://other:9345", "server"),
         ("config.new-cluster=true", "restore-if-new"),
         ("fullnameOverride=my.etcd", "fullnameOverride"),
+        ("token.existingSecret=", "token.existingSecret"),
+        ("clients=password,rootPassword.existingSecret=", "rootPassword.existingSecret"),
     ] {
         render(values).fails(fact);
     }
@@ -127,10 +147,12 @@ fn existing_secrets_make_the_output_repeatable() {
     if !has_helm() {
         return;
     }
-    assert_eq!(objects(&render("clients=password").succeeds(), "Secret").len(), 2);
+    let generated = "clients=password,token.existingSecret=,rootPassword.existingSecret=,allowOfflineSecrets=true";
+    assert_eq!(objects(&render(generated).succeeds(), "Secret").len(), 2);
     let values = "clients=password,token.existingSecret=mine,rootPassword.existingSecret=mine";
     let manifest = render(values).succeeds();
     assert_eq!(objects(&manifest, "Secret"), Vec::<&str>::new());
+    assert_eq!(objects(&manifest, "Job"), Vec::<&str>::new());
     assert_eq!(render(values).succeeds(), manifest);
 }
 
@@ -142,7 +164,99 @@ fn packaged_chart_contains_the_shipped_alerts() {
     let dir = tempfile::tempdir().unwrap();
     helm(&["package", "--destination", dir.path().to_str().unwrap()], &repository("packaging/helm")).succeeds();
     let package = dir.path().join(format!("quorate-{}.tgz", env!("CARGO_PKG_VERSION")));
-    let manifest = helm(&["template", "etcd", "--set=monitoring.alerts=true"], &package).succeeds();
+    let manifest =
+        helm(&["template", "etcd", "--set=monitoring.alerts=true,token.existingSecret=mine"], &package).succeeds();
     let alerts = fs::read_to_string(repository("packaging/monitoring/alerts.yaml")).unwrap();
     assert_eq!(block(objects(&manifest, "PrometheusRule")[0], "spec:").trim(), alerts.trim());
+}
+
+#[test]
+fn alerts_select_only_the_metrics_of_the_release() {
+    if !has_helm() {
+        return;
+    }
+    for (values, selector) in [("podMonitor=true", r#"cluster="default/etcd""#), ("alertSelector=job='a'", "job='a'")] {
+        let rules = parse(&render(&format!("monitoring.alerts=true,monitoring.{values}")).succeeds(), "PrometheusRule");
+        for rule in rules["spec"]["groups"][0]["rules"].as_array().unwrap() {
+            let expression = rule["expr"].as_str().unwrap();
+            let words = expression.split_inclusive(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+            let is_metric = |word: &&str| word.starts_with("ALERTS") || (word.contains('_') && !word.ends_with('('));
+            let metrics = words.filter(|word| !word.starts_with("group_")).filter(is_metric).count();
+            assert_eq!(expression.matches(&format!("{{{selector}")).count(), metrics, "{expression}");
+            assert!(metrics > 0 && !expression.contains("}{"), "{expression}");
+        }
+    }
+}
+
+#[test]
+fn go_memory_limit_follows_the_memory_limit_unless_it_is_set() {
+    if !has_helm() {
+        return;
+    }
+    for (values, expected) in [
+        ("resources=null", ""),
+        ("resources.limits.memory=1.5Gi", "1152MiB"),
+        ("resources.limits.memory=1G", "715MiB"),
+        ("resources.limits.memory=536870912", "384MiB"),
+        ("resources.limits.memory=1Gi,env[0].name=GOMEMLIMIT,env[0].value=off", "off"),
+    ] {
+        let pod = pod_template(values);
+        let variables = pod["spec"]["containers"][0]["env"].as_array().unwrap().iter();
+        let limits = variables.filter(|variable| variable["name"] == "GOMEMLIMIT");
+        assert_eq!(limits.map(|limit| limit["value"].as_str().unwrap()).collect::<String>(), expected);
+    }
+}
+
+#[test]
+fn pods_accept_labels_and_are_spread_across_zones() {
+    if !has_helm() {
+        return;
+    }
+    let pod =
+        pod_template(r"podLabels.team=a,podLabels.app\.kubernetes\.io/name=b,topologySpreadConstraints[0].maxSkew=1");
+    assert_eq!(pod["metadata"]["labels"]["team"], "a");
+    assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/name"], "quorate");
+    let constraint = &pod["spec"]["topologySpreadConstraints"][0];
+    assert_eq!(constraint["labelSelector"]["matchLabels"]["app.kubernetes.io/instance"], "etcd");
+    assert!(pod["spec"]["affinity"].to_string().contains("topology.kubernetes.io/zone"));
+}
+
+/// Renders a copy of the chart in which `lookup` is replaced by a search in the values.
+#[test]
+fn upgrade_is_refused_only_if_it_would_cost_the_quorum() {
+    if !has_helm() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let copy = r#"cp -rL "$0"/. . &&
+        sed -i -E 's/lookup "[^"]+" ("\w+") \S+ (\([^)]*\)|\S+)/dig \1 \2 dict (default $ $.root).Values.global/' \
+            templates/*"#;
+    Ran::of(Command::new("sh").args(["-c", copy]).arg(repository("packaging/helm")).current_dir(&dir)).succeeds();
+    // Each character is a pod, which is ready (+), unready (-) or terminating (t).
+    for (pods, values, is_refused) in [
+        ("+++", "", false),
+        ("-++", "", true),
+        ("+t+", "", true),
+        ("-++", "allowQuorumLoss=true", false),
+        ("++-", "", false),
+        ("--+", "", false),
+        ("+", "replicas=1", false),
+        ("-++++", "replicas=5", false),
+        ("-+-++", "replicas=5", true),
+        ("-++++", "replicas=3", true),
+    ] {
+        let mut cluster = json!({});
+        for (ordinal, state) in pods.chars().enumerate() {
+            let name = format!("etcd-{ordinal}");
+            let ready = if state == '-' { "False" } else { "True" };
+            cluster["ConfigMap"]["etcd"]["data"][&name] = "".into();
+            cluster["Pod"][&name] = json!({
+                "metadata": { "deletionTimestamp": if state == 't' { "now" } else { "" } },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            });
+        }
+        let flags = [format!("--set-json=global={cluster}"), format!("--set=token.existingSecret=mine,{values}")];
+        let ran = helm(&["template", "etcd", &flags[0], &flags[1]], dir.path());
+        assert_eq!((!ran.is_success, ran.err.contains("allowQuorumLoss")), (is_refused, is_refused), "{pods}: {ran:?}");
+    }
 }

@@ -9,4 +9,5 @@ mod kit;
 mod chart;
 mod compose;
 mod lifecycle;
+mod operations;
 mod recovery;

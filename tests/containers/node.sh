@@ -10,13 +10,14 @@
 #   node.sh volumes N               adds N empty PersistentVolumes, in $STATE/volumes
 #   node.sh down                    ends the node's processes, and removes its cgroup and $STATE
 #
-#   STATE    absolute path of a directory that does not exist yet, and is not under /etc, /run, /var/lib or /var/log
-#   DNS_TTL  seconds for which the cluster's DNS caches answers (default 30, as with kubeadm)
+#   STATE       absolute path of a directory that does not exist yet, and is not under /etc, /run, /var/lib or /var/log
+#   DNS_TTL     seconds for which the cluster's DNS caches answers (default 30, as with kubeadm)
+#   IP_VERSION  4 (the default) or 6, for the addresses of the node, its pods and its Services
 #
 # The node has its own network, mount, PID, IPC, UTS and cgroup namespaces, and no route to anything else. It sees one
 # empty version 2 cgroup without controllers, so resource limits are not enforced. Apart from the network's settings,
 # /proc/sys is read-only, and so is /sys. Changes to /etc, /run, /var/lib and /var/log stay on the node. The node's
-# address is 10.244.0.1, and its logs are in $STATE/log.
+# address is 10.244.0.1 or fd00:244::1, and its logs are in $STATE/log.
 #
 # Exit codes: 0 on success, 3 if this machine cannot run the node, 1 for other failures.
 set -euo pipefail
@@ -24,7 +25,11 @@ set -euo pipefail
 self=$(readlink -f "$0")
 target=${self%/tests/containers/*}/target
 tools=$target/tools
-node=10.244.0.1
+if [ "${IP_VERSION:=4}" = 6 ]; then
+    node=fd00:244::1 node_host="[fd00:244::1]" pods=fd00:244::/64 services=fd00:96::/112 api_service=fd00:96::1
+else
+    node=10.244.0.1 node_host=10.244.0.1 pods=10.244.0.0/16 services=10.96.0.0/24 api_service=10.96.0.1
+fi
 
 say() { printf 'node: %s\n' "$*" >&2; }
 unsupported() { say "$*"; exit 3; }
@@ -96,7 +101,7 @@ configure_kubernetes() {
     cd "$STATE"
     openssl ecparam -name prime256v1 -genkey -noout -out sa.key
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kubernetes \
-        -addext "subjectAltName=IP:$node,IP:10.96.0.1" -keyout tls.key -out tls.crt 2>/dev/null
+        -addext "subjectAltName=IP:$node,IP:$api_service" -keyout tls.key -out tls.crt 2>/dev/null
     local token
     token=$(openssl rand -hex 16)
     echo "$token,admin,1,system:masters" >tokens.csv
@@ -104,7 +109,7 @@ configure_kubernetes() {
 apiVersion: v1
 kind: Config
 current-context: c
-clusters: [{name: c, cluster: {server: "https://$node:6443", certificate-authority: "$STATE/tls.crt"}}]
+clusters: [{name: c, cluster: {server: "https://$node_host:6443", certificate-authority: "$STATE/tls.crt"}}]
 users: [{name: u, user: {token: "$token"}}]
 contexts: [{name: c, context: {cluster: c, user: u}}]
 END
@@ -124,7 +129,7 @@ END
     # host-local hands out addresses in turn, so a new pod never gets the address of the one that it replaces.
     cat >cni/10-pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "isDefaultGateway": true,
-  "hairpinMode": true, "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.244.0.0/16", "gateway": "$node"}]]}}]}
+  "hairpinMode": true, "ipam": {"type": "host-local", "ranges": [[{"subnet": "$pods", "gateway": "$node"}]]}}]}
 END
     cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -132,7 +137,7 @@ kind: KubeletConfiguration
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
-clusterDNS: [$node]
+clusterDNS: ["$node"]
 clusterDomain: cluster.local
 resolvConf: ""
 cgroupsPerQOS: false
@@ -191,22 +196,30 @@ isolate() {
     ip link set lo up
     echo 1 >/proc/sys/net/ipv4/ip_forward
     echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
+    if [ "$IP_VERSION" = 6 ]; then
+        echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
+        echo 1 >/proc/sys/net/bridge/bridge-nf-call-ip6tables
+    fi
 }
 
 start() { { "$@" >"log/$1.log" 2>&1 || true; echo "$1" >>exited; } & }
 
 start_kubernetes() {
     ip link add pods address 02:00:00:00:00:01 type bridge
-    ip address add "$node/16" dev pods
+    if [ "$IP_VERSION" = 6 ]; then
+        ip address add "$node/64" dev pods nodad
+    else
+        ip address add "$node/16" dev pods
+    fi
     ip link set pods up
-    ip route add default dev pods src "$node"
+    ip "-$IP_VERSION" route add default dev pods src "$node"
 
     start containerd --config containerd.toml
     start etcd --data-dir /run/etcd --listen-client-urls http://127.0.0.1:12379 \
         --advertise-client-urls http://127.0.0.1:12379 --listen-peer-urls http://127.0.0.1:12380
     start kube-apiserver --etcd-servers=http://127.0.0.1:12379 --bind-address=$node --advertise-address=$node \
         --tls-cert-file=tls.crt --tls-private-key-file=tls.key --token-auth-file=tokens.csv --authorization-mode=RBAC \
-        --service-cluster-ip-range=10.96.0.0/24 --service-account-issuer=https://kubernetes.default.svc \
+        --service-cluster-ip-range=$services --service-account-issuer=https://kubernetes.default.svc \
         --service-account-key-file=sa.key --service-account-signing-key-file=sa.key \
         --kubelet-preferred-address-types=InternalIP
     within 120 'the API server' kubectl get --raw /readyz
@@ -215,7 +228,7 @@ start_kubernetes() {
         --flex-volume-plugin-dir="$STATE/plugins" --pvclaimbinder-sync-period=2s
     start kube-scheduler --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false
     start kubelet --config=kubelet.yaml --kubeconfig=kubeconfig --node-ip=$node
-    start kube-proxy --kubeconfig=kubeconfig --proxy-mode=nftables --cluster-cidr=10.244.0.0/16 --oom-score-adj=0 \
+    start kube-proxy --kubeconfig=kubeconfig --proxy-mode=nftables --cluster-cidr=$pods --oom-score-adj=0 \
         --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0
     start coredns -conf Corefile
 }
@@ -251,6 +264,7 @@ up() {
     [ "$(id -u)" = 0 ] || unsupported 'a node for containers needs root'
     [ -n "$hierarchy" ] || unsupported 'a node for containers needs a version 2 cgroup hierarchy'
     unshare --net --mount --pid --fork --cgroup true || unsupported 'cannot create namespaces'
+    [ "$IP_VERSION" = 4 ] || [ -d /proc/sys/net/ipv6 ] || unsupported 'this kernel has no IPv6'
     mkdir "$STATE"
     mkdir -p "$STATE"/{cni,log,plugins,sysctl,var-lib,volumes,etc/upper,etc/work}
     cgroup=$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)/quorate-test-node.$$
@@ -260,6 +274,7 @@ up() {
 PATH=$(printf '%s:' "$tools"/{kubernetes/bin,helm/bin,cluster-dns/bin,containerd} "$target/etcd/3.6")/usr/sbin:/usr/bin:/sbin:/bin
 HOME=$STATE
 STATE=$STATE
+IP_VERSION=$IP_VERSION
 KUBECONFIG=$STATE/kubeconfig
 CONTAINERD_NAMESPACE=k8s.io
 LD_LIBRARY_PATH=$tools/containerd/lib

@@ -42,12 +42,12 @@ fn member_id(release: &Release, pod: usize) -> String {
     release.status(pod).unwrap()["member"]["id"].as_str().unwrap().to_owned()
 }
 
-/// Uses the chart's default values and the usual DNS cache.
+/// Uses the usual DNS cache and the chart's default values, except for a delay that would only make the test slower.
 #[test]
 fn cluster_survives_the_replacement_of_all_pods_and_the_loss_of_a_volume() {
     let Some(node) = Node::start(DnsCache::Usual) else { return };
     node.run("kubectl run unrestricted --image=quorate:test").fails("restricted");
-    let release = Release::install(&node, "");
+    let release = Release::install(&node, "readinessDelaySeconds=0");
     release.wait_healthy(3);
     let writer = Writer::start(&release.certificate_client());
     release.assert_no_restarts();

@@ -24,7 +24,8 @@
 {{- $mebibytes := mul (regexFind "[0-9]+" .Values.size) 1024 (ternary 1024 1 (hasSuffix "Ti" .Values.size)) }}
 token-file: /etc/quorate/secrets/token
 wait-on-refusal: true
-metrics-bind-address: 0.0.0.0
+# This address covers both IPv4 and IPv6.
+metrics-bind-address: "::"
 etcd-quota-backend-bytes: {{ min (div $mebibytes 10) 8192 }}MiB
 etcd-archive-max-size: {{ min (div $mebibytes 10) 2048 }}MiB
 tls-san:
@@ -37,11 +38,11 @@ tls-san:
 
 {{- if eq .Values.clients "password" }}
 etcd-client-port: 2378
-client-urls-password: https://0.0.0.0:2379
+client-urls-password: "https://[::]:2379"
 root-password-file: /etc/quorate/secrets/root-password
 {{- else if eq .Values.clients "open" }}
 etcd-client-port: 2378
-client-urls-open: http://0.0.0.0:2379
+client-urls-open: "http://[::]:2379"
 {{- end }}
 
 {{- if .Values.s3.bucket }}

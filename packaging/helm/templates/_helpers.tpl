@@ -12,6 +12,26 @@
 {{ include "quorate.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* The names of the servers, separated by commas. */}}
+{{- define "quorate.nodes" -}}
+{{ range until (int .Values.replicas) }}{{ if . }},{{ end }}{{ include "quorate.name" $ }}-{{ . }}{{ end }}
+{{- end }}
+
+{{/* Empty with `helm template` and Argo CD. A cluster returns a list object even if the namespace has no Services. */}}
+{{- define "quorate.seesCluster" -}}
+{{ if lookup "v1" "Service" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
+{{/* The number of servers before this upgrade, which `kubectl scale` does not change, or 0 if it is unknown. */}}
+{{- define "quorate.installedReplicas" -}}
+{{ lookup "v1" "ConfigMap" .Release.Namespace (include "quorate.name" .) | dig "data" dict | len }}
+{{- end }}
+
+{{/* The value is missing after `helm upgrade --reuse-values` from a chart that did not have it. */}}
+{{- define "quorate.readinessDelay" -}}
+{{ hasKey .Values "readinessDelaySeconds" | ternary .Values.readinessDelaySeconds 30 | int }}
+{{- end }}
+
 {{- define "quorate.tokenSecret" -}}
 {{ .Values.token.existingSecret | default (printf "%s-token" (include "quorate.name" .)) }}
 {{- end }}

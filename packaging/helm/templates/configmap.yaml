@@ -21,7 +21,7 @@ data:
   {{ $name }}-{{ . }}.yaml: |
     advertise-host: {{ $name }}-{{ . }}.{{ $domain }}
     {{- if eq (len $ordinals) 1 }}
-    bind-address: 0.0.0.0
+    bind-address: "::"
     {{- else }}
     server:
     {{- range $ordinals }}
@@ -30,3 +30,14 @@ data:
     {{- end }}
     {{- include "quorate.config" $ | nindent 4 }}
   {{- end }}
+---
+# The Job of a rollback reads this to find out whether the rollback changes the size.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-members
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "quorate.labels" . | nindent 4 }}
+data:
+  nodes: {{ include "quorate.nodes" . | quote }}

@@ -1,10 +1,15 @@
 {{- /*
 Before the number of replicas changes, this Job removes the surplus members while their pods are still running, and lets
 members that were removed earlier return. Other upgrades skip the Job, so they also work while the cluster is down. A
-rollback always runs it, because Helm renders the hook before the size at the time of the rollback is known.
+rollback always runs it, because Helm renders the hook before the size at the time of the rollback is known. If the
+size turns out to be unchanged, the Job succeeds even without a server. It still tries to reach one, because a failed
+upgrade may already have removed a member.
+
+Without a cluster, the Job is left out, because kubectl would apply it as an ordinary object.
 */}}
+{{- if include "quorate.seesCluster" . }}
 {{- $name := include "quorate.name" . }}
-{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" dict | len }}
+{{- $installed := include "quorate.installedReplicas" . | int }}
 {{- $resized := and $installed (ne $installed (int .Values.replicas)) }}
 apiVersion: batch/v1
 kind: Job
@@ -43,3 +48,7 @@ spec:
             - name: QUORATE_ETCD_TOKEN
               valueFrom:
                 secretKeyRef: {name: {{ include "quorate.tokenSecret" . | quote }}, key: token}
+            - name: QUORATE_PREVIOUS_NODES
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}-members, key: nodes, optional: true}
+{{- end }}

@@ -31,5 +31,18 @@ metadata:
   labels:
     {{- include "quorate.labels" . | fromYaml | merge (deepCopy .Values.monitoring.labels) | toYaml | nindent 4 }}
 spec:
-  {{- .Files.Get "alerts.yaml" | required "The chart's alerts.yaml is missing." | nindent 2 }}
+  {{- $alerts := .Files.Get "alerts.yaml" | required "The chart's alerts.yaml is missing." }}
+  {{- /* Without the PodMonitor, the labels are unknown, and a wrong guess would silence every alert. */}}
+  {{- $own := and .Values.monitoring.podMonitor (printf `cluster="%s/%s"` .Release.Namespace $name) }}
+  {{- with $selector := .Values.monitoring.alertSelector | default $own }}
+    {{- $parsed := fromYaml $alerts }}
+    {{- range $parsed.groups }}
+      {{- range .rules }}
+        {{- $marked := regexReplaceAll `\b((quorate|etcd)[_:][\w:]+|ALERTS)\b` .expr "${1}{SELECTOR}" }}
+        {{- $_ := set . "expr" ($marked | replace "SELECTOR}{" "SELECTOR, " | replace "SELECTOR" $selector) }}
+      {{- end }}
+    {{- end }}
+    {{- $alerts = toYaml $parsed }}
+  {{- end }}
+  {{- $alerts | nindent 2 }}
 {{- end }}

@@ -11,6 +11,10 @@ rollback never brings back an old token, and it outlives the release like the vo
 {{- end }}
 {{- range $key, $name := $secrets }}
 {{- if not (lookup "v1" "Secret" $.Release.Namespace $name) }}
+{{- if not (or $.Values.allowOfflineSecrets (include "quorate.seesCluster" $)) }}
+  {{- $value := eq $key "token" | ternary "token" "rootPassword" }}
+  {{- fail (printf "The chart cannot see the cluster, so a generated %s could replace the %s that is in use. Set %s.existingSecret=%s, and create that Secret with the key %s if it does not exist. If you apply this output only once, you can set allowOfflineSecrets=true instead." $key $key $value $name $key) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Secret

@@ -9,6 +9,11 @@ metadata:
 spec:
   selector:
     {{- include "quorate.selector" . | nindent 4 }}
+  {{- if eq (int .Values.replicas) 1 }}
+    statefulset.kubernetes.io/pod-name: {{ $name }}-0
+  # Clients have no other server to use, so they do not wait for readinessDelaySeconds.
+  publishNotReadyAddresses: true
+  {{- end }}
   ports:
     - {name: client, port: 2379}
 ---

@@ -34,7 +34,7 @@ impl Client {
 
 /// A write that the cluster has acknowledged.
 #[derive(Clone, Copy)]
-#[allow(dead_code, reason = "only the benchmark reads the fields")]
+#[allow(dead_code, reason = "only the benchmark reads every field")]
 pub struct Acknowledgement {
     pub at: Instant,
     /// The number of attempts that failed before the write succeeded.
@@ -78,7 +78,6 @@ impl Writer {
         writer
     }
 
-    #[allow(dead_code, reason = "only the benchmark uses it")]
     pub fn acknowledgements(&self) -> Vec<Acknowledgement> {
         self.shared.acknowledgements.lock().unwrap().clone()
     }

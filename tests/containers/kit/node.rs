@@ -33,6 +33,7 @@ pub enum DnsCache {
 ///
 /// Its default namespace enforces the `restricted` Pod Security Standard, and it has the image `quorate:test`.
 pub struct Node {
+    pub(super) cache: DnsCache,
     holder: Child,
     daemons: Vec<Child>,
     dir: TempDir,
@@ -42,6 +43,11 @@ pub struct Node {
 impl Node {
     /// Starts the node. If this machine cannot run it, this reports the test as skipped and returns `None`.
     pub fn start(cache: DnsCache) -> Option<Self> {
+        Self::start_with_ip_version(cache, 4)
+    }
+
+    /// Starts a node whose pods and Services have only IPv4 or only IPv6 addresses. A bucket needs IPv4.
+    pub fn start_with_ip_version(cache: DnsCache, version: u8) -> Option<Self> {
         let from_conda = ["kubernetes/bin/kubelet", "helm/bin/helm", "cluster-dns/bin/coredns"];
         let others =
             [repository("target/tools/containerd/containerd"), repository("target/etcd/3.6/etcd"), executable()];
@@ -54,9 +60,9 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("node.log");
         let mut holder = script(dir.path());
-        holder.arg("hold").env("DNS_TTL", (cache as u32).to_string());
+        holder.arg("hold").env("DNS_TTL", (cache as u32).to_string()).env("IP_VERSION", version.to_string());
         let holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut node = Self { holder: holder.spawn().unwrap(), daemons: Vec::new(), dir, _turn: turn };
+        let mut node = Self { cache, holder: holder.spawn().unwrap(), daemons: Vec::new(), dir, _turn: turn };
         if BufReader::new(node.holder.stdout.take().unwrap()).lines().next().is_none() {
             let (code, log) = (node.holder.wait().unwrap().code(), fs::read_to_string(log).unwrap());
             assert_eq!(code, Some(UNSUPPORTED), "the node did not start: {log}");

@@ -1,10 +1,11 @@
 //! The chart, installed on a [`Node`] as the release `etcd`. Its pods are named by their ordinals.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Client, Node, Ran, eventually, repository, require};
+use super::{Client, DnsCache, Node, Ran, eventually, repository, require};
 
 /// Selects the node's image, and keeps the AWS SDK from looking for an instance role.
 const TEST_VALUES: &str = "--set image.tag=test,image.pullPolicy=Never \
@@ -17,19 +18,30 @@ pub struct Release<'a> {
 impl<'a> Release<'a> {
     /// Installs the chart with `values`, in the format of `helm --set`. It does not wait for the pods.
     pub fn install(node: &'a Node, values: &str) -> Self {
+        let delay = if matches!(node.cache, DnsCache::Short) { "readinessDelaySeconds=2," } else { "" };
+        Self::install_chart(node, &repository("packaging/helm"), &format!("{delay}{values}"))
+    }
+
+    /// Installs the chart in the directory `chart`. Upgrades use the repository's chart.
+    pub fn install_chart(node: &'a Node, chart: &Path, values: &str) -> Self {
         let release = Self { node };
-        release.helm(&format!("install {TEST_VALUES}"), values).succeeds();
+        release.helm(&format!("install {TEST_VALUES}"), chart, values).succeeds();
         release
     }
 
     /// Changes some values and keeps the rest. It waits for the chart's hook, but not for the pods.
     pub fn upgrade(&self, values: &str) {
-        self.helm("upgrade --reuse-values", values).succeeds();
+        self.try_upgrade("", values).succeeds();
     }
 
-    fn helm(&self, action: &str, values: &str) -> Ran {
+    /// Attempts an upgrade with further `flags` for Helm.
+    pub fn try_upgrade(&self, flags: &str, values: &str) -> Ran {
+        self.helm(&format!("upgrade --reuse-values {flags}"), &repository("packaging/helm"), values)
+    }
+
+    fn helm(&self, action: &str, chart: &Path, values: &str) -> Ran {
         let mut command = self.node.command(&format!("helm {action} etcd"));
-        Ran::of(command.arg(repository("packaging/helm")).arg(format!("--set={values}")))
+        Ran::of(command.arg(chart).arg(format!("--set={values}")))
     }
 
     /// Runs a `quorate` command in a pod.
