@@ -16,8 +16,11 @@
 #   INSTALL_QUORATE_ARTIFACT       An executable or an archive built by `make dist`, as a path or an https:// URL.
 #   INSTALL_QUORATE_SHA256         The artifact's expected SHA-256. The default is taken from a SHA256SUMS file next to
 #                                  the artifact. A download requires either this setting or that file.
+#   INSTALL_QUORATE_PUBLIC_KEY     The path of the publisher's public key, in PEM format. If it is set, SHA256SUMS must
+#                                  have a valid signature in SHA256SUMS.sig.
 #   INSTALL_QUORATE_VERSION        The release to download if no other artifact is available.
 #   INSTALL_QUORATE_RELEASES       The base URL for releases, followed by vVERSION/quorate-VERSION-linux-MACHINE.tar.gz.
+#                                  It starts with https://, or with file:// for a local copy.
 #   INSTALL_QUORATE_BIN_DIR        The default is /usr/local/bin, or /opt/quorate/bin if /usr/local/bin is read-only.
 #   INSTALL_QUORATE_SYSTEMD_DIR    The default is /etc/systemd/system.
 #   INSTALL_QUORATE_EXEC           Extra arguments for `quorate server`. Do not include secrets, because every local
@@ -52,6 +55,9 @@ fail() { # EXIT-CODE MESSAGE [NEXT-STEP]
     exit "$1"
 }
 has() { command -v "$1" >/dev/null 2>&1; }
+need() { # PROGRAM PURPOSE
+    has "$1" || fail 1 "$1 is needed to $2" "$(if has dnf; then echo dnf; else echo apt-get; fi) install $1"
+}
 is_true() { case $1 in true | 1 | yes) true ;; '' | false | 0 | no) false ;; *) fail 2 "expected true or false, but got \`$1\`" ;; esac; }
 
 # A script that is piped into a shell has no directory, and must not pick up files from the working directory.
@@ -62,6 +68,7 @@ esac
 skip_enable=${INSTALL_QUORATE_SKIP_ENABLE:-}
 skip_start=${INSTALL_QUORATE_SKIP_START:-}
 force_restart=${INSTALL_QUORATE_FORCE_RESTART:-}
+public_key=${INSTALL_QUORATE_PUBLIC_KEY:-}
 systemd_dir=${INSTALL_QUORATE_SYSTEMD_DIR:-/etc/systemd/system}
 # Keep the arguments from an earlier run unless new arguments are given. If --data-dir were dropped, the server would
 # start as an empty cluster.
@@ -102,7 +109,7 @@ for variable in $(env | sed -n 's/^\(INSTALL_QUORATE_[A-Z0-9_]*\)=.*/\1/p'); do
     case $variable in
         INSTALL_QUORATE_ARTIFACT | INSTALL_QUORATE_SHA256 | INSTALL_QUORATE_VERSION | INSTALL_QUORATE_RELEASES | INSTALL_QUORATE_BIN_DIR | \
             INSTALL_QUORATE_SYSTEMD_DIR | INSTALL_QUORATE_EXEC | INSTALL_QUORATE_SKIP_ENABLE | INSTALL_QUORATE_SKIP_START | \
-            INSTALL_QUORATE_FORCE_RESTART) ;;
+            INSTALL_QUORATE_FORCE_RESTART | INSTALL_QUORATE_PUBLIC_KEY) ;;
         *) fail 2 "unknown setting $variable" "see the list of settings at the top of this script" ;;
     esac
 done
@@ -117,6 +124,17 @@ done
 if command -v dpkg-query >/dev/null 2>&1 && [ "$(dpkg-query -W -f '${db:Status-Status}' quorate 2>/dev/null)" = installed ]; then
     fail 2 "the quorate package is already installed, and the files from this script would override it" \
         "upgrade the package instead, or remove it first: apt-get remove quorate"
+fi
+if has rpm && rpm --quiet -q quorate 2>/dev/null; then
+    fail 2 "the quorate package is already installed, and the files from this script would override it" \
+        "upgrade the package instead, or remove it first: dnf remove quorate"
+fi
+if [ -n "$public_key" ]; then
+    [ -z "${INSTALL_QUORATE_SHA256:-}" ] ||
+        fail 2 "INSTALL_QUORATE_PUBLIC_KEY cannot be combined with INSTALL_QUORATE_SHA256" "unset either setting"
+    need openssl "verify the signature"
+    openssl pkey -pubin -in "$public_key" -noout 2>/dev/null ||
+        fail 2 "cannot read a public key from $public_key" "check the path in INSTALL_QUORATE_PUBLIC_KEY"
 fi
 
 # Save the options that are set as QUORATE_* variables. Skip the build and test variables, which are not options. A
@@ -184,7 +202,14 @@ share=$(dirname "$bin_dir")/share
 
 checksum_of() { sha256sum "$1" | cut -d ' ' -f 1; }
 
+signed=
 check() { # FILE CHECKSUMS-FILE-OR-NOTHING NAME
+    if [ -n "$public_key" ]; then
+        openssl dgst -sha256 -verify "$public_key" -signature "$2.sig" "$2" >/dev/null 2>&1 ||
+            fail 1 "SHA256SUMS has no valid signature for the key $public_key; nothing was installed" \
+                "get SHA256SUMS and SHA256SUMS.sig again; if the signature is still invalid, do not use the release"
+        signed=true
+    fi
     wanted=${INSTALL_QUORATE_SHA256:-}
     if [ -z "$wanted" ] && [ -n "$2" ] && [ -e "$2" ]; then
         wanted=$(sed -n "s|^\([0-9a-f]\{64\}\) [ *]\(\./\)\{0,1\}$3\$|\1|p" "$2" | head -n 1)
@@ -197,7 +222,7 @@ check() { # FILE CHECKSUMS-FILE-OR-NOTHING NAME
 }
 
 download() { # URL FILE
-    has curl || fail 1 "curl is needed to download $1" "apt-get install curl"
+    need curl "download $1"
     curl -fsSL --proto '=https,file' --connect-timeout 15 --retry 2 --max-time 900 -o "$2" "$1"
 }
 
@@ -211,6 +236,10 @@ fetch() { # URL
         sums=$work/SHA256SUMS
         download "$(dirname "$1")/SHA256SUMS" "$sums" || fail 1 "cannot download SHA256SUMS for $1; nothing was installed" \
             "set INSTALL_QUORATE_SHA256 to the expected checksum"
+    fi
+    if [ -n "$public_key" ]; then
+        download "$(dirname "$1")/SHA256SUMS.sig" "$sums.sig" ||
+            fail 1 "cannot download the signature SHA256SUMS.sig for $1; nothing was installed" "use a signed release"
     fi
     check "$work/$name" "$sums" "$name"
     artifact=$work/$name
@@ -242,11 +271,16 @@ case $artifact in
         check "$artifact" "$(dirname "$artifact")/SHA256SUMS" "$(basename "$artifact")" || true
         ;;
 esac
+if [ -n "$public_key" ] && [ -z "$signed" ]; then
+    fail 2 "cannot verify a signature for the unpacked executable $artifact; nothing was installed" \
+        "set INSTALL_QUORATE_ARTIFACT to the archive, with SHA256SUMS and SHA256SUMS.sig next to it"
+fi
 
 files=$work/files
 mkdir "$files"
 case $artifact in
     *.tar.gz | *.tgz)
+        need tar "unpack $artifact"
         tar -xzf "$artifact" -C "$files" --strip-components=1 2>/dev/null ||
             fail 1 "$artifact is not a valid quorate archive; nothing was installed" "download or copy the file again"
         ;;
