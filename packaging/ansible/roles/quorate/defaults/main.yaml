@@ -1,5 +1,11 @@
-# Path to the Debian package built by `make dist`, on the machine that runs ansible-playbook.
+# Path to a Debian package or an RPM, on the machine that runs ansible-playbook.
 quorate_package: ""
+# Instead of quorate_package, the https:// URL or the absolute path of a directory that `make release` built, and the
+# version to install from it. The machine that runs ansible-playbook downloads and verifies each host's package.
+quorate_releases: ""
+quorate_version: ""
+# Path to the publisher's public key. If it is set, the checksums in quorate_releases must have a valid signature.
+quorate_public_key: ""
 # The cluster token, which must be the same on all hosts. Generate it with `openssl rand -hex 16` and keep it in a
 # vault.
 quorate_token: ""

@@ -3,9 +3,17 @@ argument_specs:
     short_description: Installs quorate and starts the servers as one cluster
     options:
       quorate_package:
-        description: Path to the Debian package built by `make dist`, on the machine that runs ansible-playbook.
+        description: Path to a Debian package or an RPM, on the machine that runs ansible-playbook.
         type: path
-        required: true
+      quorate_releases:
+        description: Instead of quorate_package, the URL or the absolute path of a directory that `make release` built.
+        type: str
+      quorate_version:
+        description: The version to install from quorate_releases.
+        type: str
+      quorate_public_key:
+        description: Path to the public key that verifies the checksums in quorate_releases.
+        type: path
       quorate_token:
         description: The cluster token.
         type: str

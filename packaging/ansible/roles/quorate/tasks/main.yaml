@@ -1,13 +1,22 @@
-- name: Copy the package
-  ansible.builtin.copy:
-    src: "{{ quorate_package }}"
-    dest: /var/cache/quorate.deb
-    mode: "0644"
+- name: Check the source of the package
+  ansible.builtin.assert:
+    that: >-
+      (quorate_releases ~ quorate_public_key == '') if quorate_package
+      else (quorate_releases is match('https://|file://|/') and quorate_version != '')
+    fail_msg: >-
+      Set either quorate_package, or quorate_releases (an https:// URL or an absolute path) and quorate_version.
+      quorate_public_key requires quorate_releases.
+    quiet: true
 
-- name: Install the package
-  ansible.builtin.apt:
-    deb: /var/cache/quorate.deb
-  notify: Restart the servers one at a time
+- name: Install the given package
+  ansible.builtin.import_tasks: package.yaml
+  vars:
+    quorate_package_file: "{{ quorate_package }}"
+  when: quorate_package != ''
+
+- name: Install from a release
+  ansible.builtin.include_tasks: release.yaml
+  when: quorate_package == ''
 
 - name: Write the token
   ansible.builtin.copy:
