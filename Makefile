@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help run build dist docs pictures image test test-quick test-all lint lint-rust lint-scripts bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
+.PHONY: help run build dist release docs pictures image test test-quick test-all lint lint-rust lint-scripts bench soak proof fuzz setup setup-test pinned-etcd matrix test-build embedded dist-test test-root pypi debian-tools conda container-tools checker clean
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
@@ -47,6 +47,10 @@ build: setup pinned-etcd ## Build the release executable, including etcd: target
 dist: build ## Build the archive, the Debian package and their checksums in target/dist
 	packaging/setup.sh dist
 	packaging/dist.sh target/release/quorate target/dist
+
+release: ## Build the packages, the image and the chart for amd64 and arm64 in target/publish
+	packaging/setup.sh release
+	packaging/release/build.sh target/publish $(PINNED)
 
 docs: setup ## Build the manual as a searchable site: target/docs/index.html
 	packaging/docs.sh target/docs
@@ -114,7 +118,7 @@ bench: setup matrix container-tools ## Run the benchmarks in BENCHES beside plai
 	    $(CARGO_BENCH) $(SELECTED_BENCHES)
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients sql databases versions pods compose repeat)
+SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients sql databases versions pods compose release repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -182,6 +186,13 @@ soak-pods: setup-test embedded container-tools ## Run the slow tests of the Helm
 soak-compose: setup-test embedded pypi ## Run the tests of the image and the Compose files under podman
 	scripts/test-host.sh tools target/tools/podman || [ $$? = 3 ]
 	$(CONTAINER_TEST) compose::
+
+soak-release: setup-test release test-root pypi ## Run and install a release: on glibc 2.28, under qemu, as an RPM and with altered files
+	scripts/conda.sh target/tools/glibc sysroot_linux-64=2.28 sysroot_linux-aarch64=2.28 || [ $$? = 3 ]
+	scripts/conda.sh target/tools/actionlint actionlint || [ $$? = 3 ]
+	scripts/conda.sh target/tools/helm kubernetes-helm=4 || [ $$? = 3 ]
+	scripts/unpack.sh target/tools/qemu qemu-aarch64-static qemu-user-static || [ $$? = 3 ]
+	tests/release/run.sh target/publish
 
 proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and compare SAVES direct copies per version with etcd's stream
 	QUORATE_PROOF_MUTANTS=$(MUTANTS) $(SAME_BYTES) $(RUN_TESTS) --time-limit 86400 --release --test it \

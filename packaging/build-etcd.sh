@@ -1,10 +1,11 @@
 #!/bin/sh
 # Builds the etcd release that packaging/etcd.lock pins for a minor version, with its etcdctl and etcdutl.
 #
-#   build-etcd.sh 3.6 DIR
+#   build-etcd.sh 3.6 DIR [ARCHITECTURE]
 #
 # The script builds from etcd's Go modules with the pinned Go toolchain, which it downloads into target/tools/go. It
 # never uses another release or an installed etcd. DIR is left as it is if it was built from the same pins.
+# ARCHITECTURE is amd64 or arm64, and defaults to this machine's. Use a separate DIR for each architecture.
 #
 # Exit codes: 0 if the programs are in DIR, 1 if they cannot be built or a checksum does not match.
 set -eu
@@ -26,6 +27,7 @@ case $(uname -m) in
     aarch64) machine=arm64 ;;
     *) machine=$(uname -m) ;;
 esac
+architecture=${3:-$machine}
 toolchain=$(pins | grep "^golang.org/toolchain .*\.linux-$machine ") || fail "$lock pins no Go toolchain for $machine"
 modules=$(pins | awk -v version="$version" '$2 == version')
 
@@ -60,7 +62,8 @@ goroot=$root/target/tools/go
 [ "$(cat "$goroot/built-from" 2>/dev/null)" = "$toolchain" ] || install_go ${toolchain#* }
 
 go() { GOROOT=$goroot GOTOOLCHAIN=local GOFLAGS=-buildvcs=false GOWORK=off CGO_ENABLED=0 "$goroot/bin/go" "$@"; }
-say "building etcd ${version#v}, which takes a few minutes"
+export GOARCH="$architecture"
+say "building etcd ${version#v} for $architecture, which takes a few minutes"
 mkdir "$work/module" "$work/bin"
 (
     cd "$work/module"
@@ -77,7 +80,9 @@ mkdir "$work/module" "$work/bin"
 unpinned=$(grep "^go.etcd.io/etcd/.* $version h1:" "$work/module/go.sum" | grep -vxF "$modules" || true)
 [ -z "$unpinned" ] || fail "etcd $version needs modules that $lock does not pin. Add these lines:
 $unpinned"
-[ "v$(version_of "$work/bin/etcd")" = "$version" ] || fail "the etcd that was built does not report version $version"
+if [ "$architecture" = "$machine" ] && [ "v$(version_of "$work/bin/etcd")" != "$version" ]; then
+    fail "the etcd that was built does not report version $version"
+fi
 
 mkdir -p "$dir"
 for program in etcd etcdctl etcdutl; do

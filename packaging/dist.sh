@@ -5,6 +5,13 @@
 #
 # The output is reproducible, because timestamps come from SOURCE_DATE_EPOCH, root owns all files, and entries are
 # sorted.
+#
+# `make release` sets these variables to package an executable that was built for other systems:
+#
+#   DIST_ARCHITECTURE       The executable's architecture, amd64 or arm64.
+#   DIST_NATIVE_EXECUTABLE  A build that runs on this machine, to write the completions and manual pages.
+#   DIST_GLIBC              The version of glibc that the package requires.
+#   STRIP                   A strip for the executable's architecture.
 set -eu
 
 executable=${1:?"usage: dist.sh EXECUTABLE DIR"}
@@ -24,6 +31,7 @@ case $(uname -m) in
     aarch64) machine=arm64 ;;
     *) machine=$(uname -m) ;;
 esac
+machine=${DIST_ARCHITECTURE:-$machine}
 
 stage=target/dist/stage
 rm -rf "$stage"
@@ -31,12 +39,13 @@ mkdir -p "$stage" "$out"
 # The installation commands use wildcards, which must not match the artifacts of another version.
 rm -f "$out"/quorate-*-linux-"$machine".tar.gz "$out"/quorate_*_"$machine".deb
 cp "$executable" "$stage/quorate"
-strip "$stage/quorate"
+"${STRIP:-strip}" "$stage/quorate"
 chmod 755 "$stage/quorate"
+native=${DIST_NATIVE_EXECUTABLE:-$stage/quorate}
 for shell in bash zsh fish; do
-    "$stage/quorate" completion "$shell" >"$stage/quorate.$shell"
+    "$native" completion "$shell" >"$stage/quorate.$shell"
 done
-"$stage/quorate" man "$stage/man"
+"$native" man "$stage/man"
 sed 's|/usr/local/bin/quorate|/usr/bin/quorate|' systemd/quorate-server.service >"$stage/quorate-server.service"
 # The package creates this user in packaging/debian/postinst.
 sed 's/^# etcd-user: quorate$/etcd-user: quorate/' config.yaml.example >"$stage/config.yaml"
@@ -79,10 +88,15 @@ mkdir -p "$tree/usr/share/man/man1" "$tree/DEBIAN"
 gzip -n -9 "$stage"/man/*.1
 cp "$stage"/man/*.1.gz "$tree/usr/share/man/man1/"
 install -m 755 packaging/debian/* "$tree/DEBIAN/"
-# dpkg-shlibdeps must be run in a package source tree.
-mkdir -p "$stage/source/debian"
-printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$stage/source/debian/control"
-libraries=$(cd "$stage/source" && dpkg-shlibdeps -O -e ../quorate 2>/dev/null | sed 's/^shlibs:Depends=//')
+if [ -n "${DIST_GLIBC:-}" ]; then
+    # dpkg-shlibdeps would require glibc 2.34 even for an executable that was linked against an older version.
+    libraries="libc6 (>= $DIST_GLIBC)"
+else
+    # dpkg-shlibdeps must be run in a package source tree.
+    mkdir -p "$stage/source/debian"
+    printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$stage/source/debian/control"
+    libraries=$(cd "$stage/source" && dpkg-shlibdeps -O -e ../quorate 2>/dev/null | sed 's/^shlibs:Depends=//')
+fi
 cat >"$tree/DEBIAN/control" <<CONTROL
 Package: quorate
 Version: $version

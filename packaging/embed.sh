@@ -24,7 +24,11 @@ work=$(mktemp -d)
 new=$executable.new-$$
 trap 'rm -rf "$work" "$new"' EXIT INT TERM
 
-version_in() { "$1/etcd" --version 2>/dev/null | sed -n 's/^etcd Version: //p' | head -n 1; }
+# An etcd for another architecture cannot run on this machine. Its version is unknown unless build-etcd.sh recorded it.
+version_in() { # DIR
+    { "$1/etcd" --version || cat "$1/built-from"; } 2>/dev/null |
+        sed -n 's/^etcd Version: //p; s|^go.etcd.io/etcd/server/v3 v\([^ ]*\) .*|\1|p' | head -n 1
+}
 
 # The default tables are too small to index all of the program that a difference refers to.
 tables=''
@@ -41,7 +45,6 @@ add() { # NAME FILE [ZSTD-OPTION]
     jobs="$jobs $!"
 }
 
-# An etcd for another architecture cannot run on this machine, so its version is recorded as unknown.
 version=$(version_in "$oldest")
 add etcd "$oldest/etcd"
 difference=--patch-from=$oldest/etcd

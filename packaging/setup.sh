@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs any missing dependencies for building (`setup.sh run`), packaging (`dist`), the quick tests (`quick`), all
-# tests (`test`) or benchmarking (`bench`). On systems other than Debian and Ubuntu, it lists the missing packages and
-# continues. It does not enable any service.
+# Installs any missing dependencies for building (`setup.sh run`), packaging (`dist`), a release (`release`), the quick
+# tests (`quick`), all tests (`test`) or benchmarking (`bench`). On systems other than Debian and Ubuntu, it lists the
+# missing packages and continues. It does not enable any service.
 set -eu
 
 what=${1:-run}
@@ -80,6 +80,16 @@ fi
 if [ "$what" = dist ]; then
     need dpkg-deb dpkg
     need dpkg-shlibdeps dpkg-dev
+fi
+
+if [ "$what" = release ]; then
+    need aarch64-linux-gnu-objcopy binutils-aarch64-linux-gnu
+    need x86_64-linux-gnu-objcopy binutils-x86-64-linux-gnu
+    need buildah buildah
+    need openssl openssl
+    need rpmbuild rpm
+    need /usr/share/zoneinfo/UTC tzdata
+    python3 -c 'import ensurepip' 2>/dev/null || missing="$missing python3-venv"
 fi
 
 if [ "$what" = bench ]; then

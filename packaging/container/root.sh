@@ -1,9 +1,10 @@
 #!/bin/sh
 # Writes the root file system of the container image to DIR, which must be empty or missing.
 #
-#   root.sh EXECUTABLE DIR
+#   root.sh EXECUTABLE DIR [LIBRARIES]
 #
 # The C library, the CA certificates and the time zones are copied from this machine, so run it on Debian 12 or later.
+# For another architecture, set STRIP, and pass a directory with the C library. Its contents are copied to the root.
 set -eu
 # Every user must be able to read the image, whatever the caller's umask is.
 umask 022
@@ -24,11 +25,15 @@ chmod 755 "$root"
 # A new volume copies the mode of /var/lib/quorate, so any user can create the server's private directory in it.
 mkdir -m 1777 "$root/tmp" "$root/var/lib/quorate"
 install -D -m 755 "$executable" "$root/usr/bin/quorate"
-strip "$root/usr/bin/quorate"
-# Copy the executable's shared libraries and the dynamic loader.
-ldd "$executable" | grep -o '/[^ ]*' | while read -r library; do
-    install -D -m 755 "$(readlink -f "$library")" "$root$library"
-done
+"${STRIP:-strip}" "$root/usr/bin/quorate"
+if [ -n "${3:-}" ]; then
+    cp -R "$3/." "$root/"
+else
+    # Copy the executable's shared libraries and the dynamic loader.
+    ldd "$executable" | grep -o '/[^ ]*' | while read -r library; do
+        install -D -m 755 "$(readlink -f "$library")" "$root$library"
+    done
+fi
 install -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
 # posix and right repeat every zone, and localtime is a link to this machine's setting.
 tar -C /usr/share/zoneinfo --exclude ./posix --exclude ./right --exclude ./localtime -cf - . |
