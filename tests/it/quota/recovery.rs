@@ -31,6 +31,7 @@ fn recover_after_deletion(mut node: Node) -> Duration {
     let (kept, took) = (keys(&node), wait_for_writes(&node));
     assert_eq!(keys(&node), kept);
     node.wait_resolved(ErrorCode::AlarmNoSpace);
+    node.quorate(&["undelete", "/app/", "--dry-run"]).exits(0, &["quota", "quorate space"]);
     node.stop();
     took
 }

@@ -155,6 +155,7 @@ pub(super) fn run(
     deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &args.keys, args.rev)?;
     let existing = ExistingKeys::overwritten_if(args.overwrite);
     let wanted = KeysToWrite::compare(keys, args.keys.range_prefix(), existing, &mut writer, &mut summary, |_, _| {})?;
+    transfer::warn_if_too_large(config, &mut writer, &wanted);
     let skipped = skipped_note(&snapshot, &summary, &mut writer, args);
     if args.dry_run {
         wanted.count_dry_run(&mut summary);

@@ -6,8 +6,11 @@ use std::ops::ControlFlow;
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::JobControl;
+use quorate_base::text::format_bytes;
 use quorate_config::Config;
 use quorate_config::external::ExternalEtcdConfig;
+use quorate_plan::defrag::packed_size;
+use quorate_plan::health::is_near_quota;
 use quorate_recovery::copy_back::KeysToWrite;
 use quorate_recovery::copy_back::writer::{CopyDestination, KeyRequestFailed, KeyWriter, REQUEST_TIMEOUT};
 use quorate_snapshot::browse::ValueSource;
@@ -77,6 +80,33 @@ pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> 
         );
     }
     true
+}
+
+/// Warns if the keys may not fit in the quota, because a full database rejects the writes of all clients.
+pub(super) fn warn_if_too_large(config: &Config, writer: &mut KeyWriter<'_>, wanted: &KeysToWrite) {
+    /// A smaller copy is no greater risk than any other write.
+    const MIN_CHECKED_BYTES: u64 = 1 << 20;
+    let mut planned = CopyBackSummary::default();
+    wanted.count_dry_run(&mut planned);
+    let key_bytes: usize = wanted.keys.keys().map(Vec::len).sum();
+    let needed = packed_size(wanted.keys.len() as u64, planned.bytes + key_bytes as u64);
+    let Some(first) = wanted.keys.keys().next().filter(|_| needed >= MIN_CHECKED_BYTES) else { return };
+    let status =
+        runtime().ok().and_then(|runtime| runtime.block_on(status::fetch(&config.data(), REQUEST_TIMEOUT)).ok());
+    let Some(member) = status.and_then(|status| status.member) else { return };
+    let in_use = member.db_in_use.unsigned_abs();
+    // The keys may go to another cluster than the local server's.
+    if is_near_quota(in_use + needed, member.db_quota)
+        && writer.head(first).is_ok_and(|head| head.cluster_id == member.cluster_id)
+    {
+        output::print_stderr(&format!(
+            "quorate: warning: these keys need about {}, and {} of the quota is left. If the database fills, etcd \
+             rejects all writes. To see how to make room, run: {}\n",
+            format_bytes(needed),
+            format_bytes(member.db_quota.saturating_sub(in_use)),
+            config.invocation.command("space")
+        ));
+    }
 }
 
 /// Writes the keys, and counts them in `summary`. If some are not written, the inner error says why, and suggests the

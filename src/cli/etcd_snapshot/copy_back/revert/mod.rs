@@ -292,11 +292,16 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         return Err(RevertError::NoTarget { preview: command.command(" --dry-run") }.into());
     }
     let mut revert = Revert::plan(&command, args, target::find(&command, args)?, &mut writer)?;
+    transfer::warn_if_too_large(&context.config, &mut writer, &revert.plan.writes);
     let planned = command.command(&revert.flags);
     if flags.dry_run || revert.summary.keys == 0 {
         revert.plan.writes.count_dry_run(&mut revert.summary);
         if !output::print_structured(&revert.to_json(), flags.output)? {
             let result = match revert.summary.keys {
+                0 if args.to.is_none() => format!(
+                    "Only the last change was examined; to go further back, add --to. {}",
+                    revert.empty_result(&command)
+                ),
                 0 => revert.empty_result(&command),
                 _ => format!("Dry run: nothing was written. To carry out this plan, run: {planned}"),
             };

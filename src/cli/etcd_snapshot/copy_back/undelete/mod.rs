@@ -38,6 +38,7 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
     } else {
         from_snapshots::find(&command, &mut writer)?
     };
+    transfer::warn_if_too_large(&context.config, &mut writer, &plan.wanted);
     plan.summary.dry_run = flags.dry_run;
     if flags.dry_run || plan.wanted.keys.is_empty() {
         plan.wanted.count_dry_run(&mut plan.summary);
