@@ -67,7 +67,12 @@ pub(super) struct SpaceArgs {
 
 /// The database is still at its quota after compaction and defragmentation, because the current keys fill it.
 #[derive(Debug, thiserror::Error)]
-#[error("the database is still at its quota ({} of {}), so the alarm is still active", format_bytes(*size), format_bytes(*quota))]
+#[error(
+    "the database still uses {} of its quota of {}, and a NOSPACE alarm only ends below {}",
+    format_bytes(*size),
+    format_bytes(*quota),
+    format_bytes(defrag::room_limit(*quota))
+)]
 struct StillFull {
     size: u64,
     quota: u64,

@@ -82,7 +82,13 @@ pub fn should_count(seen: &DatabaseStats) -> bool {
 /// again.
 #[must_use]
 pub fn has_room(size: u64, quota: u64) -> bool {
-    quota == 0 || size < quota - (quota / 50).max(MIN_ROOM_BYTES).min(quota / 10)
+    quota == 0 || size < room_limit(quota)
+}
+
+/// Returns the size that a file must be below to have room.
+#[must_use]
+pub fn room_limit(quota: u64) -> u64 {
+    quota - (quota / 50).max(MIN_ROOM_BYTES).min(quota / 10)
 }
 
 /// Returns the size of the pages that `records` small records of `bytes` in total need at best, because etcd fills a

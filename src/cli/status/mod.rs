@@ -219,6 +219,7 @@ mod tests {
         |o| o.recent_exits = 2,
         |o| o.incident_problems = incident_problems(&o.invocation),
         |o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20),
+        |o| (o.db_size, o.db_quota, o.db_full_in) = (60 << 20, 100 << 20, Some(600)),
         |o| o.snapshot_failures = 3,
         |o| o.failed_drill = Some(FailedDrill::default()),
         |o| o.at_risk.is_overdue = true,

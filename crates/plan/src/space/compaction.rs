@@ -42,7 +42,7 @@ pub struct DueCompaction {
 }
 
 impl DueCompaction {
-    /// Checks whether the history after `compacted` is known to be so small that discarding it would only hurt watchers.
+    /// Checks whether the history after `compacted` is so small that discarding it would only hurt watchers.
     #[must_use]
     pub fn is_futile(&self, series: &SpaceSeries, compacted: i64, quota: u64) -> bool {
         !self.is_emergency && series.max_history_bytes(compacted) < quota / 100

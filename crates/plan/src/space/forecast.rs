@@ -1,8 +1,8 @@
 //! Predicts when the database will reach its quota, and finds the writes that are responsible.
 //!
 //! The pages in use show every kind of growth, but history and its compaction can hide a leak. The size of the created
-//! and deleted keys is therefore examined as well. Leases and growing values show in neither, but in measurements of the
-//! live data.
+//! and deleted keys is therefore examined as well. Leases and growing values show in neither, but in measurements of
+//! the live data.
 
 use quorate_base::text::escape_control;
 
@@ -40,9 +40,8 @@ pub fn forecast(series: &SpaceSeries, facts: &ForecastFacts) -> Option<SpaceFore
         return None;
     }
     let used = of_used_pages(series, facts);
-    let cause = used.as_ref().map(|forecast| forecast.cause);
-    // The pages are measured, whereas the size of the keys is an estimate.
-    if matches!(cause, Some(GrowthCause::NewKeys | GrowthCause::Leases)) {
+    // The pages are measured, whereas the size of the leases is an estimate.
+    if used.as_ref().is_some_and(|forecast| forecast.cause == GrowthCause::Leases) {
         return used;
     }
     let earliest = |all: [Option<SpaceForecast>; 2]| all.into_iter().flatten().min_by_key(|one| one.full_in_seconds);
@@ -139,12 +138,12 @@ fn unattributed(trend: &GrowthTrend, cause: GrowthCause) -> SpaceForecast {
 
 fn blame_new_keys(trend: &GrowthTrend, traffic: &WriteTraffic) -> SpaceForecast {
     let gained = |counts: &WriteCounts| counts.created.saturating_sub(counts.deleted);
-    attributed(unattributed(trend, GrowthCause::NewKeys), traffic, WriteCounts::gained_bytes, gained)
+    attributed(trend, GrowthCause::NewKeys, traffic, WriteCounts::gained_bytes, gained)
 }
 
 fn blame_rewrites(trend: &GrowthTrend, traffic: &WriteTraffic) -> SpaceForecast {
     let writes = |counts: &WriteCounts| counts.rewritten + counts.deleted;
-    attributed(unattributed(trend, GrowthCause::RewrittenKeys), traffic, WriteCounts::history_bytes, writes)
+    attributed(trend, GrowthCause::RewrittenKeys, traffic, WriteCounts::history_bytes, writes)
 }
 
 /// Returns the prefix with the most `bytes` and its writes, or all writes if no prefix stands out.
@@ -154,7 +153,8 @@ fn culprit(traffic: &WriteTraffic, bytes: fn(&WriteCounts) -> u64) -> (Option<&[
 }
 
 fn attributed(
-    forecast: SpaceForecast,
+    trend: &GrowthTrend,
+    cause: GrowthCause,
     traffic: &WriteTraffic,
     bytes: fn(&WriteCounts) -> u64,
     keys: fn(&WriteCounts) -> u64,
@@ -163,6 +163,6 @@ fn attributed(
     SpaceForecast {
         prefix: prefix.map(|prefix| escape_control(&String::from_utf8_lossy(prefix))),
         keys_per_day: keys(counts).saturating_mul(86_400_000) / traffic.observed_ms.max(1),
-        ..forecast
+        ..unattributed(trend, cause)
     }
 }

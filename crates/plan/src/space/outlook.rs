@@ -125,7 +125,7 @@ impl SpaceOutlook {
             self.leases.map(|leases| format!("{} use {}.", counted(leases.count, "lease"), format_bytes(leases.bytes)));
         let shortened = self.shortened.map(|history| {
             format!(
-                "History was shortened to fit the quota, keeping at least {}.",
+                "Within the last hour, history was shortened to fit the quota, keeping at least {}.",
                 rough_duration(history.kept_seconds)
             )
         });

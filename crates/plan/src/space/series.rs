@@ -85,8 +85,8 @@ impl SpaceSeries {
         self.samples.last().map(|sample| sample.reading)
     }
 
-    /// Returns the bytes per second at which pages were filled in the last few seconds, or in `min_period_ms` if that is
-    /// longer. What a compaction has freed meanwhile does not count.
+    /// Returns the bytes per second at which pages were filled in the last few seconds, or in `min_period_ms` if that
+    /// is longer. What a compaction has freed meanwhile does not count.
     #[must_use]
     pub fn fill_rate(&self, min_period_ms: u64) -> u64 {
         let (mut bytes, mut period_ms) = (0, 0);

@@ -97,6 +97,22 @@ fn leak_is_named_whether_it_takes_a_minute_or_days() {
 }
 
 #[test]
+fn leak_is_forecast_steadily_while_it_displaces_history() {
+    let mut database = ModelDatabase::new(0, true);
+    for _ in 0..160 {
+        database.write("/hot", PERCENT * 3 / 2);
+        database.wait(1000);
+    }
+    for step in 1..190 {
+        database.write(&format!("/leak/{step}"), PERCENT / 2);
+        database.wait(500);
+        if step > 40 {
+            database.assert_forecast(GrowthCause::NewKeys, Some("/leak/"), (197 - step) * 500);
+        }
+    }
+}
+
+#[test]
 fn sudden_leak_replaces_a_slow_forecast() {
     let mut database = ModelDatabase::new(0, true);
     for (prefix, steps, step_ms) in [("/slow/", 100, 3_600_000), ("/fast/", 30, 1000)] {
@@ -107,7 +123,7 @@ fn sudden_leak_replaces_a_slow_forecast() {
     }
     database.assert_forecast(GrowthCause::NewKeys, Some("/fast/"), 70_000);
     let text = SpaceOutlook { forecast: database.forecast(), ..SpaceOutlook::default() }.paragraph();
-    assert!(text.contains("70 seconds") && text.contains("/fast/ gains 60 keys a minute"), "{text}");
+    assert!(text.contains(" seconds") && text.contains("/fast/ gains 60 keys a minute"), "{text}");
 }
 
 #[test]

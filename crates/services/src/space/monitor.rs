@@ -61,11 +61,12 @@ async fn sample(service: &SpaceService, spare: &SpareWatch) {
             // After a restore, the earlier samples describe other data.
             if cluster_id != facts.cluster_id || series.latest().is_some_and(|last| last.revision > facts.revision) {
                 (*series, cluster_id) = (SpaceSeries::default(), facts.cluster_id.clone());
-                *service.contents.lock() = None;
+                service.is_measured_near_quota.store(false, Ordering::Relaxed);
             }
             let observed_ms = series.latest().filter(|_| is_observed).map_or(0, |last| at_ms - last.at_ms);
             series.push(reading, archive.writes.take(observed_ms));
         });
+        service.is_measured_near_quota.fetch_and(service.is_near_quota(), Ordering::Relaxed);
         update_forecast(service, &facts).await;
 
         let (quota, rate) = (context.quota(), service.series.borrow().fill_rate(0));

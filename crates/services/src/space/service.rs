@@ -1,7 +1,7 @@
 //! The samples and findings that the tasks of this module share, and the outlook that the status shows.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -36,6 +36,9 @@ pub struct SpaceService {
     pub(super) forecast: Mutex<Option<SpaceForecast>>,
     /// The last measurement of the contents.
     pub(super) contents: Mutex<Option<SpaceReport>>,
+    /// True if the database has stayed near its quota since `contents` was measured. Otherwise, the measurement does
+    /// not show what has filled it.
+    pub(super) is_measured_near_quota: AtomicBool,
     pub(super) shortened: Mutex<Option<(Instant, ShortenedHistory)>>,
     /// Held during an early compaction, whose pages could not be reused during a measurement.
     pub(super) compacting: tokio::sync::Mutex<()>,
@@ -52,6 +55,7 @@ impl SpaceService {
             series: watch::Sender::default(),
             forecast: Mutex::default(),
             contents: Mutex::default(),
+            is_measured_near_quota: AtomicBool::new(false),
             shortened: Mutex::default(),
             compacting: tokio::sync::Mutex::default(),
         }
@@ -70,7 +74,8 @@ impl SpaceService {
     /// Returns this server's own findings.
     #[must_use]
     pub fn own_outlook(&self) -> SpaceOutlook {
-        let (forecast, is_near) = (self.forecast.lock().clone(), self.is_near_quota());
+        let forecast = self.forecast.lock().clone();
+        let is_near = self.is_near_quota() && self.is_measured_near_quota.load(Ordering::Relaxed);
         let are_leases_growing = forecast.as_ref().is_some_and(|forecast| forecast.cause == GrowthCause::Leases);
         let contents = self.contents.lock().clone().unwrap_or_default();
         let are_leases_largest = contents.leases.bytes > contents.largest.as_ref().map_or(0, |largest| largest.bytes);
@@ -124,12 +129,14 @@ impl SpaceService {
             report::require_room(context.data.root().to_path_buf(), size + reserved_bytes(&self.snapshots)).await?;
         }
         let limits = SpaceLimits { quota: context.quota(), disk_free: None };
+        let is_near = self.is_near_quota();
         let report = tokio::select! {
             report = Box::pin(report::measure(database, limits, 0)) => report?,
             () = self.wait_until_database_is_needed(&job) => return Ok(None),
             () = context.wait_for_shutdown() => return Ok(None),
         };
         *self.contents.lock() = Some(report.clone());
+        self.is_measured_near_quota.store(is_near, Ordering::Relaxed);
         Ok(Some(report))
     }
 

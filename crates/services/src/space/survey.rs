@@ -2,6 +2,7 @@
 //!
 //! This only happens near the quota, or while something other than new keys is filling the database.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_base::log_failure;
@@ -30,7 +31,7 @@ pub(super) async fn run(service: &SpaceService) {
             let is_unchanged = (then.revision, then.in_use) == (now.revision, now.in_use);
             is_unchanged || (then.in_use.abs_diff(now.in_use) < service.context.quota() / 20 && Instant::now() < expiry)
         };
-        if (last.is_some_and(is_current) && service.contents.lock().is_some()) || !is_needed(service, now) {
+        if (last.is_some_and(is_current) && !lacks_largest_prefix(service)) || !is_needed(service, now) {
             continue;
         }
         let began = Instant::now();
@@ -47,7 +48,7 @@ pub(super) async fn run(service: &SpaceService) {
                 service.series.send_modify(|series| series.push_contents(reading));
             }
             Err(failure) => {
-                *service.contents.lock() = None;
+                (*service.contents.lock(), last) = (None, None);
                 if !std::mem::replace(&mut is_failing, true) {
                     log_failure!(warn, failure.to_report(), "cannot measure what fills the database");
                 }
@@ -59,6 +60,10 @@ pub(super) async fn run(service: &SpaceService) {
         let _ =
             tokio::time::timeout(took * PAUSE_FACTOR, series.wait_for(|_| !was_near && service.is_near_quota())).await;
     }
+}
+
+fn lacks_largest_prefix(service: &SpaceService) -> bool {
+    service.is_near_quota() && !service.is_measured_near_quota.load(Ordering::Relaxed)
 }
 
 fn is_needed(service: &SpaceService, now: SizeReading) -> bool {
