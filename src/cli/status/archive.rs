@@ -24,7 +24,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             Some(why) => format!("nothing is known to be restorable: {}", escape_control(why)),
             None if archive.timeline.is_none() => "not checked yet".to_owned(),
             None => earlier.map_or_else(
-                || "nothing can be restored yet".to_owned(),
+                || "nothing is known to be restorable yet".to_owned(),
                 |from| format!("only moments before the last recovery can be restored yet, the oldest from {from}"),
             ),
         };
