@@ -165,11 +165,10 @@ pub(super) fn assemble(
     let timing = TimingRestart { service: state.cluster.clone(), handle: handle.clone(), launch: again, until_others };
 
     let mut tasks = start_watchers(supervisor, monitor, storage_watch);
-    tasks.spawn("control", http::serve(listeners, state.clone()));
     tasks.spawn_finite("on-event", on_event::run(event_runner));
     start_member_tasks(&mut tasks, &state, rescued, timing, snapshot_settings.clone());
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
-    start_services(&mut tasks, &state, relay);
+    start_services(&mut tasks, &state, listeners, relay);
     start_peer_tasks(&mut tasks, &state, prepared.remote, prepared.opens_remote_later, prepared.copy);
     let launcher = Launcher {
         state,
@@ -349,8 +348,14 @@ fn others_to_wait_for(config: &Config, datastore: Datastore, identity: &MemberSt
     }
 }
 
-/// Spawns the relay, and the tasks that only depend on the server's shared state.
-fn start_services(tasks: &mut BackgroundTasks, state: &Arc<ServerState>, relay: Option<ClientRelay>) {
+/// Spawns the control API, the relay, and the tasks that only depend on the server's shared state.
+fn start_services(
+    tasks: &mut BackgroundTasks,
+    state: &Arc<ServerState>,
+    listeners: http::LocalListeners,
+    relay: Option<ClientRelay>,
+) {
+    tasks.spawn("control", http::serve(listeners, state.clone()));
     if let Some(relay) = relay {
         tasks.spawn("relay", relay.run(state.clone()));
     }
