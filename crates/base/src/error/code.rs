@@ -1170,8 +1170,8 @@ codes! {
         "Check the firewalls and routes between the two servers. Every server must reach `etcd-peer-port` on every \
         other server.";
     SettingOverridden "setting-overridden" Failed
-        "An option has no effect, because `etcd-arg` sets the same etcd flag to another value.",
-        "Remove one of the two settings, and restart the server.";
+        "A setting has no effect, for example because `etcd-arg` overrides it or its feature is off.",
+        "Correct or remove the setting, and restart the server.";
     DiskSlow "disk-slow" Failed
         "etcd's syncs on a server have taken more than 100 ms on average for about 30 seconds, and still do. Writes \
         are slow, and the server may cause elections.",
