@@ -13,7 +13,7 @@ rollback never brings back an old token, and it outlives the release like the vo
 {{- if not (lookup "v1" "Secret" $.Release.Namespace $name) }}
 {{- if not (or $.Values.allowOfflineSecrets (include "quorate.seesCluster" $)) }}
   {{- $value := eq $key "token" | ternary "token" "rootPassword" }}
-  {{- fail (printf "The chart cannot see the cluster, so a generated %s could replace the %s that is in use. Set %s.existingSecret=%s, and create that Secret with the key %s if it does not exist. If you apply this output only once, you can set allowOfflineSecrets=true instead." $key $key $value $name $key) }}
+  {{- fail (printf "The chart cannot see the cluster, so a generated %s could replace the %s that is in use. Set %s.existingSecret=%s, and create that Secret with the key %s if it does not exist. If the cluster is already running, the Secret must hold the value that it uses. For the token, that is the output of: quorate token show | cut -d: -f4-. If you apply this output only once, you can set allowOfflineSecrets=true instead." $key $key $value $name $key) }}
 {{- end }}
 ---
 apiVersion: v1
