@@ -54,22 +54,18 @@ fn parse_node(text: &str) -> Result<String, &'static str> {
 
 pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode, AppError> {
     let is_unchanged = environment::var(PREVIOUS_NODES_VARIABLE).is_some_and(|nodes| nodes == args.nodes.join(","));
-    match keep(target, args) {
+    let request =
+        KeepMembersRequest { nodes: args.nodes.clone(), confirmed: None, no_snapshot: args.no_snapshot, dry_run: true };
+    let mut response: KeepMembersResponse = match query_server(target, endpoints::KEEP_MEMBERS, &request) {
         Err(error) if is_unchanged => {
             output::print_failure(&error);
             output::print_note(&format!(
-                "ignoring this error, because {PREVIOUS_NODES_VARIABLE} names the same servers\n"
+                "the members were not checked, which is accepted because {PREVIOUS_NODES_VARIABLE} names the same servers\n"
             ));
-            Ok(AppExitCode::Done)
+            return Ok(AppExitCode::Done);
         }
-        result => result,
-    }
-}
-
-fn keep(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode, AppError> {
-    let request =
-        KeepMembersRequest { nodes: args.nodes.clone(), confirmed: None, no_snapshot: args.no_snapshot, dry_run: true };
-    let mut response: KeepMembersResponse = query_server(target, endpoints::KEEP_MEMBERS, &request)?;
+        planned => planned?,
+    };
     if !args.dry_run {
         if !response.removed.is_empty() {
             if args.output == OutputFormat::Table && !args.yes {
