@@ -248,10 +248,13 @@ fetch() { # URL
 artifact=${INSTALL_QUORATE_ARTIFACT:-}
 case $artifact in
     '')
-        if [ -n "$here" ] && [ -x "$here/quorate" ]; then
+        # A release that was asked for takes precedence over whatever is next to this script.
+        nearby=$here
+        if [ -n "${INSTALL_QUORATE_VERSION:-}" ] && [ -n "${INSTALL_QUORATE_RELEASES:-}" ]; then nearby=; fi
+        if [ -n "$nearby" ] && [ -f "$here/quorate" ] && [ -x "$here/quorate" ]; then
             artifact=$here/quorate
             [ -z "${INSTALL_QUORATE_SHA256:-}" ] || check "$artifact" '' quorate
-        elif [ -n "$here" ] && [ -x "$here/../target/release/quorate" ]; then
+        elif [ -n "$nearby" ] && [ -x "$here/../target/release/quorate" ]; then
             artifact=$here/../target/release/quorate
             [ -z "${INSTALL_QUORATE_SHA256:-}" ] || check "$artifact" '' quorate
         elif [ -n "${INSTALL_QUORATE_VERSION:-}" ]; then
