@@ -31,8 +31,8 @@ mod cases {
         .iter()
         .flat_map(|text| text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':')))
         .filter(|word| word.starts_with("quorate_") || word.starts_with("etcd_"))
-        // The tests of an external etcd cover its metric.
-        .filter(|word| !word.starts_with("quorate_external_"))
+        // The tests of an external etcd cover its metric, and `quota::forecast` covers the forecast.
+        .filter(|word| !word.starts_with("quorate_external_") && *word != "quorate_etcd_db_full_in_seconds")
         .collect();
         assert!(named.len() > 20, "{named:?}");
         // What is known of the other server comes with the next look at it.
