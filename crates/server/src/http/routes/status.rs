@@ -13,7 +13,7 @@ use quorate_api::status::{
     GoodSnapshot, LauncherStatus, MemberStatus, PendingUpload, ServerStatus, SnapshotsStatus, UploadsStatus,
 };
 use quorate_base::clock;
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{AdvisedAction, ErrorCode, ServiceVerb};
 use quorate_config::overridden::{OverriddenOption, overridden_options};
 use quorate_config::{ClientUrl, Config, Datastore, ProblemKind};
 use quorate_etcd::child::handle::ChildState;
@@ -210,7 +210,10 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
     let warning = |overridden: OverriddenOption| SecurityWarning {
         code: ErrorCode::SettingOverridden,
         message: overridden.to_string(),
-        next: "remove one of the two settings, and restart this server: systemctl restart quorate-server".to_owned(),
+        next: format!(
+            "remove one of the two settings, and restart this server: {}",
+            AdvisedAction::service(ServiceVerb::Restart)
+        ),
     };
     let context = &state.context;
     let runs_etcd = context.external.is_none() && context.binary.datastore.is_etcd();
@@ -219,7 +222,10 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
     let unused = warnings.iter().filter(|one| one.kind == ProblemKind::NoEffect).map(|one| SecurityWarning {
         code: ErrorCode::SettingOverridden,
         message: one.to_string(),
-        next: "correct or remove the setting, and restart this server: systemctl restart quorate-server".to_owned(),
+        next: format!(
+            "correct or remove the setting, and restart this server: {}",
+            AdvisedAction::service(ServiceVerb::Restart)
+        ),
     });
     overridden.chain(unused).collect()
 }
