@@ -63,6 +63,11 @@ image: build ## Build a container image of the release executable with podman, b
 
 # Further etcd versions and databases, which `make soak` covers instead.
 SOAK_ONLY := a_cluster_is_upgraded_minor_by_minor datastore::shared::mariadb::a_ ::mysql:: ::postgres18::
+# Long scenarios that do not fit in CI's time limit.
+SOAK_ONLY += the_role_makes_a_cluster each_disaster_is_over_after_what_its_page_says ten_thousand_snapshots_are_listed \
+    cluster_is_upgraded_and_downgraded_with_one_setting servers_switch_to_names_and_back_under_load \
+    cluster_survives_new_addresses_after_rotations each_way_out_of_a_conflict a_writer_goes_on_while_the_cluster_grows \
+    the_primary_stays_through_a_rolling_restart
 
 test: $(if $(ALL),test-all,test-quick) ## Run the quick tests on one etcd, or all tests with ALL=1
 
@@ -163,7 +168,7 @@ soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
 soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
 	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it --show-output datastore::
 
-soak-databases: $(SOAK_TOOLS) ## Run the slow tests of shared databases, and the tests for further databases
+soak-databases: $(SOAK_TOOLS) dist-test test-root pypi ## Run the slow tests of shared databases, and the tests in SOAK_ONLY
 	scripts/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output datastore::soak:: datastore::auth::
 	$(SEEDED_TEST) --test it $(SOAK_ONLY)
