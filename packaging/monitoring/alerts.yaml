@@ -1,7 +1,7 @@
 # Prometheus alerting rules for quorate. They use quorate's metrics (docs/reference/metrics.md) and etcd's metrics.
 # docs/operate/monitoring.md lists the alerts and explains how to set the `cluster` and `instance` labels.
 #
-# A critical alert should page someone. A warning should be fixed within the week.
+# A critical alert should page someone. Handle warnings the same day, and warnings about space or backups at once.
 #
 # An alert about a whole cluster fires only once, and its summary uses a query to list the affected servers. `ALERTS`
 # contains all pending and firing alerts, so `unless … ALERTS` suppresses an alert if another alert reports its cause.
