@@ -65,7 +65,7 @@ fn what_it_says_about_trying_works() {
     let mut command = Command::new("sh");
     command.args(["-c", &script]).current_dir(node.dir.path()).stdin(Stdio::null());
     let ran = Ran::of(&command.output().unwrap());
-    assert!(ran.succeeds().ends_with("OK\nhello\nworld\n"), "{ran:?}");
+    assert!(ran.succeeds().ends_with("\n/app/greeting\nhello\n"), "{ran:?}");
     node.stop();
 }
 
