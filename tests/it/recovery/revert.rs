@@ -99,7 +99,7 @@ fn key_that_changes_after_the_plan_is_left_alone() {
 }
 
 #[test]
-fn revert_names_the_writes_of_other_clients_that_its_undo_covers() {
+fn undo_keeps_what_other_clients_wrote_during_the_revert() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let good = ["/app/a", "/app/b", "/app/gone", "/app/same"].map(|key| put(&node, key, "good"))[3].to_string();
@@ -119,6 +119,9 @@ fn revert_names_the_writes_of_other_clients_that_its_undo_covers() {
     hold.release();
     let ran = Ran::of(&reverting.wait_with_output().unwrap());
     assert_eq!(keys(&json(&ran)["undo_conflicts"]), ["/app/a", "/app/b", "/app/new"]);
-    assert!(ran.err.contains("/app/new"), "{}", ran.err);
+    node.type_hint(&format!("{} --yes", json(&ran)["undo"].as_str().unwrap()))[0].succeeds();
+    let values = ["a", "b", "new", "gone", "surplus"].map(|key| value(&node, &format!("/app/{key}")));
+    assert_eq!(values, ["later", "", "later", "", "bad"]);
+    node.quorate(&["revert", "/app/", "--to", &good, "--except=/app/s", "--yes"]).fails(ErrorCode::KeyNotFound, &[]);
     node.stop();
 }

@@ -14,6 +14,8 @@ pub struct UndoPeriod {
     pub before: i64,
     /// The last revision, or `None` if etcd no longer responds.
     pub after: Option<i64>,
+    /// False if etcd may have applied a transaction without confirming it.
+    pub is_exact: bool,
 }
 
 impl UndoPeriod {
@@ -21,8 +23,8 @@ impl UndoPeriod {
     pub fn of(writer: &mut KeyWriter<'_>, prefix: &[u8], begun: i64) -> Self {
         let written = &writer.written;
         match written.confirmed.first().filter(|_| !written.may_have_more) {
-            Some(first) => Self { before: first - 1, after: written.confirmed.last().copied() },
-            None => Self { before: begun, after: writer.head(prefix).ok().map(|head| head.revision) },
+            Some(first) => Self { before: first - 1, after: written.confirmed.last().copied(), is_exact: true },
+            None => Self { before: begun, after: writer.head(prefix).ok().map(|head| head.revision), is_exact: false },
         }
     }
 

@@ -212,7 +212,7 @@ impl<'a> KeyWriter<'a> {
     }
 
     /// Calls `see` with every key from `first` up to `end`, which is excluded. As in etcd, the end `\0` means no limit.
-    pub(super) fn each_in_range(
+    pub fn each_in_range(
         &mut self,
         first: &[u8],
         end: &[u8],

@@ -1,6 +1,10 @@
 //! The command line of `quorate revert`.
 
+use quorate_base::shell::quote;
+use quorate_snapshot::display::escape_key;
+
 use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyScope};
+use crate::cli::key_argument::KeyArgument;
 
 /// Return overwritten keys to their earlier values while the cluster runs
 ///
@@ -28,6 +32,14 @@ pub(in crate::cli) struct RevertArgs {
     /// Also delete the keys that have been created since
     #[arg(long)]
     pub(super) delete_created: bool,
+    /// Leave this key as it is. It is a whole key, not a prefix, and the flag can be repeated
+    #[arg(long, value_name = "KEY")]
+    pub(super) except: Vec<KeyArgument>,
     #[command(flatten)]
     pub(super) flags: HistoryFlags,
+}
+
+/// Returns the flags that leave `keys` out of a revert, each with a leading space.
+pub(super) fn except_flags<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
+    keys.flat_map(|key| [" --except=".to_owned(), quote(&escape_key(key))]).collect()
 }

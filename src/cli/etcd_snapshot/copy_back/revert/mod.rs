@@ -24,17 +24,20 @@ use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
 use serde::Serialize;
 
 pub(in crate::cli) use self::args::RevertArgs;
+use self::args::except_flags;
 use self::target::RevertTarget;
 use super::history::{HistoryCommand, HistoryError};
 use super::key_list::{KeyItems, PlanText};
 use super::{deletion_check, transfer};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::changes::selection_arguments;
-use crate::cli::key_argument::shortened_key;
+use crate::cli::key_argument::{KeyArgument, shortened_key};
 use crate::cli::output::{self, plural};
 
 /// The number of changed keys that an error names.
 const MAX_NAMED_KEYS: usize = 5;
+/// An undo command with longer `--except` flags could not be pasted into a terminal.
+const MAX_EXCEPT_BYTES: usize = 3000;
 
 #[derive(Debug, thiserror::Error)]
 enum RevertError {
@@ -44,6 +47,8 @@ enum RevertError {
     Unconfirmed { command: String },
     #[error("there are no keys {keys}, neither now nor at revision {revision}; nothing was written")]
     NoKeys { keys: String, revision: i64, advice: String },
+    #[error("--except names {0}, which is not one of the selected keys; nothing was written")]
+    UnknownException(String),
     #[error("clients have changed {} since the plan was made, which the revert has left alone: {keys}", plural(*count, "key"))]
     Changed { count: usize, keys: String, again: String },
 }
@@ -52,6 +57,7 @@ diagnostic! { RevertError {
     Self::NoTarget { preview } => Usage("find the revision with a preview, and pass it to --to: {preview}"),
     Self::Unconfirmed { command } => Usage("to carry out this plan, run: {command}"),
     Self::NoKeys { advice, .. } => KeyNotFound("{advice}"),
+    Self::UnknownException(_) => KeyNotFound("pass each key in full. To list the keys, replace --except with --dry-run"),
     Self::Changed { again, .. } => KeysChanged("check those keys. To revert them too, run: {again}"),
 }}
 
@@ -62,7 +68,7 @@ struct Revert {
     summary: CopyBackSummary,
     /// The command that undoes the revert, once it may have changed something.
     undo: Option<String>,
-    /// The keys that other clients have changed during the revert, and that `undo` would revert too.
+    /// The keys that other clients have changed during the revert, and that `undo` leaves out.
     undo_conflicts: BTreeSet<Vec<u8>>,
     /// The flags that carry out this plan later, without overwriting newer writes.
     flags: String,
@@ -99,7 +105,7 @@ impl Revert {
     ) -> Result<Self, AppError> {
         let (ArchivedState { file, revision }, selection) = (&target.state, command.scope.selection());
         let earlier = browse::list_matching(file, |key| selection.contains(key), *revision, ValueDetail::Digest);
-        let earlier = earlier.map_err(browse_error(&file.path))?;
+        let mut earlier = earlier.map_err(browse_error(&file.path))?;
         deletion_check::check(file, file, &earlier, writer, &selection, *revision)
             .map_err(|failure| command.with_guard_advice(failure, &target.point.to_string(), &selection))?;
         let until = target.until.as_ref().map(|(_, ArchivedState { file, revision })| {
@@ -109,9 +115,20 @@ impl Revert {
         let until = until.transpose()?;
         let had_keys = !earlier.is_empty() || until.as_ref().is_some_and(|keys| !keys.is_empty());
         let is_key_named = earlier.contains_key(command.scope.prefix());
+        let excepted: BTreeSet<&[u8]> = args.except.iter().map(KeyArgument::bytes).collect();
+        for key in &excepted {
+            let mut exists =
+                earlier.remove(*key).is_some() || until.as_ref().is_some_and(|keys| keys.contains_key(*key));
+            if !exists && selection.contains(key) {
+                writer.each_in_range(key, &[*key, &[0]].concat(), false, |_| exists = true)?;
+            }
+            if !exists {
+                return Err(RevertError::UnknownException(shortened_key(key)).into());
+            }
+        }
         let scope = RevertScope {
             prefix: common_prefix(command),
-            is_selected: &|key| selection.contains(key),
+            is_selected: &|key| selection.contains(key) && !excepted.contains(key),
             range_prefix: &selection.range_prefix(),
             until: until.as_ref(),
             deletes_created: args.delete_created,
@@ -219,7 +236,7 @@ impl Revert {
         self.summary.copied + self.summary.overwritten + self.summary.deleted
     }
 
-    /// Sets the command that undoes the revert, and warns if it would revert the writes of other clients too.
+    /// Sets the command that undoes the revert, unless it could revert the writes of other clients too.
     fn plan_undo(&mut self, command: &HistoryCommand<'_>, begun: &ClusterHead, writer: &mut KeyWriter<'_>) {
         let (prefix, selection) = (command.scope.prefix(), command.scope.selection());
         let (period, timeline) = (UndoPeriod::of(writer, prefix, begun.revision), self.target.timeline_suffix(begun));
@@ -233,20 +250,28 @@ impl Revert {
         let after = period.after.map_or_else(|| "latest".to_owned(), |after| after.to_string());
         let deletes = if scope.deletes_created { " --delete-created" } else { "" };
         let flags = format!(" --to={}{timeline} --until={after}{timeline}{deletes}", period.before);
-        self.undo = Some(command.command_for("revert", &flags, prefix));
+        // After a failure, the revert's own changes cannot always be told from those of other clients.
+        let is_certain = self.summary.complete && period.is_exact;
 
         let skipped: BTreeSet<&[u8]> = self.summary.changed.iter().map(Vec::as_slice).collect();
-        let is_own_deletion = |key: &[u8]| self.plan.writes.surplus.contains_key(key) && !skipped.contains(key);
+        let is_own_deletion =
+            |key: &[u8]| is_certain && self.plan.writes.surplus.contains_key(key) && !skipped.contains(key);
         let conflicts = period.foreign_keys(&scope, is_own_deletion, writer);
-        let keys = match &conflicts {
-            Some(keys) if keys.is_empty() => return,
-            Some(keys) => format!("{}, including {},", plural(keys.len(), "key"), first_keys(keys)),
-            None => "keys".to_owned(),
+        let except = conflicts.as_ref().map(|keys| except_flags(keys.iter().map(Vec::as_slice)));
+        let except = except.filter(|except| except.is_empty() || (is_certain && except.len() <= MAX_EXCEPT_BYTES));
+        self.undo = except.map(|except| command.command_for("revert", &format!("{flags}{except}"), prefix));
+        let note = match (&conflicts, &self.undo) {
+            (Some(keys), _) if keys.is_empty() => return,
+            (Some(keys), Some(_)) => format!(
+                "other clients have changed {} during the revert, which the undo command leaves alone",
+                plural(keys.len(), "key")
+            ),
+            _ => format!(
+                "no command undoes only this revert, because other clients may have written at the same time. To list \
+                 all changes of that period, including theirs, run: {}",
+                command.command_for("revert", &format!("{flags} --dry-run"), prefix)
+            ),
         };
-        let note = format!(
-            "other clients may have changed {keys} during the revert. The undo command would revert those changes \
-             too, so check its plan with --dry-run first"
-        );
         output::print_stderr(&format!("quorate: warning: {note}\n"));
         self.target.notes.push(note);
         self.undo_conflicts = conflicts.unwrap_or_default();
@@ -262,14 +287,14 @@ impl Revert {
         let begun = writer.head(command.scope.prefix())?;
         let (values, resume) = (&self.target.state.file, command.command(&self.flags));
         let written = transfer::write_keys(values, &self.plan.writes, writer, job, &mut self.summary, resume)?;
-        if self.reverted() + self.summary.unknown > 0 {
+        let may_have_written = self.reverted() + self.summary.unknown > 0;
+        if may_have_written {
             self.plan_undo(command, &begun, writer);
         }
-        if !output::print_structured(&self.to_json(), command.flags.output)?
-            && let Some(undo) = &self.undo
-        {
+        if !output::print_structured(&self.to_json(), command.flags.output)? && may_have_written {
             let done = format!("Reverted {}. No other key was changed.", plural(self.reverted(), "key"));
-            output::print_stdout(&output::format_advice(&format!("{done} To undo this, run: {undo}"), 0))?;
+            let undo = self.undo.as_ref().map(|undo| format!(" To undo this, run: {undo}")).unwrap_or_default();
+            output::print_stdout(&output::format_advice(&format!("{done}{undo}"), 0))?;
         }
         written?;
         let changed = &self.summary.changed;
@@ -289,7 +314,8 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
     let live = writer.head(scope.prefix())?;
     let command = HistoryCommand { verb: "revert", scope, flags, context: &context, live };
     if flags.yes && args.to.is_none() && !flags.dry_run {
-        return Err(RevertError::NoTarget { preview: command.command(" --dry-run") }.into());
+        let except = except_flags(args.except.iter().map(KeyArgument::bytes));
+        return Err(RevertError::NoTarget { preview: command.command(&format!("{except} --dry-run")) }.into());
     }
     let mut revert = Revert::plan(&command, args, target::find(&command, args)?, &mut writer)?;
     transfer::warn_if_too_large(&context.config, &mut writer, &revert.plan.writes);

@@ -17,8 +17,9 @@ use quorate_snapshot::archive::gap::GapKind;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
 
-use super::args::RevertArgs;
+use super::args::{RevertArgs, except_flags};
 use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
+use crate::cli::key_argument::KeyArgument;
 use crate::cli::other_archives::{self, ArchiveEndsEarly};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::block_on;
@@ -56,7 +57,8 @@ impl RevertTarget {
         let ArchivePoint { timeline, revision } = &self.point;
         let until = self.until.iter().map(|(until, _)| format!(" --until={}:{}", until.revision, until.timeline));
         let deletes = if args.delete_created { " --delete-created" } else { "" };
-        format!(" --to={revision}:{timeline}{}{deletes}", until.collect::<String>())
+        let except = except_flags(args.except.iter().map(KeyArgument::bytes));
+        format!(" --to={revision}:{timeline}{}{deletes}{except}", until.collect::<String>())
     }
 }
 
