@@ -13,6 +13,8 @@ use crate::cli::output;
 
 /// The interval between progress lines if standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest interval between the lines that announce the steps of a recovery.
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum width of the label, so that the line fits into 80 columns.
 const MAX_NAME_COLUMNS: usize = 30;
@@ -28,6 +30,8 @@ pub(super) struct ProgressDisplay {
     is_measured: bool,
     /// When the last progress line was printed.
     said: Instant,
+    /// The step that the last line has named, if new steps are announced early.
+    announced: Option<String>,
 }
 
 /// Builds a style from a template. It falls back to the default bar, but a test ensures that the templates are valid.
@@ -45,7 +49,16 @@ impl ProgressDisplay {
             drawn.bar().enable_steady_tick(REDRAW_INTERVAL);
             drawn
         });
-        Self { what: what.to_owned(), drawn, is_measured: false, said: clock::monotonic() }
+        Self { what: what.to_owned(), drawn, is_measured: false, said: clock::monotonic(), announced: None }
+    }
+
+    /// Like [`Self::new`], but also names each step without a terminal, from the first second on.
+    pub(super) fn with_steps(what: &str) -> Self {
+        Self { announced: Some(String::new()), ..Self::new(what) }
+    }
+
+    fn line_interval(&self) -> Duration {
+        if self.announced.as_ref().is_some_and(|step| *step != self.what) { STEP_INTERVAL } else { LOG_INTERVAL }
     }
 
     /// Updates the progress. If `what` names a new step, the bar restarts with that label.
@@ -78,7 +91,10 @@ impl ProgressDisplay {
             } else {
                 bar.tick();
             }
-        } else if self.said.elapsed() >= LOG_INTERVAL {
+        } else if self.said.elapsed() >= self.line_interval() {
+            if let Some(step) = &mut self.announced {
+                step.clone_from(&self.what);
+            }
             self.said = clock::monotonic();
             let amount =
                 if all == 0 { String::new() } else { format!(": {} of {}", format_bytes(done), format_bytes(all)) };

@@ -96,7 +96,7 @@ impl RecoveryHost {
             }
             Self::Command(config, staged) => (config, staged),
         };
-        let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::new("preparing")));
+        let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::with_steps("preparing")));
         interrupt::cancel_on_first_signal(&job);
         let progress = Arc::new(move |what: &'static str, done, all| progress.lock().set_step(what, done, all));
         let done =
@@ -123,7 +123,7 @@ fn ask_server<R: Serialize, T: DeserializeOwned>(
     request: &R,
     label: &str,
 ) -> Result<T, AppError> {
-    let (target, mut progress) = (ControlTarget::Local(data.clone()), ProgressDisplay::new(label));
+    let (target, mut progress) = (ControlTarget::Local(data.clone()), ProgressDisplay::with_steps(label));
     let done = call_server(&target, endpoint, request, "quorate status", |what, done, all| {
         progress.set_step(what, done, all);
     });

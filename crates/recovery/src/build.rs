@@ -38,6 +38,7 @@ use quorate_sql::datastore::DatastoreError;
 
 pub use crate::expected_cluster::ExpectedCluster;
 use crate::journal::fault_point;
+use crate::source::SourceSnapshot;
 
 /// The number of bytes that are copied at a time, and between two progress reports.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -112,6 +113,8 @@ pub enum BuildError {
     /// The new membership does not include this member's name.
     #[error("{0} is not in the member list")]
     NoSuchMember(String),
+    #[error("{} has changed since it was verified", .0.display())]
+    Changed(PathBuf),
     #[error("internal error: a worker thread of the restore panicked")]
     WorkerPanicked,
     #[error("the restore was cancelled")]
@@ -120,6 +123,7 @@ pub enum BuildError {
 
 diagnostic! { BuildError [Snapshot, Refused, Write, Datastore] {
     Self::NoSuchMember(_) => InvalidMembership("add it to --initial-cluster"),
+    Self::Changed(_) => DatabaseChanged("run the same command again"),
     Self::WorkerPanicked => InternalError("run the same command again"),
     Self::Cancelled => Cancelled("run the same command again"),
 }}
@@ -168,14 +172,74 @@ pub fn build(
                 DatabaseCorruption::new(snapshot.database_size, "the trailing SHA-256 does not match the database");
             Err(VerifyError::Corrupt { path: snapshot.path.clone(), finding, hash_is_right: None }.into())
         }
-        built => {
-            let built = built?;
-            // Count the dropped keys too, because a snapshot that contains only locks is not empty.
-            plan::check_not_empty(built.inspection.keys + built.dropped.keys, spec.allow_empty)?;
-            convert_datastore(dir, spec)?;
-            Ok(built)
-        }
+        built => complete(built?, dir, spec),
     }
+}
+
+/// Like [`build`], but does not hash a snapshot again that has been verified. A checksum of the new database confirms
+/// that it has the verified contents. A temporary file becomes the new database, and is gone even if the build fails.
+pub(crate) fn build_from_source(
+    source: &SourceSnapshot,
+    dir: &Path,
+    spec: &DataDirSpec,
+    control: &JobControl,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<BuiltDataDir, BuildError> {
+    let snapshot = &source.file;
+    let Some(verified) = source.verified() else { return build(snapshot, dir, spec, control, progress) };
+    let file = move_or_copy_database(source, &place(dir)?, control, progress)?;
+    let changed = || BuildError::Changed(snapshot.path.clone());
+    let found = |error| match error {
+        ReadError::Damaged(_) => changed(),
+        error => VerifyError::of(error, &snapshot.path, None).into(),
+    };
+    // An edit only appends pages, so the original tree can be read at the same time.
+    let original = BoltDatabase::open(&file, snapshot.database_size, length_check(snapshot)).map_err(found)?;
+    let (checksum, built) = std::thread::scope(|scope| {
+        let checksum = scope.spawn(|| inspect::status_hash(&original));
+        let leases = (!spec.keeps_leases).then(|| LeaseTable::read(&original, &|| control.flow())).transpose();
+        let built = leases.map_err(found).and_then(|leases| finish_data_dir(&file, dir, spec, leases, &snapshot.path));
+        (checksum.join(), built)
+    });
+    if checksum.map_err(|_| BuildError::WorkerPanicked)?.map_err(found)? != verified.inspection.status_hash {
+        return Err(changed());
+    }
+    if control.is_cancelled() {
+        return Err(BuildError::Cancelled);
+    }
+    complete(built?, dir, spec)
+}
+
+/// Puts the database of `source` at `path`, without its trailer.
+fn move_or_copy_database(
+    SourceSnapshot { file: snapshot, is_temporary, .. }: &SourceSnapshot,
+    path: &Path,
+    control: &JobControl,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<File, BuildError> {
+    // A file keeps the SELinux label and the attributes of its first directory, so it must be from beside the data.
+    let is_linked = *is_temporary && !snapshot.is_encrypted && durable::link(&snapshot.database, path).is_ok();
+    if *is_temporary {
+        // If the build fails, the edited download must not be taken as evidence that the bucket's object is corrupt.
+        durable::remove_file(&snapshot.path)?;
+    }
+    if !is_linked {
+        let file = durable::create(path, PRIVATE_FILE_MODE)?;
+        return copy_database(snapshot, &file, path, control, progress).map(|()| file);
+    }
+    progress(0, 0);
+    fault_point("copy", "build", path)?;
+    let file = durable::open_read_write(path)?;
+    durable::set_length(&file, path, snapshot.database_size)?;
+    Ok(file)
+}
+
+/// Takes the steps that have to wait until the snapshot is known to be intact.
+fn complete(built: BuiltDataDir, dir: &Path, spec: &DataDirSpec) -> Result<BuiltDataDir, BuildError> {
+    // Count the dropped keys too, because a snapshot that contains only locks is not empty.
+    plan::check_not_empty(built.inspection.keys + built.dropped.keys, spec.allow_empty)?;
+    convert_datastore(dir, spec)?;
+    Ok(built)
 }
 
 /// Builds a data directory around a stopped etcd's database, which must already be at the path that [`place`] returns.
@@ -266,7 +330,11 @@ fn copy_database(
                 let finding = DatabaseCorruption::new(at, "the file is truncated");
                 return Err(VerifyError::Corrupt { path: snapshot.path.clone(), finding, hash_is_right: None }.into());
             }
-            Ok(count) => at += count as u64,
+            Ok(count) => {
+                // Otherwise, the disk would be idle until the copy is complete.
+                durable::write_back(file, at..at + count as u64, 0..0);
+                at += count as u64;
+            }
             Err(source) => {
                 return Err(WriteError { act: "copy the snapshot to", path: path.to_path_buf(), source }.into());
             }

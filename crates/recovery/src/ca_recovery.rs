@@ -27,7 +27,7 @@ use quorate_snapshot::list;
 use quorate_sql::datastore;
 
 use crate::data_lock::log_fixes;
-use crate::stored_values::seals_in;
+use crate::stored_values::StoredValues;
 use crate::survey::candidate_servers;
 
 /// How many of the newest snapshots are searched for a seal. Older snapshots may have outdated CAs.
@@ -205,7 +205,7 @@ async fn own_seals(config: &Config, data: &DataDir) -> Result<Vec<SealedCaBundle
                 database_size: size,
                 trailer: None,
             };
-            seals_in(&file).await?
+            blocking(move || StoredValues::read(&file)).await?.unwrap_or_default().seals()
         }
         Ok(None) => Vec::new(),
         Err(error) => {

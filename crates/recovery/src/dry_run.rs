@@ -10,10 +10,10 @@ use quorate_base::{clock, host};
 use quorate_boltdb::database::LengthCheck;
 use quorate_etcd::data_state::data_state;
 use quorate_plan::restore as plan;
+use quorate_snapshot::inspect;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 use quorate_snapshot::pinned_database::PinnedDatabase;
 use quorate_snapshot::verify::{VerifyError, VerifyOptions};
-use quorate_snapshot::{inspect, verify};
 
 use crate::build::DroppedLeases;
 use crate::error::ResetError;
@@ -52,17 +52,19 @@ impl RecoveryOperation<'_> {
     async fn dry_run_restore(&mut self, path: &Path) -> Result<RecoveryReport, AppError> {
         let demands = VerifyOptions { skip_hash: self.options.skip_hash };
         let what = if self.options.action.is_import() { "verifying the keys" } else { "verifying the snapshot" };
-        let (path, mut checking) = (path.to_path_buf(), self.start_check(what));
-        let verified = blocking(move || verify::verify(&path, demands, &mut checking));
-        let verified = verified.await??;
+        let mut checking = self.start_check(what);
+        let opened = self.input.open(path.to_path_buf()).await?;
+        let source = opened.clone();
+        let verifying = blocking(move || source.verify(demands, &mut checking).cloned());
+        // The search for quorate's own values is repeated below if it fails.
+        let verified = tokio::join!(verifying, opened.values()).0??;
         let inspection = verified.inspection;
         let mut notes = Vec::new();
         let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut notes)?;
         let after = bump.apply(inspection.revision)?;
         let common = self.base_report(OperationKind::Restore, verified.database_size, &inspection, after)?;
         let mut report = RecoveryReport { notes, ..common };
-        let opened = self.open_snapshot(verified.path.clone()).await?;
-        self.select_etcd_for(&opened).await?;
+        self.select_etcd_for(&opened.file).await?;
         if let Some(written) = inspection.etcd_version().and_then(|text| text.parse::<EtcdVersion>().ok()) {
             report.notes.extend(plan::check_target(written, self.program.version)?);
         }
@@ -71,7 +73,7 @@ impl RecoveryOperation<'_> {
         plan::check_not_empty(inspection.keys, self.options.allow_empty)?;
         if !self.options.keep_leases {
             let control = self.control.clone();
-            report.dropped = blocking(move || DroppedLeases::find(&opened, &control)).await??;
+            report.dropped = blocking(move || DroppedLeases::find(&opened.file, &control)).await??;
             report.keys = Some(inspection.keys.saturating_sub(report.dropped.keys));
             report.notes.extend(report.dropped.note());
         }

@@ -10,6 +10,7 @@
 //! decision as the database's other servers would.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use quorate_base::datadir::DataDir;
@@ -20,21 +21,20 @@ use quorate_base::secret::Secret;
 use quorate_base::{clock, durable, faults};
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
-use quorate_pki::bootstrap::{BOOTSTRAP_KEY_PREFIX, BootstrapRecord};
+use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, CaSource, PkiError};
 use quorate_plan::renewal::EtcdState;
 use quorate_plan::restore;
 use quorate_plan::restore::{GivenToken, IdentityDecision, LocalCas, SealedCas};
 use quorate_snapshot::catalog::served;
-use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::protection::keyring::BackupKeys;
 
 use crate::ca_recovery;
 use crate::database_cas::DatabaseCas;
 use crate::operation::RecoveryOperation;
 use crate::report::RecoveryReport;
-use crate::stored_values::{quorate_values, seals_in};
+use crate::source::SourceSnapshot;
 use crate::swap::{discard_staged_identity, staged_identity, staged_token};
 
 /// The token that the operator gave does not open any of the snapshot's seals.
@@ -74,7 +74,7 @@ impl RecoveryOperation<'_> {
     /// any. It changes nothing on disk.
     pub(crate) async fn decide_identity(
         &self,
-        snapshot: Option<&SnapshotFile>,
+        snapshot: Option<&Arc<SourceSnapshot>>,
         report: &mut RecoveryReport,
     ) -> Result<CaSelection, AppError> {
         if self.options.keeps_identity {
@@ -172,14 +172,14 @@ impl RecoveryOperation<'_> {
 
     /// Checks whether the backup is from another cluster, and nothing depends on this server's CAs because they are
     /// unused or the operator has moved them away.
-    async fn is_new_to_backup(&self, snapshot: Option<&SnapshotFile>) -> Result<bool, AppError> {
+    async fn is_new_to_backup(&self, snapshot: Option<&Arc<SourceSnapshot>>) -> Result<bool, AppError> {
         let Some(snapshot) = snapshot.filter(|_| self.options.lacked_cas || self.options.replaces_unused) else {
             return Ok(false);
         };
         let Some(record) = record_file::load(self.data)? else { return Ok(false) };
         let mut cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone());
         if cluster_id.is_none() {
-            let values = quorate_values(snapshot, BOOTSTRAP_KEY_PREFIX).await?;
+            let values = &snapshot.values().await?.bootstrap;
             cluster_id = values.iter().find_map(|value| BootstrapRecord::cluster_in(value));
         }
         // A member of a larger cluster has to keep the CAs of its peers.
@@ -196,11 +196,11 @@ impl RecoveryOperation<'_> {
     }
 
     /// Returns the seal from the snapshot's manifest or, if there is none, the seals stored in the snapshot's keys.
-    async fn seals(&self, snapshot: &SnapshotFile) -> Result<Vec<SealedCaBundle>, AppError> {
+    async fn seals(&self, snapshot: &Arc<SourceSnapshot>) -> Result<Vec<SealedCaBundle>, AppError> {
         if let Some(seal) = &self.seal {
             return Ok(vec![seal.clone()]);
         }
-        seals_in(snapshot).await
+        Ok(snapshot.values().await?.seals())
     }
 
     /// Stages the CAs and the token for the commit. If the server has none yet and the snapshot does not provide them,

@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 
 /// The initial interval between polls. It grows by half each time, up to `MAX_POLL_INTERVAL`.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between log messages while waiting for etcd.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -64,6 +64,7 @@ pub mod retired;
 pub mod revision;
 pub mod set_aside;
 pub mod shared_database;
+pub mod source;
 pub(crate) mod stage;
 mod stored_values;
 pub mod survey;

@@ -43,6 +43,7 @@ use crate::journal::{OperationKind, RecoveryJournal};
 use crate::offline_snapshot::DataChange;
 use crate::options::RecoveryOptions;
 use crate::report::{ProgressReporter, RecoveryReport};
+use crate::source::SnapshotInput;
 use crate::{gate, isolated_etcd, offline_snapshot, retired, revision, swap, workspace};
 
 /// The disk space that etcd needs at startup in addition to its database, for the next WAL segment and the first
@@ -71,6 +72,7 @@ pub struct RecoveryOperation<'a> {
     pub newest: Option<KnownSnapshot>,
     /// The lineage from the snapshot's manifest, if this node took the snapshot. The restored server inherits it.
     pub lineage: Vec<MemberIdentity>,
+    pub input: SnapshotInput,
     /// The sealed CAs from the snapshot's manifest.
     pub seal: Option<SealedCaBundle>,
     /// Where the snapshot comes from, and what its history shows about later CAs.
@@ -329,6 +331,7 @@ impl RecoveryOperation<'_> {
         tracing::info!("the new data is in place; verifying it with an isolated etcd");
         let own = ExpectedMember { name: expected.own_name.clone(), peer_url: ListenAddresses::peer_url(self.config) };
         let input = GateInput { own, expected, data: journal.expected.as_ref(), size, bumped_to };
+        (self.progress)("testing the new data", 0, 0);
         let answer = gate::verify(&isolated_etcd, &self.program, &input, self.control).await?;
         tracing::info!(
             healthy_after_ms = answer.took.as_millis(),

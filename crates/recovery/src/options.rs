@@ -2,12 +2,16 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
+use quorate_base::clock;
 use quorate_config::Datastore;
 use quorate_snapshot::fetch::FetchedBackup;
 use quorate_sql::kine::KineSource;
+
+use crate::source::SnapshotInput;
 
 /// What to do with the data of a server whose etcd is stopped.
 #[derive(Clone, Debug, Default)]
@@ -94,28 +98,45 @@ pub struct RecoveryOptions {
     pub staged: StagedBackup,
 }
 
-/// Holds a downloaded or replayed backup between the plan and the restore. Its files are deleted with the last clone.
+/// Holds a backup between the plan and the restore. Its temporary files are deleted with the last clone.
 #[derive(Clone, Debug, Default)]
-pub struct StagedBackup(Arc<Mutex<Option<(String, FetchedBackup)>>>);
+pub struct StagedBackup(Arc<Mutex<Option<PlannedBackup>>>);
+
+#[derive(Debug)]
+struct PlannedBackup {
+    location: String,
+    since: Instant,
+    /// This is dropped first, because NFS cannot remove a directory with an open file.
+    input: SnapshotInput,
+    backup: FetchedBackup,
+}
 
 impl StagedBackup {
-    pub(crate) fn keep(&self, location: String, backup: FetchedBackup) {
-        *self.0.lock() = Some((location, backup));
+    pub(crate) fn keep(&self, location: String, backup: FetchedBackup, input: SnapshotInput) {
+        *self.0.lock() = Some(PlannedBackup { location, since: clock::monotonic(), input, backup });
     }
 
     /// Takes the backup if it came from `location`, and otherwise deletes it.
-    pub(crate) fn take(&self, location: &str) -> Option<FetchedBackup> {
-        self.0.lock().take().filter(|(from, _)| from == location).map(|(_, backup)| backup)
+    pub(crate) fn take(&self, location: &str) -> Option<(FetchedBackup, SnapshotInput)> {
+        self.0
+            .lock()
+            .take()
+            .filter(|planned| planned.location == location)
+            .map(|planned| (planned.backup, planned.input))
     }
 
     pub fn discard(&self) {
         *self.0.lock() = None;
     }
 
+    pub fn discard_older_than(&self, age: Duration) {
+        self.0.lock().take_if(|planned| planned.since.elapsed() >= age);
+    }
+
     /// Returns the temporary directory that holds the backup.
     #[must_use]
     pub fn dir(&self) -> Option<PathBuf> {
-        Some(self.0.lock().as_ref()?.1.scratch.as_ref()?.path.clone())
+        Some(self.0.lock().as_ref()?.backup.scratch.as_ref()?.path.clone())
     }
 }
 

@@ -2,6 +2,7 @@
 //! snapshot or from a copy with the WAL applied.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{DirError, DirHandle, PRIVATE_DIR_MODE, PathContext as _};
@@ -12,7 +13,6 @@ use quorate_base::{clock, faults, host};
 use quorate_boltdb::membership::InitialMember;
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::data_state::{data_state, has_data, log_end};
-use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use quorate_plan::etcd_version::DataVersionFacts;
@@ -20,9 +20,8 @@ use quorate_plan::incarnation::{Incarnation, RestoredState, end_with_backup};
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::DataState;
 use quorate_plan::{etcd_version, reset_check};
-use quorate_snapshot::file::SnapshotFile;
+use quorate_snapshot::browse;
 use quorate_snapshot::verify::VerifyError;
-use quorate_snapshot::{browse, file};
 use quorate_sql::datastore;
 
 use crate::build::{BuiltDataDir, DataDirSpec, ExpectedCluster};
@@ -33,7 +32,7 @@ use crate::offline_snapshot::DataChange;
 use crate::operation::{PreparedData, RESERVED_FREE_BYTES, RecoveryOperation};
 use crate::report::RecoveryReport;
 use crate::revision::database_revision;
-use crate::stored_values::quorate_values;
+use crate::source::SourceSnapshot;
 use crate::workspace::{RecoveryDirs, StageDir};
 use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, survivors};
 
@@ -42,8 +41,8 @@ const REPLAY_DIR: &str = "replay";
 
 /// Reads the earlier incarnations of the cluster from a snapshot, for a server that has no cluster record, for example
 /// after a disk replacement. The other servers use them to recognize that this server continues their cluster.
-async fn read_incarnations(snapshot: &SnapshotFile) -> Result<Vec<Incarnation>, AppError> {
-    let own = quorate_values(snapshot, QUORATE_KEY_PREFIX).await?;
+async fn read_incarnations(snapshot: &Arc<SourceSnapshot>) -> Result<Vec<Incarnation>, AppError> {
+    let own = &snapshot.values().await?.all;
     let entry = own.iter().find_map(|value| serde_json::from_slice::<ClusterEntry>(value).ok());
     let cluster_id = own.iter().find_map(|value| BootstrapRecord::cluster_in(value));
     let (epoch, mut lives) = entry.map_or((1, Vec::new()), |entry| (entry.epoch, entry.lives));
@@ -82,8 +81,8 @@ impl RecoveryOperation<'_> {
         let found = data_state(data)?;
         let paths = RecoveryPaths::of(data, clock::unix_seconds(clock::now()))?;
         let opened = if let Some(path) = snapshot {
-            let opened = self.open_snapshot(path).await?;
-            self.select_etcd_for(&opened).await?;
+            let opened = self.take_snapshot(path).await?;
+            self.select_etcd_for(&opened.file).await?;
             Some(opened)
         } else {
             self.check_data(found, before.as_ref())?;
@@ -92,7 +91,7 @@ impl RecoveryOperation<'_> {
         let mut report = RecoveryReport {
             kind: Some(kind),
             datastore: self.program.datastore(),
-            from: opened.as_ref().map(|snapshot| snapshot.path.clone()),
+            from: opened.as_ref().map(|snapshot| snapshot.file.path.clone()),
             old: paths.old.clone().filter(|_| retired::is_in_use(self.data)),
             members_before: before.as_ref().map_or(0, ClusterRecord::member_count).max(self.current_member_count()),
             ..RecoveryReport::default()
@@ -100,7 +99,7 @@ impl RecoveryOperation<'_> {
         report.space = Some(self.check_space(&paths, opened.as_ref())?);
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
         // A corrupt snapshot is reported later, when the data is built.
-        let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.database).ok());
+        let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.file.database).ok());
         if let Some(snapshot) = &opened {
             report.notes.extend(self.check_survivors(snapshot, revision.unwrap_or(0), &identity).await?);
         }
@@ -169,7 +168,7 @@ impl RecoveryOperation<'_> {
     async fn earlier_incarnations(
         &self,
         before: Option<&ClusterRecord>,
-        snapshot: Option<&SnapshotFile>,
+        snapshot: Option<&Arc<SourceSnapshot>>,
     ) -> Result<Vec<Incarnation>, AppError> {
         if let (None, Some(snapshot)) = (before.filter(|_| !self.options.replaces_unused), snapshot) {
             return read_incarnations(snapshot).await;
@@ -232,20 +231,24 @@ impl RecoveryOperation<'_> {
         Ok(())
     }
 
-    /// Opens the snapshot at `path`. It must have a trailer unless `--skip-hash-check` was given.
-    pub(crate) async fn open_snapshot(&self, path: PathBuf) -> Result<SnapshotFile, AppError> {
-        let opened = blocking(move || file::open(&path)).await??;
-        if opened.trailer.is_none() && !self.options.skip_hash {
-            return Err(VerifyError::NoHash(opened.path).into());
+    /// Opens the snapshot at `path` for its last use. It must have a trailer unless `--skip-hash-check` was given.
+    async fn take_snapshot(&mut self, path: PathBuf) -> Result<Arc<SourceSnapshot>, AppError> {
+        let opened = std::mem::take(&mut self.input).open(path).await?;
+        if opened.file.trailer.is_none() && !self.options.skip_hash {
+            return Err(VerifyError::NoHash(opened.file.path.clone()).into());
         }
         Ok(opened)
     }
 
     /// Checks that the disk has room for the new data. Returns the needed and the free space in bytes.
-    fn check_space(&self, paths: &RecoveryPaths, snapshot: Option<&SnapshotFile>) -> Result<(u64, u64), AppError> {
+    fn check_space(
+        &self,
+        paths: &RecoveryPaths,
+        snapshot: Option<&Arc<SourceSnapshot>>,
+    ) -> Result<(u64, u64), AppError> {
         let dir = paths.work.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/")).to_path_buf();
-        let needed =
-            RESERVED_FREE_BYTES + snapshot.map_or_else(|| replay::size(self.data), |snapshot| snapshot.database_size);
+        let needed = RESERVED_FREE_BYTES
+            + snapshot.map_or_else(|| replay::size(self.data), |snapshot| snapshot.file.database_size);
         let free = host::free_bytes(&dir).unwrap_or(u64::MAX);
         if free < needed { Err(ResetError::Space { needed, free, dir }.into()) } else { Ok((needed, free)) }
     }
@@ -314,14 +317,14 @@ impl RecoveryOperation<'_> {
 
     async fn build_from_snapshot(
         &self,
-        snapshot: SnapshotFile,
+        snapshot: Arc<SourceSnapshot>,
         work: &StageDir,
         spec: &DataDirSpec,
     ) -> Result<BuiltDataDir, AppError> {
         let (dir, spec, control, notify) =
             (work.through(StageDir::BUILT), spec.clone(), self.control.clone(), self.progress.clone());
         let built = blocking(move || {
-            build::build(&snapshot, &dir, &spec, &control, &mut |done, all| {
+            build::build_from_source(&snapshot, &dir, &spec, &control, &mut |done, all| {
                 notify("building the new data", done, all);
             })
         });

@@ -13,20 +13,19 @@ use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
 use quorate_etcd::cluster::record_file;
-use quorate_etcd::keys::SERVER_KEY_PREFIX;
 use quorate_pki::CaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::listed;
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
 use quorate_plan::restore::survivors::{self, BackupPosition};
-use quorate_snapshot::file::SnapshotFile;
+use std::sync::Arc;
 
 use crate::identity::CaSelection;
 use crate::operation::RecoveryOperation;
 use crate::revision::database_revision;
 use crate::shared_database::DatabaseInspector;
-use crate::stored_values::quorate_values;
+use crate::source::SourceSnapshot;
 use crate::survey::{self, ClusterSurvey};
 
 #[derive(Debug, thiserror::Error)]
@@ -61,8 +60,8 @@ pub struct PublishedServer {
 }
 
 /// Returns the entries that the servers had published when `snapshot` was taken.
-pub(crate) async fn published_servers(snapshot: &SnapshotFile) -> Result<Vec<PublishedServer>, AppError> {
-    let entries = quorate_values(snapshot, SERVER_KEY_PREFIX).await?;
+pub(crate) async fn published_servers(snapshot: &Arc<SourceSnapshot>) -> Result<Vec<PublishedServer>, AppError> {
+    let entries = &snapshot.values().await?.servers;
     Ok(entries.iter().filter_map(|entry| serde_json::from_slice(entry).ok()).collect())
 }
 
@@ -223,7 +222,7 @@ impl RecoveryOperation<'_> {
     /// Runs [`check`] for `snapshot`, which has this `revision`, if the options ask for that.
     pub(crate) async fn check_survivors(
         &self,
-        snapshot: &SnapshotFile,
+        snapshot: &Arc<SourceSnapshot>,
         revision: i64,
         cas: &CaSelection,
     ) -> Result<Vec<String>, AppError> {

@@ -110,14 +110,10 @@ impl RecoveryService {
             let planned =
                 offline::run_request(&config, &request, RecoveryProcess::Server, &staged, &job.0, progress).await;
             // The server is not told if the operator rejects the plan.
-            if let Some(dir) = staged.dir() {
-                tokio::spawn(async move {
-                    tokio::time::sleep(STAGED_BACKUP_TTL).await;
-                    if staged.dir() == Some(dir) {
-                        let _ = blocking(move || staged.discard()).await;
-                    }
-                });
-            }
+            tokio::spawn(async move {
+                tokio::time::sleep(STAGED_BACKUP_TTL).await;
+                let _ = blocking(move || staged.discard_older_than(STAGED_BACKUP_TTL)).await;
+            });
             return planned;
         }
         if request.action == RequestedRecovery::Rejoin {

@@ -249,21 +249,32 @@ pub fn get(snapshot: &SnapshotFile, key: &[u8], revision: Option<i64>) -> Result
 ///
 /// It returns at most `MAX_VALUES` values, and skips values that are larger than `max_bytes`.
 pub fn values_below(snapshot: &SnapshotFile, prefix: &str, max_bytes: usize) -> Result<Vec<Vec<u8>>, BrowseError> {
-    let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+    values_below_each(snapshot, [prefix], max_bytes).map(|[values]| values)
+}
+
+/// Like [`values_below`], for several prefixes in one pass.
+pub fn values_below_each<const N: usize>(
+    snapshot: &SnapshotFile,
+    prefixes: [&str; N],
+    max_bytes: usize,
+) -> Result<[Vec<Vec<u8>>; N], BrowseError> {
+    let mut lists = prefixes.map(|_| Vec::<(Vec<u8>, Vec<u8>)>::new());
     for_each_change(snapshot, None, |change| {
         let key = change.record.key;
-        if !key.starts_with(prefix.as_bytes()) || key.len() > MAX_KEY_BYTES {
-            return;
-        }
-        found.retain(|(other, _)| other != key);
-        if !change.record.is_tombstone && change.value.len() <= max_bytes {
-            found.push((key.to_vec(), change.value.to_vec()));
-        }
-        if found.len() > MAX_VALUES {
-            found.remove(0);
+        for (prefix, found) in prefixes.iter().zip(&mut lists) {
+            if !key.starts_with(prefix.as_bytes()) || key.len() > MAX_KEY_BYTES {
+                continue;
+            }
+            found.retain(|(other, _)| other != key);
+            if !change.record.is_tombstone && change.value.len() <= max_bytes {
+                found.push((key.to_vec(), change.value.to_vec()));
+            }
+            if found.len() > MAX_VALUES {
+                found.remove(0);
+            }
         }
     })?;
-    Ok(found.into_iter().rev().map(|(_, value)| value).collect())
+    Ok(lists.map(|found| found.into_iter().rev().map(|(_, value)| value).collect()))
 }
 
 /// Returns the changes to `key` up to `revision` that the snapshot still contains, oldest first.

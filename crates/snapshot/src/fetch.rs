@@ -29,6 +29,7 @@ use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
 use crate::store::select::LocatedSnapshot;
 use crate::store::source::SnapshotSource;
+use crate::verify::VerifiedFile;
 
 /// How long the restore of a named file waits for the bucket, which it only needs to describe the file's history.
 const PROVENANCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +113,8 @@ pub struct FetchedBackup {
     pub summary: Option<String>,
     /// What the operator should know about a moment.
     pub notes: Vec<String>,
+    /// Set for a moment, because a replay verifies its result.
+    pub open: Option<Box<VerifiedFile>>,
     pub source: SnapshotSource,
     pub scratch: Option<ScratchDir>,
 }
@@ -402,13 +405,22 @@ impl ResolvedBackup {
                 let scratch = scratch(FetchStep::Replay)?;
                 let replay = ReplayOptions { dir: scratch.path.clone(), history: options.history, job: job.clone() };
                 let progress = &mut |done, all| progress(FetchStep::Replay, done, all);
-                let ReplayedSnapshot { path, manifest, summary, notes, .. } = tokio::select! {
+                let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
                     replayed = Box::pin(reader.replay(&point, &self.named, &replay, progress)) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
                 };
                 let (manifest, summary, shown) = (Some(manifest), Some(summary), format!("@{}", point.revision));
                 let (source, scratch) = (SnapshotSource::Unlisted, Some(scratch));
-                return Ok(FetchedBackup { path, manifest, shown, summary, notes, source, scratch });
+                return Ok(FetchedBackup {
+                    path,
+                    manifest,
+                    shown,
+                    summary,
+                    notes,
+                    source,
+                    scratch,
+                    open: Some(Box::new(open)),
+                });
             }
         };
         let (source, path, scratch) = match located {
@@ -424,6 +436,6 @@ impl ResolvedBackup {
                 (SnapshotSource::Download { path: path.clone(), object }, path, Some(scratch))
             }
         };
-        Ok(FetchedBackup { path, manifest, shown, summary: None, notes: Vec::new(), source, scratch })
+        Ok(FetchedBackup { path, manifest, shown, summary: None, notes: Vec::new(), source, scratch, open: None })
     }
 }

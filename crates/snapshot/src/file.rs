@@ -161,6 +161,14 @@ pub struct SnapshotFile {
     pub trailer: Option<[u8; 32]>,
 }
 
+impl SnapshotFile {
+    /// Checks whether `database` is an unnamed copy, as opposed to the file at `path`.
+    #[must_use]
+    pub fn is_unpacked(&self) -> bool {
+        self.is_encrypted || self.packing != Compression::Raw
+    }
+}
+
 /// Opens the snapshot at `path`, and unpacks it if it is compressed or encrypted.
 pub fn open(path: &Path) -> Result<SnapshotFile, OpenError> {
     let read = |source: io::Error| match source.kind() {

@@ -6,13 +6,21 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
-use aws_lc_rs::digest::{self, Context};
+use aws_lc_rs::digest::{self, Context, Digest};
 
 /// The length of the trailer, which is the SHA-256 that follows the database in a snapshot.
 pub const TRAILER_BYTES: u64 = 32;
 
 /// The length of the trailer in bytes.
 const TRAILER_LENGTH: usize = 32;
+
+/// The hashes of a file that were computed while it was written, so that a verification need not compute them again.
+#[derive(Clone, Copy, Debug)]
+pub struct FileHashes {
+    /// The SHA-256 of all but the last 32 bytes. In an uncompressed snapshot, those bytes must equal it.
+    pub(crate) body: Digest,
+    pub(crate) whole: Digest,
+}
 
 /// Hashes a snapshot that arrives in pieces. It holds back the last 32 bytes, because they may turn out to be the
 /// trailer.
@@ -51,6 +59,12 @@ impl TrailerCheck {
     /// Returns the number of bytes added so far.
     pub(super) fn total(&self) -> u64 {
         self.total
+    }
+
+    pub(super) fn into_hashes(mut self) -> FileHashes {
+        let body = self.context.clone().finish();
+        self.context.update(&self.held_back);
+        FileHashes { body, whole: self.context.finish() }
     }
 
     /// Checks the trailer, and returns the SHA-256 of the whole snapshot, including the trailer, in hexadecimal.

@@ -17,6 +17,7 @@ use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 use crate::file::{OpenError, SnapshotFile};
 use crate::inspect::summary::DatabaseSummary;
 use crate::protection::signature::ListingTrust;
+use crate::trailer::FileHashes;
 use crate::{file, inspect, list, trailer};
 
 /// The reason why a snapshot is invalid or could not be verified.
@@ -116,6 +117,25 @@ pub struct VerifiedSnapshot {
     pub inspection: DatabaseSummary,
 }
 
+/// A snapshot that is still open after its verification, so that it need not be unpacked or verified again.
+#[derive(Debug)]
+pub struct VerifiedFile {
+    pub file: SnapshotFile,
+    pub verified: VerifiedSnapshot,
+}
+
+impl VerifiedFile {
+    /// Opens and verifies the snapshot at `path`. `known` must be the hashes of exactly this file.
+    pub(crate) fn open(
+        path: &Path,
+        known: Option<FileHashes>,
+        progress: &mut inspect::ProgressCallback<'_>,
+    ) -> Result<Self, VerifyError> {
+        let file = file::open(path)?;
+        Ok(Self { verified: verify_open(&file, known, VerifyOptions::default(), progress)?, file })
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerifyOptions {
     /// Accept a file without a trailer, such as a raw copy of `member/snap/db`. A trailer that is present is still
@@ -130,14 +150,24 @@ pub fn verify(
     demands: VerifyOptions,
     progress: &mut inspect::ProgressCallback<'_>,
 ) -> Result<VerifiedSnapshot, VerifyError> {
-    let snapshot = file::open(path)?;
+    verify_open(&file::open(path)?, None, demands, progress)
+}
+
+/// Like [`verify`], for a snapshot that is already open. `known` must be the hashes of exactly this file.
+pub fn verify_open(
+    snapshot: &SnapshotFile,
+    known: Option<FileHashes>,
+    demands: VerifyOptions,
+    progress: &mut inspect::ProgressCallback<'_>,
+) -> Result<VerifiedSnapshot, VerifyError> {
+    let path = snapshot.path.as_path();
     if snapshot.trailer.is_none() && !demands.skip_hash {
         return Err(VerifyError::NoHash(path.to_path_buf()));
     }
     let unreadable = |source| VerifyError::Read { path: path.to_path_buf(), source };
     let (hashed, is_cancelled) = (AtomicU64::new(0), AtomicBool::new(false));
     let (hashes, inspected) = std::thread::scope(|scope| {
-        let hashes = scope.spawn(|| compute_hashes(&snapshot, &hashed, &is_cancelled));
+        let hashes = scope.spawn(|| compute_hashes(snapshot, known, &hashed, &is_cancelled));
         let length = if snapshot.trailer.is_some() { LengthCheck::Exact } else { LengthCheck::AtLeast };
         let size = snapshot.database_size;
         let inspected = inspect::inspect(&snapshot.database, size, length, &mut |done, all| {
@@ -193,14 +223,25 @@ struct Hashes {
     stored: Digest,
 }
 
-fn compute_hashes(snapshot: &SnapshotFile, done: &AtomicU64, is_cancelled: &AtomicBool) -> io::Result<Hashes> {
+fn compute_hashes(
+    snapshot: &SnapshotFile,
+    known: Option<FileHashes>,
+    done: &AtomicU64,
+    is_cancelled: &AtomicBool,
+) -> io::Result<Hashes> {
+    if let Some(FileHashes { body, whole }) = known.filter(|_| !snapshot.is_unpacked()) {
+        done.store(snapshot.database_size, Ordering::Relaxed);
+        return Ok(Hashes { database: if snapshot.trailer.is_some() { body } else { whole }, stored: whole });
+    }
     let mut context = Context::new(&digest::SHA256);
     trailer::feed(&mut context, &snapshot.database, snapshot.database_size, |at| {
         done.store(at, Ordering::Relaxed);
         !is_cancelled.load(Ordering::Relaxed)
     })?;
     let database = context.clone().finish();
-    let stored = if snapshot.packing == Compression::Raw && !snapshot.is_encrypted {
+    let stored = if let Some(known) = known {
+        known.whole
+    } else if !snapshot.is_unpacked() {
         context.update(snapshot.trailer.as_ref().map_or(&[][..], |trailer| &trailer[..]));
         context.finish()
     } else {

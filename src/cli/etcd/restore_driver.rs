@@ -180,7 +180,7 @@ pub(in crate::cli) fn request_dry_run(
     target: &ControlTarget,
     request: &RestoreRequest,
 ) -> Result<RestorePlan, AppError> {
-    let mut progress = ProgressDisplay::new("preparing");
+    let mut progress = ProgressDisplay::with_steps("preparing");
     call_server(target, endpoints::RESTORE, request, "quorate status", |what, done, all| {
         progress.set_step(what, done, all);
     })

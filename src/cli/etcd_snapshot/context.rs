@@ -371,7 +371,7 @@ impl SnapshotContext {
             };
             Ok::<_, AppError>((resolved.fetch(&options, scratch, progress).await?, origin.notes))
         })??;
-        let FetchedBackup { path, manifest, shown, summary, notes, source, scratch } = fetched;
+        let FetchedBackup { path, manifest, shown, summary, notes, source, scratch, .. } = fetched;
         if let Some(summary) = summary {
             output::print_note(&format!("quorate: using {summary}\n"));
         }

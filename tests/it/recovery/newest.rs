@@ -1,15 +1,16 @@
 //! Every way to ask for the newest state makes the same choice, and refuses in the same cases.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
+use etcd_client::{Txn, TxnOp};
 use quorate_base::error::{ErrorCode, ErrorReport};
 
 use super::new_machine::{bare_machine, restore_from_url};
 use super::{json, restore, restored, value};
 use crate::archive::{archive_dir, flush, put, segments, start_archiving};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
+use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
 
 fn server(store: &Store) -> Node {
     let node = Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()));
@@ -193,4 +194,45 @@ fn backup_is_fetched_once_and_not_into_tmpdir() {
     let once = downloads();
     restored(&node, &[], "offline");
     assert!(once > 0 && downloads() == once);
+}
+
+#[test]
+fn snapshot_that_changes_after_the_plan_is_not_restored() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    put(&node, "key", "planned value");
+    // With this many keys, the snapshot is compact enough to be restored without a replay.
+    let puts = |batch| (0..120).map(|key| TxnOp::put(format!("{batch}/{key}"), [0; 2000], None)).collect::<Vec<_>>();
+    for batch in 0..4 {
+        node.access().ask(async |client| client.txn(Txn::new().and_then(puts(batch))).await.ok()).unwrap();
+    }
+    let saved = json(&node.quorate(&["etcd-snapshot", "save", "--snapshot-compress=none", "-ojson"]));
+    node.stop();
+    let file = node.dir.path().join("snapshot");
+    fs::copy(store.path(&format!("prod/{}", saved["name"].as_str().unwrap())), &file).unwrap();
+
+    for (source, is_download) in [(file.to_str().unwrap(), false), ("s3://backups/prod/", true)] {
+        delete_dir(&node.data_dir);
+        let (hold, mut command) = (FaultHold::new(), node.with_server_flags(&["restore", source, "--yes"]));
+        command.env("FAILPOINTS", hold.at("restore::copy")).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let restoring = command.spawn().unwrap();
+        hold.wait_reached();
+        // A download is moved instead of being copied, so it is already in place.
+        let built = files_under(&node.data_dir).into_iter().find(|path| path.ends_with("member/snap/db")).unwrap();
+        let changed = if is_download { &built } else { &file };
+        let mut bytes = fs::read(changed).unwrap();
+        // Free pages may have further copies of the value.
+        let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"planned value")).collect();
+        for at in places {
+            bytes[at] ^= 1;
+        }
+        fs::write(changed, bytes).unwrap();
+        hold.release();
+        Ran::of(&restoring.wait_with_output().unwrap()).fails(ErrorCode::DatabaseChanged, &[]);
+    }
+    // The failure is no evidence against the snapshot in the bucket.
+    restored(&node, &[], "offline");
+    node.start_ready();
+    assert_eq!(value(&node, "key"), "planned value");
 }

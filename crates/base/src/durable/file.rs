@@ -138,6 +138,13 @@ pub fn set_length(file: &File, path: &Path, length: u64) -> Result<(), WriteErro
     file.set_len(length).on("resize", path)
 }
 
+/// Gives an open file the additional name `path`, without syncing. It fails if `path` is on another file system.
+pub fn link(file: &File, path: &Path) -> Result<(), WriteError> {
+    use rustix::fs::{AtFlags, CWD};
+    let open = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file));
+    rustix::fs::linkat(CWD, open, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from).on("link", path)
+}
+
 /// Creates an unnamed file in `dir`. It disappears when it is closed, even if the program crashes.
 pub fn create_anonymous(dir: &Path) -> Result<File, WriteError> {
     let flags = nix::fcntl::OFlag::O_TMPFILE.bits();

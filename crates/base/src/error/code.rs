@@ -791,7 +791,7 @@ codes! {
         copy, so that it can replace the damaged image.";
     DatabaseChanged "database-changed" Failed
         "etcd restarted, or its database file was replaced, while quorate was reading the database. A defragmentation \
-        can cause this.",
+        can cause this. In a restore, the snapshot has changed since the plan was shown.",
         "Try again.";
     QuotaStillFull "quota-still-full" Failed
         "The database is still at its quota after compaction and defragmentation, so the NOSPACE alarm remains active.",

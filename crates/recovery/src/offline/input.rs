@@ -8,6 +8,7 @@ use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_etcd::cluster::record_file;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
+use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::fetch::{
     BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
@@ -23,6 +24,7 @@ use crate::offline::newest;
 use crate::operation::RecoveryOperation;
 use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
+use crate::source::SnapshotInput;
 use crate::{known_backups, revision};
 
 /// The label in the name of the temporary directory for a replay.
@@ -110,16 +112,24 @@ impl RestoredBackup {
             (FetchStep::Replay, _) => scratch_near(data, REPLAY_DIR_LABEL),
         };
         let (exact_name, location) = (self.resolved.exact_name(), self.resolved.location());
-        let options = FetchOptions { job: operation.control.clone(), ..FetchOptions::default() };
+        let options = FetchOptions {
+            history: ReplayHistory::Optional,
+            job: operation.control.clone(),
+            ..FetchOptions::default()
+        };
         let notify = &mut |step: FetchStep, done, all| progress(step.label(), done, all);
         let fetched = match operation.options.staged.take(&location) {
             Some(staged) => Ok(staged),
-            None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await,
+            None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await.map(|mut fetched| {
+                let input = SnapshotInput::of(&mut fetched);
+                (fetched, input)
+            }),
         };
-        let fetched = match fetched {
+        let (fetched, input) = match fetched {
             Err(why) if expected.is_some() => Err(ResetError::Untouched { act: kind.word(), why: why.to_report() })?,
             fetched => fetched?,
         };
+        operation.input = input;
         let FetchedBackup { path, manifest, shown, summary, notes, source, .. } = &fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
         let backed_up = self.provenance.history_end.as_ref().map_or(0, |end| end.revision);
@@ -144,7 +154,7 @@ impl RestoredBackup {
         let is_file = matches!(source, SnapshotSource::File { .. });
         let from = Some(if is_file { path.clone() } else { shown.into() });
         if expected.is_none() {
-            operation.options.staged.keep(location, fetched);
+            operation.options.staged.keep(location, fetched, std::mem::take(&mut operation.input));
         }
         Ok(RecoveryReport { from, origin: Some(origin), loss, ..report })
     }

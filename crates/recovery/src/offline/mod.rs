@@ -51,6 +51,7 @@ use crate::operation::RecoveryOperation;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBackup};
 use crate::report::{ProgressReporter, RecoveryReport};
 use crate::shared_database::{DatabaseInspector, ReplacementKind};
+use crate::source::SnapshotInput;
 use crate::vote::{OperationUndecided, VoteRecord};
 use crate::{
     ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, survivors, swap, vote,
@@ -167,6 +168,7 @@ async fn run_operation(
     let newest = if is_without_data { known_backups::newest(config, data).await.only() } else { None };
     let own_backups = known_backups::locator(config, data);
     let mut operation = RecoveryOperation {
+        input: SnapshotInput::default(),
         config,
         data,
         program,

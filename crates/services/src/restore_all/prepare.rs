@@ -22,6 +22,7 @@ use quorate_recovery::journal::OperationKind;
 use quorate_recovery::operation::RecoveryOperation;
 use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
 use quorate_recovery::report::ProgressReporter;
+use quorate_recovery::source::SnapshotInput;
 use quorate_recovery::swap;
 use quorate_recovery::vote::VoteRecord;
 use quorate_snapshot::fetch::Provenance;
@@ -146,6 +147,7 @@ async fn build(
         token: request.cluster_token.clone(),
     };
     let mut operation = RecoveryOperation {
+        input: SnapshotInput::default(),
         config: &config,
         data: &context.data,
         program: isolated_program(context),

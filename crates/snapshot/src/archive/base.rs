@@ -14,7 +14,7 @@ use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::{RevisionDigest, RevisionHasher, append_record};
 use crate::browse::{self, BrowseError};
-use crate::file::{self, SnapshotFile};
+use crate::file::SnapshotFile;
 use crate::verify::VerifyError;
 
 /// The size of the changes that are taken from a base at a time. A single revision may exceed it.
@@ -142,6 +142,6 @@ impl ArchiveReader {
             return Ok(ArchivedState { file: open.file, revision: Some(point.revision) });
         }
         let replayed = Box::pin(self.replay(point, shown, options, progress)).await?;
-        Ok(ArchivedState { file: file::open(&replayed.path)?, revision: None })
+        Ok(ArchivedState { file: replayed.open.file, revision: None })
     }
 }

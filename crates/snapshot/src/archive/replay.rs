@@ -35,7 +35,7 @@ use crate::file::SnapshotFile;
 use crate::inspect::key_tracking::{KeyHasher, KeyShard, NewestRecords, SupersededRecords};
 use crate::inspect::summary::DatabaseSummary;
 use crate::protection::keyring::BackupKeys;
-use crate::trailer;
+use crate::trailer::{self, FileHashes};
 use crate::verify::VerifyError;
 
 /// The TTL in seconds of a lease whose real TTL was not recorded.
@@ -222,7 +222,7 @@ impl Replay<'_> {
     }
 
     /// Writes the snapshot, including its trailer, to a new file at `path`. The file is temporary, so it is not synced.
-    pub(super) fn write(&self, path: &Path) -> Result<ReplayFacts, ReplayError> {
+    pub(super) fn write(&self, path: &Path) -> Result<(ReplayFacts, FileHashes), ReplayError> {
         let superseded = self.find_superseded()?;
         let file = durable::create(path, PRIVATE_FILE_MODE)?;
         let mut output =
@@ -270,8 +270,10 @@ impl Replay<'_> {
         let size = output.writer.finish().on("write", path)?;
         let mut hash = Context::new(&SHA256);
         trailer::feed(&mut hash, &file, size, |_| true).on("read", path)?;
-        durable::write_at(&file, path, hash.finish().as_ref(), size)?;
-        Ok(facts)
+        let body = hash.clone().finish();
+        durable::write_at(&file, path, body.as_ref(), size)?;
+        hash.update(body.as_ref());
+        Ok((facts, FileHashes { body, whole: hash.finish() }))
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
 use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::job::{CancelOnDrop, JobControl, blocking};
@@ -34,13 +34,20 @@ use crate::protection::keyring::BackupKeys;
 use crate::status::SnapshotStatus;
 use crate::store::remote::RemoteSnapshot;
 use crate::store::source::{SnapshotSource, suggests_damage};
-use crate::verify::{VerifiedSnapshot, VerifyOptions};
-use crate::{file, list, manifest, verify};
+use crate::trailer::FileHashes;
+use crate::verify::{VerifiedFile, VerifiedSnapshot};
+use crate::{list, manifest};
 
 /// The `reason` in the manifest of a replayed snapshot.
 pub const REPLAYED_REASON: &str = "replayed";
 /// The maximum number of damaged files that a replay works around.
 const MAX_ATTEMPTS: usize = 20;
+/// Most segments are so small that only the latency counts, so a replay downloads up to this many at the same time.
+const MAX_CONCURRENT_DOWNLOADS: usize = 64;
+/// The memory for those downloads, unless [`MAX_CONCURRENT_READS`] segments need more.
+const MAX_DOWNLOAD_BYTES: u64 = 16 << 20;
+/// A base counts as compact if it has at most one free page or outdated record for this many that are in use.
+const MAX_WASTE_DIVISOR: u64 = 8;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How much history a replayed snapshot has.
@@ -49,6 +56,8 @@ pub enum ReplayHistory {
     /// Only the newest version of each key.
     #[default]
     Dropped,
+    /// Like `Dropped`, but a downloaded base that is compact and needs no changes is used as it is.
+    Optional,
     /// Every version in the base and in the segments.
     Kept,
     /// What a compaction at this revision would have left.
@@ -65,9 +74,10 @@ pub struct ReplayOptions {
 }
 
 /// A verified snapshot of a moment. Its manifest is also stored beside it.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct ReplayedSnapshot {
     pub path: PathBuf,
+    pub open: VerifiedFile,
     pub manifest: Manifest,
     pub point: ArchivePoint,
     /// States the revision, its time, and what it was built from.
@@ -203,6 +213,13 @@ impl ArchiveReader {
         Ok(SegmentFile { name, path })
     }
 
+    async fn fetch_segments(&self, cover: &[StoredSegment], dir: &Path) -> Result<Vec<SegmentFile>, AttemptError> {
+        let largest = cover.iter().map(|segment| segment.size).fold(1, u64::max);
+        let fitting = usize::try_from(MAX_DOWNLOAD_BYTES / largest).unwrap_or(usize::MAX);
+        let fetches = stream::iter(cover.to_vec()).map(|segment| self.fetch_segment(segment, dir));
+        fetches.buffered(fitting.clamp(MAX_CONCURRENT_READS, MAX_CONCURRENT_DOWNLOADS)).try_collect().await
+    }
+
     /// Returns when a revision was received, if a segment has it.
     async fn time_of(&self, point: &ArchivePoint) -> Option<RevisionTime> {
         let stored = self.index().segment_with(&point.timeline, point.revision)?;
@@ -236,17 +253,22 @@ impl ArchiveReader {
     ) -> Result<Option<SnapshotFile>, AppError> {
         let open = async {
             let (found, signed_sha256) = self.provide_base(base, options, progress).await?;
-            let verified = verify_base(&found.path, base.revision, signed_sha256.as_ref(), &mut |done, all| {
-                progress(done, all);
-                options.job.flow()
-            });
+            let verified = verify_base(
+                &found.path,
+                found.source.hashes(),
+                base.revision,
+                signed_sha256.as_ref(),
+                &mut |done, all| {
+                    progress(done, all);
+                    options.job.flow()
+                },
+            );
             if matches!(verified, Err(AttemptError::Base(_))) {
                 found.source.record_if_corrupt().await;
             }
-            let sha256 = verified?.sha256;
-            let file = file::open(&found.path)?;
+            let VerifiedFile { file, verified: VerifiedSnapshot { sha256, .. } } = verified?;
             // An open file outlives its name, so a walk only ever keeps one download.
-            durable::remove_dir_all(&options.dir.join(INPUT_DIR))?;
+            let _ = durable::remove_dir_all(&options.dir.join(INPUT_DIR));
             Ok((file, self.unsigned_note(Some((base, &found.manifest)), &[]).or(found.replaced_note(base, &sha256))))
         };
         match open.await {
@@ -272,7 +294,6 @@ impl ArchiveReader {
         progress: &mut ReplayProgress<'_>,
     ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
         let inputs = options.dir.join(INPUT_DIR);
-        let (found, signed_sha256) = self.provide_base(base, options, progress).await?;
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
         if !cover.missing.is_empty() {
             return Err(self.unreachable(&point.to_string(), point).into());
@@ -280,23 +301,25 @@ impl ArchiveReader {
         let cover: Vec<StoredSegment> = cover.segments.into_iter().cloned().collect();
         let size =
             |is_wanted: fn(&&StoredSegment) -> bool| cover.iter().filter(is_wanted).map(|one| one.size).sum::<u64>();
-        check_space(&options.dir, size(|segment| !segment.is_local))?;
+        let base_download = if base.is_local || inputs.join(&base.name).exists() { 0 } else { base.size };
+        check_space(&options.dir, base_download + size(|segment| !segment.is_local))?;
+        durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
+        // Neither download is abandoned if the other fails, because the next attempt reuses the files.
+        let (found, segments) = tokio::join!(
+            Box::pin(self.provide_base(base, options, progress)),
+            Box::pin(self.fetch_segments(&cover, &inputs))
+        );
+        let ((found, signed_sha256), segments) = (found?, segments?);
         let total = 2 * (found.manifest.database_size + size(|_| true));
         let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
-        let mut segments = Vec::new();
-        {
-            let fetches = stream::iter(cover.clone()).map(|segment| self.fetch_segment(segment, &inputs));
-            let mut fetches = fetches.buffered(MAX_CONCURRENT_READS);
-            while let Some(file) = fetches.next().await {
-                segments.push(file?);
-            }
-        }
 
         let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
         let timed = self.timed.as_ref().filter(|timed| timed.point == *point);
         let job = CancelOnDrop(JobControl::default());
         let request = ReplayRequest {
             base: found.path.clone(),
+            base_hashes: found.source.hashes(),
+            is_base_downloaded: matches!(found.source, SnapshotSource::Download { .. }),
             signed_sha256,
             segments,
             keys: self.catalog.keys.clone(),
@@ -315,24 +338,25 @@ impl ArchiveReader {
         if matches!(done, Err(AttemptError::Base(_))) {
             found.source.record_if_corrupt().await;
         }
-        let ReplayOutcome { verified, mut facts, base_sha256 } = done?;
+        let ReplayOutcome { open, mut facts, base_sha256 } = done?;
         let unsigned = found.replaced_note(base, &base_sha256).or(unsigned);
         facts.time = timed.map(|timed| timed.time).or(facts.time);
         if facts.time.is_none() {
             facts.time = self.time_of(point).await;
         }
-        durable::remove_dir_all(&inputs)?;
+        // This only frees space early. On NFS, it fails while a file that was unpacked there is still open.
+        let _ = durable::remove_dir_all(&inputs);
         let time_ms = facts.time.map_or(base.created_ms, |time| time.ms);
         // After a rotation, the base's seal has revoked CAs or a revoked token. A restore then uses the seal in the
         // data.
         let seal = self.catalog.keys.seal_of(&found.manifest).filter(|_| !facts.has_replaced_seal);
-        let manifest = describe_result(Manifest { seal, ..found.manifest }, &verified, time_ms)?;
+        let manifest = describe_result(Manifest { seal, ..found.manifest }, &open.verified, time_ms)?;
         manifest.write(&options.dir)?;
         let when = if facts.time.is_none_or(|time| time.is_late) { "from before" } else { "as of" };
         let summary = format!("the data {when} {}, at revision {}", zoned_time(time_ms), point.revision);
-        let users = self.users_note(&verified, base);
+        let users = self.users_note(&open.verified, base);
         let notes = users.into_iter().chain(leases_note(facts)).collect();
-        Ok((ReplayedSnapshot { path, manifest, point: point.clone(), summary, notes }, unsigned))
+        Ok((ReplayedSnapshot { path, open, manifest, point: point.clone(), summary, notes }, unsigned))
     }
 
     /// Returns a note if the users and roles of the moment may differ from those in `base`, which it was replayed from.
@@ -386,6 +410,8 @@ const INPUT_DIR: &str = "inputs";
 /// The blocking part of a replay.
 struct ReplayRequest {
     base: PathBuf,
+    base_hashes: Option<FileHashes>,
+    is_base_downloaded: bool,
     /// The SHA-256 that the base must have, if signatures are enforced.
     signed_sha256: Option<String>,
     segments: Vec<SegmentFile>,
@@ -397,7 +423,7 @@ struct ReplayRequest {
 
 /// The result of a [`ReplayRequest`].
 struct ReplayOutcome {
-    verified: VerifiedSnapshot,
+    open: VerifiedFile,
     facts: ReplayFacts,
     base_sha256: String,
 }
@@ -405,23 +431,37 @@ struct ReplayOutcome {
 /// Verifies the base at `path`, which must have this revision and, if it is given, this SHA-256.
 fn verify_base(
     path: &Path,
+    hashes: Option<FileHashes>,
     revision: i64,
     signed_sha256: Option<&String>,
     progress: &mut ProgressCallback<'_>,
-) -> Result<VerifiedSnapshot, AttemptError> {
-    let verified = verify::verify(path, VerifyOptions::default(), progress);
-    let verified = verified.map_err(|error| AttemptError::of_base(error.into()))?;
+) -> Result<VerifiedFile, AttemptError> {
+    let open = VerifiedFile::open(path, hashes, progress).map_err(|error| AttemptError::of_base(error.into()))?;
+    let verified = &open.verified;
     let why = if signed_sha256.is_some_and(|signed| *signed != verified.sha256) {
         not_as_signed(&path.display().to_string())
     } else if verified.inspection.revision != revision {
         format!("{} does not have the revision in its manifest", path.display())
     } else {
-        return Ok(verified);
+        return Ok(open);
     };
     Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()))
 }
 
 impl ReplayRequest {
+    /// Checks whether the base itself can be the result. If a compaction would free much of it, it is rewritten, so that
+    /// the restored data does not exceed its quota.
+    fn is_satisfied_by(&self, base: &DatabaseSummary) -> bool {
+        let is_target = base.revision == self.target && self.digest.is_none();
+        let is_compact = base.pages.free_pages <= base.pages.used_pages / MAX_WASTE_DIVISOR
+            && base.total_pairs <= base.leases + base.keys + base.keys / MAX_WASTE_DIVISOR;
+        is_target
+            && is_compact
+            && self.history == ReplayHistory::Optional
+            && self.is_base_downloaded
+            && base.alarms.is_empty()
+    }
+
     /// Verifies the base, writes the snapshot to `to`, and verifies it. `cover` lists the origin of each segment.
     fn run(
         &self,
@@ -431,19 +471,23 @@ impl ReplayRequest {
         job: &JobControl,
     ) -> Result<ReplayOutcome, AttemptError> {
         let mut flow = |_, _| -> ControlFlow<()> { job.flow() };
-        let of_base = |error: verify::VerifyError| AttemptError::of_base(error.into());
-        let VerifiedSnapshot { inspection: summary, sha256: base_sha256, .. } =
-            verify_base(&self.base, base_revision, self.signed_sha256.as_ref(), &mut flow)?;
+        let mut open =
+            verify_base(&self.base, self.base_hashes, base_revision, self.signed_sha256.as_ref(), &mut flow)?;
+        let (summary, base_sha256) = (&open.verified.inspection, open.verified.sha256.clone());
+        if self.is_satisfied_by(summary) {
+            durable::rename(&self.base, to)?;
+            (open.file.path, open.verified.path) = (to.to_path_buf(), to.to_path_buf());
+            return Ok(ReplayOutcome { open, facts: ReplayFacts::default(), base_sha256 });
+        }
         let compact = match self.history {
-            ReplayHistory::Dropped => Some(self.target).filter(|target| *target > 1),
+            ReplayHistory::Dropped | ReplayHistory::Optional => Some(self.target).filter(|target| *target > 1),
             ReplayHistory::Kept => None,
             ReplayHistory::CompactedAt(revision) => Some(revision.min(self.target)),
         };
-        let base = file::open(&self.base).map_err(|error| of_base(error.into()))?;
         let compact = compact.max(summary.compact_revision);
         let replay = Replay {
-            base: &base,
-            summary: &summary,
+            base: &open.file,
+            summary,
             segments: &self.segments,
             keys: &self.keys,
             target: self.target,
@@ -452,14 +496,14 @@ impl ReplayRequest {
             job,
         };
         durable::remove_file(to)?;
-        let facts = replay.write(to).map_err(|error| match error {
+        let (facts, hashes) = replay.write(to).map_err(|error| match error {
             ReplayError::Segment(index, why) => AttemptError::Segment(Box::new(cover[index].clone()), why),
             ReplayError::Base => AttemptError::Base(
                 ArchiveError::Damaged(vec![format!("{} has a different history", self.base.display())]).into(),
             ),
             ReplayError::Other(failure) => AttemptError::Other(failure),
         })?;
-        Ok(ReplayOutcome { verified: verify::verify(to, VerifyOptions::default(), &mut flow)?, facts, base_sha256 })
+        Ok(ReplayOutcome { open: VerifiedFile::open(to, Some(hashes), &mut flow)?, facts, base_sha256 })
     }
 }
 

@@ -99,6 +99,25 @@ pub(crate) fn inspect_with_limits<I: ReadAt + ?Sized>(
     })
 }
 
+/// Computes only [`DatabaseSummary::status_hash`], which covers every key and value.
+pub fn status_hash<I: ReadAt + ?Sized>(database: &BoltDatabase<'_, I>) -> Result<u32, ReadError> {
+    struct StatusHasher(u32);
+    impl BucketVisitor for StatusHasher {
+        fn bucket(&mut self, name: &[u8], _: u64) -> Result<(), DatabaseCorruption> {
+            self.0 = crc32c_append(self.0, name);
+            Ok(())
+        }
+
+        fn pair(&mut self, key: &[u8], value: &[u8], _: u64) -> Result<WalkFlow, DatabaseCorruption> {
+            self.0 = crc32c_append(crc32c_append(self.0, key), value);
+            Ok(CONTINUE)
+        }
+    }
+    let mut hasher = StatusHasher(0);
+    database.walk(&mut hasher)?;
+    Ok(hasher.0)
+}
+
 /// Returns the name of the alarm, such as `NOSPACE` or `CORRUPT`, for a key in the `alarm` bucket. Returns `None`
 /// if the key is malformed.
 pub fn alarm_name(key: &[u8]) -> Option<String> {

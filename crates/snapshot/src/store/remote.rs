@@ -4,8 +4,8 @@
 //! be corrupt is recorded as such in the bucket.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, Context};
@@ -28,7 +28,7 @@ use crate::store::s3::download::RemoteObject;
 use crate::store::s3::error::S3Error;
 use crate::store::s3::store::S3Store;
 use crate::store::s3::{download, listing};
-use crate::trailer::file_sha256;
+use crate::trailer::{FileHashes, file_sha256};
 use crate::verify::VerifyOptions;
 use crate::{list, verify};
 
@@ -43,6 +43,8 @@ pub struct RemoteSnapshot {
     remote: RemoteObject,
     name: String,
     manifest: Option<Manifest>,
+    /// Set once a download has computed them.
+    pub(super) hashes: OnceLock<FileHashes>,
 }
 
 impl RemoteSnapshot {
@@ -66,7 +68,7 @@ impl RemoteSnapshot {
             key_files::learn_from_bucket_for(bucket, vec![&described.manifest]).await?;
             manifest = Some(described.manifest);
         }
-        Ok(Self { store, remote, name: name.to_owned(), manifest })
+        Ok(Self { store, remote, name: name.to_owned(), manifest, hashes: OnceLock::new() })
     }
 
     #[must_use]
@@ -229,13 +231,15 @@ impl RemoteSnapshot {
         tracing::info!(from = self.url(), size = self.remote.size, "downloading the snapshot");
         let begun = clock::monotonic();
         let done = Arc::new(AtomicU64::new(0));
-        let downloading = download::download(&self.store.bucket, &self.remote, &to, &done);
+        let downloading = download::download_and_hash(&self.store.bucket, &self.remote, &to, &done);
         let mut downloading = std::pin::pin!(downloading);
         loop {
             tokio::select! {
                 fetched = &mut downloading => {
-                    fetched?;
-                    progress(1, 1);
+                    if let Some(hashes) = fetched? {
+                        self.hashes.get_or_init(|| hashes);
+                    }
+                    progress(self.remote.size.max(1), self.remote.size.max(1));
                     break;
                 }
                 () = job.cancelled() => return Err(LocateError::Cancelled.into()),

@@ -9,6 +9,7 @@ use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::job::blocking;
 
 use crate::store::remote::RemoteSnapshot;
+use crate::trailer::FileHashes;
 use crate::verification_record;
 
 /// The origin of a snapshot file that is being read.
@@ -26,6 +27,12 @@ impl SnapshotSource {
     #[must_use]
     pub fn file(path: &Path, snapshot_dir: &Path) -> Self {
         Self::File { path: path.to_path_buf(), snapshot_dir: snapshot_dir.to_path_buf() }
+    }
+
+    /// Returns the file's hashes, if its download has computed them.
+    #[must_use]
+    pub fn hashes(&self) -> Option<FileHashes> {
+        if let Self::Download { object, .. } = self { object.hashes.get().copied() } else { None }
     }
 
     /// Returns `result` unchanged. If it is an error that suggests damage, first verifies the snapshot and records it

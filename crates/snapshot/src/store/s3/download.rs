@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{self, Context};
 use aws_sdk_s3::error::SdkError;
 use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_types::base64;
@@ -29,7 +28,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use crate::store::s3;
 use crate::store::s3::error::{S3Error, S3ErrorKind, root_cause};
 use crate::store::s3::{Bucket, with_customer_key};
-use crate::trailer;
+use crate::trailer::{self, FileHashes, TrailerCheck};
 
 /// The maximum number of attempts for a part that makes no progress. Each attempt resumes after the last byte received.
 const MAX_ATTEMPTS: u32 = 5;
@@ -118,6 +117,16 @@ pub async fn download(
     to: &Path,
     done: &Arc<AtomicU64>,
 ) -> Result<(), DownloadError> {
+    download_and_hash(bucket, remote, to, done).await.map(drop)
+}
+
+/// Does the work of [`download`], and returns the file's hashes if it had to compute them.
+pub(crate) async fn download_and_hash(
+    bucket: &Bucket,
+    remote: &RemoteObject,
+    to: &Path,
+    done: &Arc<AtomicU64>,
+) -> Result<Option<FileHashes>, DownloadError> {
     let parts = MultipartLayout::of(remote.size);
     let (partial, record_path) = partial_paths(to);
     let record = DownloadState {
@@ -143,15 +152,18 @@ pub async fn download(
     };
     let expected_sha256 = remote.sha256.as_ref().filter(|_| !remote.matches_manifest);
     let hashing = async {
-        let Some(expected) = expected_sha256 else { return Ok(None) };
-        let found = hash_arriving_parts(&file, parts, state.subscribe()).await.map_err(read_error(&partial))?;
-        Ok((found != *expected).then(|| {
-            format!(
-                "its SHA-256 is {found} instead of {expected}, so the object was replaced after the snapshot was uploaded"
-            )
-        }))
+        if expected_sha256.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(hash_arriving_parts(&file, parts, state.subscribe()).await.map_err(read_error(&partial))?))
     };
-    let ((), sha256_mismatch) = tokio::try_join!(fetching, hashing)?;
+    let ((), hashes) = tokio::try_join!(fetching, hashing)?;
+    let sha256 = hashes.map(|hashes| hex::encode(hashes.whole)).zip(expected_sha256);
+    let sha256_mismatch = sha256.filter(|(found, expected)| found != *expected).map(|(found, expected)| {
+        format!(
+            "its SHA-256 is {found} instead of {expected}, so the object was replaced after the snapshot was uploaded"
+        )
+    });
     let crc = combined_checksum(&state.borrow(), parts);
     let expected_crc = remote.crc64nvme.as_ref().filter(|expected| **expected != crc);
     let crc_mismatch = expected_crc.map(|expected| format!("its CRC-64/NVME is {crc}, expected {expected}"));
@@ -164,17 +176,16 @@ pub async fn download(
     }
     // Keep the state file, so that nothing has to be downloaded again if a later step fails.
     durable::rename(&partial, to)?;
-    Ok(())
+    Ok(hashes)
 }
 
-/// Returns the SHA-256 of the file in hexadecimal. Each part is hashed as soon as it and all earlier parts have
-/// arrived, while it is still in the page cache.
+/// Hashes each part as soon as it and all earlier parts have arrived, while it is still in the page cache.
 async fn hash_arriving_parts(
     file: &Arc<File>,
     parts: MultipartLayout,
     mut state: watch::Receiver<DownloadState>,
-) -> io::Result<String> {
-    let mut hash = Context::new(&digest::SHA256);
+) -> io::Result<FileHashes> {
+    let mut hash = TrailerCheck::new();
     for (position, index) in (0..parts.count).enumerate() {
         let has_arrived = |state: &DownloadState| state.parts.get(position).is_some_and(Option::is_some);
         state.wait_for(has_arrived).await.map(drop).map_err(io::Error::other)?;
@@ -188,7 +199,7 @@ async fn hash_arriving_parts(
         });
         hash = hashing.await.map_err(io::Error::other)??;
     }
-    Ok(hex::encode(hash.finish().as_ref()))
+    Ok(hash.into_hashes())
 }
 
 /// Calls [`resume`], and also reuses a download that is already complete. A complete download is checksummed again,
