@@ -108,7 +108,7 @@ lint-scripts: setup-test pypi
 # Cargo builds quorate for the benchmarks in the release profile, but with the features of the test dependencies. A
 # separate directory keeps that executable from replacing the result of `make build`.
 CARGO_BENCH = cargo bench --locked --no-fail-fast --target-dir target/bench
-BENCHES ?= launch cluster snapshot restore s3 archive accounting dashboard datastore relay shared import pods
+BENCHES ?= launch cluster snapshot restore recovery s3 archive accounting dashboard datastore relay shared import pods
 SELECTED_BENCHES = $(addprefix --bench ,$(BENCHES))
 
 # Only the pods need an embedded etcd. Every other benchmark chooses its own etcd.
@@ -156,8 +156,9 @@ soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete a
 soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 2 robustness::
 
-soak-upgrades: $(SOAK_TOOLS) ## Upgrade from quorate 0.3.0, and between versions of etcd
+soak-upgrades: $(SOAK_TOOLS) ## Upgrade from quorate 0.3.0 and 0.4.0, and between versions of etcd
 	scripts/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
+	scripts/build-released.sh 91174759 target/released/91174759 || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output released::upgrade:: etcd_versions::
 
 soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS

@@ -36,7 +36,7 @@ const BASELINE_CHANGES: usize = 20_000;
 const QUIET: &str = "etcd-disable-snapshots: true\netcd-auto-defrag: false\netcd-archive-max-size: 16GiB\n";
 
 fn main() {
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("\nthe archive of changes, etcd {}, medians (min to max)\n", etcd.version());
     if is_wanted("writes") {
         writes(&etcd);

@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(60);
 const SETTLED: Duration = Duration::from_millis(5_500);
 
 fn main() {
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("clusters of etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
     // An argument selects one benchmark, as in `cargo bench --bench cluster -- restores`.
     if std::env::args().any(|arg| arg == "restores") {
@@ -95,10 +95,7 @@ fn restores(etcd: &Etcd) {
     for run in 0..RUNS {
         // Start both measurements from a cluster whose members have been connected for a while.
         std::thread::sleep(SETTLED);
-        let tls = cluster[0].access().tls;
-        let accesses = cluster.nodes().iter().map(|node| Access { tls: tls.clone(), ..node.access() }).collect();
-        let writer = Writer::with_timeout(accesses, run as u64, Duration::from_millis(200)).at_full_rate();
-        writer.wait_for_more(50);
+        let writer = start_writer(&cluster, run);
         let begun = Instant::now();
         cluster[0].quorate(&["etcd", "snapshot-restore", "--name", "large", "--yes"]).succeeds();
         writer.wait_for_more(10);
@@ -115,22 +112,42 @@ fn restores(etcd: &Etcd) {
         one.push(begun.elapsed());
     }
     cluster.stop();
-    let plain: Vec<Duration> = (0..RUNS).map(|_| plain_starts(&cluster)).collect();
+    let plain = plain_restarts(&cluster);
     println!("a snapshot of {megabytes} MiB");
     row("restored on all: to three voters with one hash", &all, Some(15000.0), None);
     row("  of which no write was acknowledged", &outages, Some(3000.0), None);
-    row("  three plain etcds start on the same data", &plain, None, Some(&outages));
+    row("  plain etcds, killed and restarted (aim 1.5)", &plain, None, Some(&outages));
     row("restored on one, copied by two", &one, None, Some(&all));
 }
 
-/// Starts the etcds of a stopped cluster without quorate, and measures the time until they accept a write.
-fn plain_starts(cluster: &Cluster) -> Duration {
-    let begun = Instant::now();
-    let mut etcds = cluster.all(|node| plain_etcd(node, &etcd_flags(node), &[]));
+/// Starts a writer that has all endpoints, and waits for its first writes.
+fn start_writer(cluster: &Cluster, run: usize) -> Writer {
+    let tls = cluster[0].access().tls;
+    let accesses = cluster.nodes().iter().map(|node| Access { tls: tls.clone(), ..node.access() }).collect();
+    let writer = Writer::with_timeout(accesses, run as u64, Duration::from_millis(200)).at_full_rate();
+    writer.wait_for_more(50);
+    writer
+}
+
+/// Runs the etcds of a stopped cluster without quorate, and measures the downtime when all of them are restarted. They
+/// are killed, because a leader that gets SIGTERM would wait several seconds for a successor.
+fn plain_restarts(cluster: &Cluster) -> Vec<Duration> {
+    let start = || cluster.all(|node| plain_etcd(node, &etcd_flags(node), &[]));
+    let (mut etcds, mut outages) = (start(), Vec::new());
     eventually("a write", || cluster[0].access().put("x"));
-    let took = begun.elapsed();
+    for run in RUNS..2 * RUNS {
+        std::thread::sleep(SETTLED);
+        let writer = start_writer(cluster, run);
+        for etcd in &mut etcds {
+            etcd.kill().unwrap();
+            etcd.wait().unwrap();
+        }
+        etcds = start();
+        writer.wait_for_more(50);
+        outages.push(writer.stop().longest_gap);
+    }
     etcds.iter_mut().for_each(end);
-    took
+    outages
 }
 
 /// Measures how long a server that has lost its data takes to become a voter again, compared with a plain etcd that is

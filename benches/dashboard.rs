@@ -13,7 +13,7 @@ use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use kit::{Etcd, Node};
+use kit::Node;
 use measure::{processor_time, row};
 
 const RUNS: usize = 5;
@@ -23,7 +23,7 @@ const OPEN: Duration = Duration::from_secs(60);
 const REFRESH: Duration = Duration::from_secs(10);
 
 fn main() {
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("The dashboard of a server with etcd {}, {RUNS} runs, medians (min to max)\n", etcd.version());
     let mut node = Node::new(&etcd);
     node.start_ready();

@@ -71,7 +71,7 @@ impl Server {
 }
 
 fn main() {
-    let etcd = Etcd::find("3.6").unwrap_or_else(Etcd::usual);
+    let etcd = measure::default_etcd();
     println!("SQLite next to etcd {}: {RUNS} runs each, in turns, medians\n", etcd.version());
     let mut sqlite = Node::new(&etcd).arg("--datastore-endpoint=sqlite://");
     let mut plain = Node::new(&etcd);

@@ -88,7 +88,7 @@ fn run_case(source: Option<Kind>, target: Target, rows: &str) {
             Target::Sqlite => "sqlite://".to_owned(),
             Target::SameServer => database.as_ref().unwrap().endpoint(name),
         };
-        Node::new(&Etcd::usual()).arg(&format!("--datastore-endpoint={endpoint}"))
+        Node::new(&measure::default_etcd()).arg(&format!("--datastore-endpoint={endpoint}"))
     };
     let mut node = new_node("imported");
     measure("  quorate datastore migrate --from", node.migrate_command(&["--from", &from]));

@@ -15,14 +15,14 @@ use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant, SystemTime};
 
-use kit::{Etcd, Node};
+use kit::Node;
 use measure::{end, etcd_flags, mib, plain_etcd, processor_time, row, status_field};
 
 const RUNS: usize = 7;
 const IDLE: Duration = Duration::from_secs(60);
 
 fn main() {
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("quorate against etcd {}, {} runs each, medians (min to max)\n", etcd.version(), RUNS);
     let mut node = Node::new(&etcd).arg("--log-format=json");
     let (first, restarts) = starts(&mut node);

@@ -15,8 +15,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
+use kit::Node;
 use kit::client_urls::{APP_USER, ClientUrl, enable_auth};
-use kit::{Etcd, Node};
 use measure::{is_wanted, processor_time};
 
 const RUNS: usize = 5;
@@ -47,7 +47,7 @@ struct Sample {
 }
 
 fn main() {
-    let etcd = Etcd::find("3.6").unwrap_or_else(Etcd::usual);
+    let etcd = measure::default_etcd();
     println!("The relay next to direct mutual TLS, etcd {}: {RUNS} runs each, in turns, medians", etcd.version());
     for (datastore, endpoint) in [("etcd", ""), ("sqlite", "sqlite://")] {
         let name = |workload: &Workload| format!("{datastore}, {}", workload.name);

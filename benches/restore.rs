@@ -23,7 +23,7 @@ const RUNS: usize = 5;
 
 fn main() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("\nrestores with etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
     let mut node = Node::new(&etcd).config("etcd-disable-snapshots: true\netcd-auto-defrag: false\n");
     node.start_ready();
@@ -59,7 +59,7 @@ fn timed(work: impl FnOnce()) -> Duration {
 fn building(node: &Node, snapshot: &Path) {
     let dir = node.dir.path().join("built");
     let out = |command: &mut Command| Ran::of(&command.stdin(Stdio::null()).output().unwrap()).succeeds().len();
-    let tools: Vec<(String, std::path::PathBuf)> = [("3.5", "etcdutl"), ("3.4", "etcdctl")]
+    let tools: Vec<(String, std::path::PathBuf)> = [("3.6", "etcdutl"), ("3.4", "etcdctl")]
         .into_iter()
         .filter_map(|(minor, tool)| Some((format!("{tool} {minor}"), Etcd::find(minor)?.dir.join(tool))))
         .collect();

@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 
 use kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
 use kit::{Etcd, Node, Ran};
-use measure::{fill, is_wanted, mib, row, spread, status_field_of};
+use measure::{fill, is_wanted, mib, rclone, row, spread, status_field_of};
 
 const RUNS: usize = 5;
 
 fn main() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(1024, |text| text.parse().unwrap());
     let store = Store::start();
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     println!("\nobject storage, etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
     let config = format!(
         "node-name: node\n{}etcd-s3-timeout: 30s\netcd-disable-snapshots: true\n",
@@ -87,7 +87,7 @@ fn one_shot(store: &Store, node: &Node, etcd: &Etcd) {
         Ran::of(&save.unwrap()).succeeds();
         Ran::of(&Command::new(etcd.dir.join("etcdutl")).args(["snapshot", "status"]).arg(&file).output().unwrap())
             .succeeds();
-        rclone(file.to_str().unwrap(), &format!(":s3:{BUCKET}/script.db"), store);
+        rclone(file.to_str().unwrap(), &format!(":s3:{BUCKET}/script.db"), &store.endpoint());
         theirs.push(begun.elapsed());
         size = fs::metadata(&file).unwrap().len();
         fs::remove_file(file).unwrap();
@@ -108,25 +108,6 @@ fn took(log: &str, line: &str) -> Vec<Duration> {
     said.map(Duration::from_millis).collect()
 }
 
-fn rclone(from: &str, to: &str, store: &Store) -> Duration {
-    let begun = Instant::now();
-    let mut command = Command::new("rclone");
-    command.args(["copyto", from, to]).stdin(Stdio::null());
-    // Clear the environment, which could change rclone's settings.
-    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-    for (name, value) in [
-        ("RCLONE_S3_PROVIDER", "Other"),
-        ("RCLONE_S3_ACCESS_KEY_ID", ACCESS_KEY),
-        ("RCLONE_S3_SECRET_ACCESS_KEY", SECRET_KEY),
-        ("RCLONE_S3_ENDPOINT", &store.endpoint()),
-        ("RCLONE_CONFIG", "/dev/null"),
-    ] {
-        command.env(name, value);
-    }
-    Ran::of(&command.output().unwrap()).succeeds();
-    begun.elapsed()
-}
-
 fn transfers(store: &Store, node: &mut Node) {
     let pid = node.launcher_pid();
     let idle = status_field_of(pid, "RssAnon:").unwrap();
@@ -142,7 +123,7 @@ fn transfers(store: &Store, node: &mut Node) {
         item["name"].as_str().unwrap().clone_into(&mut name);
         let path = node.server_dir().join("db/snapshots").join(&name);
         nix::unistd::sync();
-        theirs_up.push(rclone(path.to_str().unwrap(), &format!(":s3:{BUCKET}/rclone-{run}"), store));
+        theirs_up.push(rclone(path.to_str().unwrap(), &format!(":s3:{BUCKET}/rclone-{run}"), &store.endpoint()));
         fs::remove_file(store.path(&format!("rclone-{run}"))).unwrap();
         nix::unistd::sync();
     }
@@ -162,7 +143,7 @@ fn transfers(store: &Store, node: &mut Node) {
     let to: PathBuf = node.dir.path().join("rclone-download");
     for _ in 0..RUNS {
         nix::unistd::sync();
-        theirs.push(rclone(&format!(":s3:{BUCKET}/prod/{name}"), to.to_str().unwrap(), store));
+        theirs.push(rclone(&format!(":s3:{BUCKET}/prod/{name}"), to.to_str().unwrap(), &store.endpoint()));
         fs::remove_file(&to).unwrap();
         nix::unistd::sync();
         let (said, most) = dry_run(node, &format!("s3://{BUCKET}/prod/{name}"));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 use kit::database::{Database, Kind, Setup};
 use kit::relay::Relay;
-use kit::{Access, Etcd, Node};
+use kit::{Access, Node};
 use measure::{mib, processor_time, spread};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -41,7 +41,7 @@ fn main() {
 
 fn start(endpoint: &str) -> Node {
     let lines = format!("token: a-long-password-for-a-test\ndatastore-endpoint: \"{endpoint}\"\n");
-    let mut node = Node::new(&Etcd::usual()).listening().config(&lines);
+    let mut node = Node::new(&measure::default_etcd()).listening().config(&lines);
     node.start_ready();
     node
 }

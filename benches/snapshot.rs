@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kit::{Etcd, Node, Ran};
+use kit::{Node, Ran};
 use measure::{fill, mib, row, spread, status_field};
 use nix::sys::signal::Signal;
 
@@ -26,7 +26,7 @@ const RUNS: usize = 5;
 const MANY: usize = 10_000;
 
 fn main() {
-    let etcd = Etcd::usual();
+    let etcd = measure::default_etcd();
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
     println!("\nsnapshots of etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
     // Arguments after `--` select which measurements to run.

@@ -5,11 +5,12 @@
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etcd_client::{Txn, TxnOp};
 
-use crate::kit::{Node, network};
+use crate::kit::s3::{ACCESS_KEY, SECRET_KEY};
+use crate::kit::{Etcd, Node, Ran, network};
 
 /// Returns whether to run the measurement `name`. `cargo bench --bench datastore -- compaction` only runs those whose
 /// name contains `compaction`.
@@ -141,4 +142,29 @@ pub fn fill_with(node: &Node, keys: usize, size: usize) {
     };
     // A runtime's threads inherit the network namespace of the thread that creates it.
     node.access().inside(|| tokio::runtime::Runtime::new().unwrap().block_on(put));
+}
+
+/// Copies a file to or from the S3 server at `endpoint`, and returns how long that took.
+pub fn rclone(from: &str, to: &str, endpoint: &str) -> Duration {
+    let begun = Instant::now();
+    let mut command = Command::new("rclone");
+    command.args(["copyto", from, to]).stdin(Stdio::null());
+    // Clear the environment, which could change rclone's settings.
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    for (name, value) in [
+        ("RCLONE_S3_PROVIDER", "Other"),
+        ("RCLONE_S3_ACCESS_KEY_ID", ACCESS_KEY),
+        ("RCLONE_S3_SECRET_ACCESS_KEY", SECRET_KEY),
+        ("RCLONE_S3_ENDPOINT", endpoint),
+        ("RCLONE_CONFIG", "/dev/null"),
+    ] {
+        command.env(name, value);
+    }
+    Ran::of(&command.output().unwrap()).succeeds();
+    begun.elapsed()
+}
+
+/// Returns the version of etcd that new clusters run.
+pub fn default_etcd() -> Etcd {
+    Etcd::find("3.6").unwrap_or_else(Etcd::usual)
 }

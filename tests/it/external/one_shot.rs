@@ -3,14 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use quorate_base::error::ErrorCode;
 
 use super::{json, s3_flags, saved_name, with};
 use crate::kit::external::{ExternalCluster, snapshot_command};
-use crate::kit::s3::{ACCESS_KEY, BUCKET, Fault, SECRET_KEY, Store};
-use crate::kit::{Etcd, MemberProcess, Node, Ports, Ran, assert_no_drafts, eventually, skip_without_conda, target};
+use crate::kit::s3::{Fault, Store};
+use crate::kit::seaweedfs::SeaweedFs;
+use crate::kit::{Etcd, Node, Ports, Ran, assert_no_drafts, eventually};
 
 crate::matrix!(backups_are_uploaded_and_pruned_but_survive_a_wipe: v3_7);
 
@@ -133,33 +134,8 @@ fn a_working_member_is_chosen_and_a_lost_quorum_is_reported() {
 
 #[test]
 fn a_backup_in_several_parts_is_uploaded_to_seaweedfs() {
-    let weed = target().join("tools/seaweedfs/bin/weed");
-    if !weed.exists() {
-        return skip_without_conda("SeaweedFS is not in target/tools (make conda installs it with micromamba)");
-    }
+    let Some(store) = SeaweedFs::start() else { return };
     let mut cluster = ExternalCluster::with_tls(&Etcd::usual(), 1);
-    let (http, grpc) = (Ports::claim(), Ports::claim());
-    let identity = serde_json::json!({ "identities": [{
-        "name": "test", "credentials": [{ "accessKey": ACCESS_KEY, "secretKey": SECRET_KEY }], "actions": ["Admin"],
-    }] });
-    fs::write(cluster.file("s3.json"), identity.to_string()).unwrap();
-    let mut command = Command::new(&weed);
-    command.args([
-        "server",
-        "-s3",
-        "-ip=127.0.0.1",
-        "-ip.bind=127.0.0.1",
-        "-master.volumeSizeLimitMB=64",
-        "-volume.max=30",
-    ]);
-    command.args(["-s3.config=s3.json", "-dir=.", "-s3.port.iceberg=0", "-volume.minFreeSpace=0"]);
-    for (offset, part) in (0..).zip(["master", "volume", "filer", "s3"]) {
-        command
-            .arg(format!("-{part}.port={}", http.base + offset))
-            .arg(format!("-{part}.port.grpc={}", grpc.base + offset));
-    }
-    command.current_dir(cluster.dir.path()).env_clear().stdout(Stdio::null()).stderr(Stdio::null());
-    let _weed = MemberProcess::spawn(&mut command);
     cluster.start();
     let value = vec![b'v'; 1 << 20];
     for number in 0..40 {
@@ -167,13 +143,7 @@ fn a_backup_in_several_parts_is_uploaded_to_seaweedfs() {
             cluster.access().ask(async |client| client.put(format!("k{number}"), value.clone(), None).await.ok())
         });
     }
-    eventually("the bucket", || {
-        let url = format!("http://127.0.0.1:{}/buckets/{BUCKET}/", http.base + 2);
-        let made =
-            Command::new("curl").args(["-fsS", "--noproxy", "*", "-m", "10", "-X", "POST", &url]).output().unwrap();
-        made.status.success().then_some(())
-    });
-    let s3 = s3_flags(&format!("http://127.0.0.1:{}", http.base + 3));
+    let s3 = s3_flags(&format!("http://{}", store.address));
     eventually("the store", || (cluster.snapshots(&with(&["s3-check"], &s3)).code == Some(0)).then_some(()));
     let backup = with(&["--keep-last=1", "-o", "json"], &s3);
     cluster.save(&backup).succeeds();

@@ -31,6 +31,7 @@ mod process;
 pub mod prometheus;
 pub mod relay;
 pub mod s3;
+pub mod seaweedfs;
 mod skip;
 mod slow_syncs;
 mod writer;

@@ -1,7 +1,7 @@
-//! A TCP relay to a database that can add latency, count traffic, and stop forwarding.
+//! TCP relays that add latency. The relay to a database can also count traffic and stop forwarding.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -77,6 +77,28 @@ impl Relay {
     pub fn is_silent(&self) -> bool {
         self.controls.is_silent.load(Ordering::Relaxed)
     }
+}
+
+/// Returns an address that forwards to `server`, and delays each request by `round_trip`.
+pub fn delayed(server: SocketAddr, round_trip: Duration) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let ends = [client, TcpStream::connect(server).unwrap()];
+            for (from, to, delay) in [(&ends[0], &ends[1], round_trip), (&ends[1], &ends[0], Duration::ZERO)] {
+                to.set_nodelay(true).unwrap();
+                pump(
+                    from.try_clone().unwrap(),
+                    to.try_clone().unwrap(),
+                    delay,
+                    |_| true,
+                    |to| to.shutdown(Shutdown::Both),
+                );
+            }
+        }
+    });
+    address
 }
 
 /// Forwards one direction of a connection, with a delay that does not limit the throughput.

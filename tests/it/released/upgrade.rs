@@ -7,9 +7,10 @@ use crate::archive::json;
 use crate::kit::dns::Dns;
 use crate::kit::s3::Store;
 use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Writer};
+use crate::recovery::new_machine::{bare_machine, restore_from};
 
-fn released_executable() -> Option<PathBuf> {
-    let path = kit::target().join("released/892be88e/quorate");
+fn released_executable(commit: &str) -> Option<PathBuf> {
+    let path = kit::target().join(format!("released/{commit}/quorate"));
     if !path.exists() {
         kit::skip("the released executable was not built (scripts/build-released.sh)");
     }
@@ -20,7 +21,7 @@ fn released_executable() -> Option<PathBuf> {
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
 fn servers_switch_to_names_during_a_rolling_upgrade() {
-    let Some(released) = released_executable() else { return };
+    let Some(released) = released_executable("892be88e") else { return };
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| node.executable.clone_from(&released));
@@ -58,8 +59,18 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
 
 #[test]
 #[ignore = "needs the released executable; make soak builds it"]
-fn bucket_has_every_write_after_a_rolling_upgrade() {
-    let Some(released) = released_executable() else { return };
+fn bucket_has_every_write_after_a_rolling_upgrade_from_0_3() {
+    upgrade_and_restore("892be88e");
+}
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn bucket_has_every_write_after_a_rolling_upgrade_from_0_4() {
+    upgrade_and_restore("91174759");
+}
+
+fn upgrade_and_restore(commit: &str) {
+    let Some(released) = released_executable(commit) else { return };
     let store = Store::start();
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {
         node.executable.clone_from(&released);
@@ -69,8 +80,15 @@ fn bucket_has_every_write_after_a_rolling_upgrade() {
     let writer = Writer::start(cluster.all(Node::access), 56);
     writer.wait_for_more(50);
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
+    let earlier = writer.stop();
     wait_uploaded(&cluster[0]);
+    let mut copy = bare_machine();
+    restore_from(&store, &copy, TOKEN, &["--copy"]).succeeds();
+    copy.start_ready();
+    earlier.verify(&copy.access());
+    copy.stop();
 
+    let writer = Writer::start(cluster.all(Node::access), 57);
     for index in 0..3 {
         cluster[index].stop();
         writer.wait_for_more(50);
@@ -84,6 +102,7 @@ fn bucket_has_every_write_after_a_rolling_upgrade() {
         });
     }
     let ledger = writer.stop();
+    cluster.all(|node| ledger.verify(&node.access()));
     cluster.all(wait_uploaded);
     assert_eq!(json(&cluster[0], &["verify", "--changes", "--s3"])["gaps"], 0);
     cluster.nodes_mut().iter_mut().for_each(Node::kill_launcher);
