@@ -10,6 +10,7 @@
 //! connection and its other streams intact.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 const HEADER_BYTES: usize = 9;
@@ -142,16 +143,17 @@ impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
             return None;
         };
         let length = u32::from_be_bytes(length) as usize;
-        if is_compressed != 0 || !(message.len()..=MAX_MESSAGE_BYTES - PREFIX_BYTES).contains(&length) {
+        if !(message.len()..=MAX_MESSAGE_BYTES - PREFIX_BYTES).contains(&length) {
             return None;
         }
         if message.len() < length {
-            if (self.may_rewrite)(message) {
+            if is_compressed != 0 || (self.may_rewrite)(message) {
                 self.new_streams.insert(frame.stream, received.to_vec());
             }
             return None;
         }
-        let rewritten = (self.rewrite)(message)?;
+        // gRPC allows an uncompressed message on a stream that uses compression.
+        let rewritten = if is_compressed == 0 { (self.rewrite)(message) } else { (self.rewrite)(&gunzip(message)?) }?;
         let edited = if is_split || PREFIX_BYTES + rewritten.len() > MAX_PAYLOAD_BYTES {
             payload.split_last()?.1.to_vec()
         } else {
@@ -161,6 +163,13 @@ impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
         self.offset.0.fetch_add(growth, Ordering::Relaxed);
         Some(edited)
     }
+}
+
+/// Decompresses a message, unless it is too large to be inspected. etcd supports no other compression than gzip.
+fn gunzip(message: &[u8]) -> Option<Vec<u8>> {
+    let mut plain = Vec::new();
+    flate2::bufread::GzDecoder::new(message).take(MAX_MESSAGE_BYTES as u64).read_to_end(&mut plain).ok()?;
+    (plain.len() < MAX_MESSAGE_BYTES).then_some(plain)
 }
 
 /// Corrects the client's updates of the connection's flow-control window. A stream's own window needs no correction,
@@ -244,6 +253,23 @@ mod tests {
             let output = forward(ResponseEditor::new(rewrite, |_| true, &offset), 0, &responses(list, size), 7);
             assert_eq!(output, responses(&list[..8], size), "{size}");
             assert_eq!(offset.0.into_inner(), -1);
+        }
+    }
+
+    #[test]
+    fn compressed_message_is_replaced_or_never_completed() {
+        let mut packed = Vec::new();
+        flate2::bufread::GzEncoder::new(&b"list"[..], flate2::Compression::fast()).read_to_end(&mut packed).unwrap();
+        let message = [&[1], &(packed.len() as u64).to_be_bytes()[4..], &packed].concat();
+        let split = |message: &[u8]| [frame(DATA, 0, 1, &message[..9]), frame(DATA, 0, 1, &message[9..])].concat();
+        for (sent, received) in
+            [(frame(DATA, 0, 1, &message), data(1, b"new")), (split(&message), split(&message[..message.len() - 1]))]
+        {
+            let (offset, headers) = (WindowOffset::default(), frame(HEADERS, 0, 1, b"h"));
+            let rewrite = |message: &[u8]| (message == b"list").then(|| b"new".to_vec());
+            let output =
+                forward(ResponseEditor::new(rewrite, |_| false, &offset), 0, &[&headers[..], &sent].concat(), 7);
+            assert_eq!(output, [headers, received].concat());
         }
     }
 
