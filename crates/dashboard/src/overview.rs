@@ -169,7 +169,7 @@ fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now
                 (render_key_figure("Last good snapshot", &ago(last_at), &last.map_or_else(String::new, |last| format_bytes(last.size))))
                 @if let Some(uploads) = uploads {
                     div {
-                        dt { "Last upload to S3" }
+                        dt { "Last snapshot upload" }
                         dd { (ago(uploads.last)) }
                         @let pending = uploads.describe_pending();
                         dd { @if uploads.is_archive_failing { span.is.attention { (pending) } } @else { (pending) } }
