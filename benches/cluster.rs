@@ -12,9 +12,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kit::{Access, Cluster, Etcd, Node, Writer, eventually};
-use measure::{end, etcd_flags, fill, mib, plain_etcd, processor_time, row, status_field};
+use measure::{end, etcd_flags, fill, mib, plain_etcd, processor_time, row, runs, status_field};
 
-const RUNS: usize = 5;
 const IDLE: Duration = Duration::from_secs(60);
 /// How long to wait before adding a member. etcd only accepts a new member once the existing members have been
 /// connected for five seconds.
@@ -22,7 +21,7 @@ const SETTLED: Duration = Duration::from_millis(5_500);
 
 fn main() {
     let etcd = measure::default_etcd();
-    println!("clusters of etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
+    println!("clusters of etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
     // An argument selects one benchmark, as in `cargo bench --bench cluster -- restores`.
     if std::env::args().any(|arg| arg == "restores") {
         return restores(&etcd);
@@ -36,11 +35,11 @@ fn main() {
     if std::env::args().any(|arg| arg == "idle") {
         return idle(&etcd);
     }
-    let joins: Vec<[Duration; 2]> = (0..RUNS).map(|_| joins(&etcd)).collect();
+    let joins: Vec<[Duration; 2]> = (0..runs()).map(|_| joins(&etcd)).collect();
     let column = |number: usize| joins.iter().map(|join| join[number]).collect::<Vec<_>>();
     row("second server: from exec to voter", &column(0), Some(1500.0), None);
     row("third server: from exec to voter", &column(1), Some(1500.0), None);
-    let founded: Vec<Duration> = (0..RUNS).map(|_| founders(&etcd)).collect();
+    let founded: Vec<Duration> = (0..runs()).map(|_| founders(&etcd)).collect();
     row("three founders: from nothing to three voters", &founded, Some(3000.0), None);
     restores(&etcd);
     returns(&etcd);
@@ -92,7 +91,7 @@ fn restores(etcd: &Etcd) {
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "large"]).succeeds();
     let name = cluster[0].quorate(&["etcd-snapshot", "ls", "-o", "name"]).succeeds().trim().to_owned();
     let (mut all, mut outages, mut one) = (Vec::new(), Vec::new(), Vec::new());
-    for run in 0..RUNS {
+    for run in 0..runs() {
         // Start both measurements from a cluster whose members have been connected for a while.
         std::thread::sleep(SETTLED);
         let writer = start_writer(&cluster, run);
@@ -135,7 +134,7 @@ fn plain_restarts(cluster: &Cluster) -> Vec<Duration> {
     let start = || cluster.all(|node| plain_etcd(node, &etcd_flags(node), &[]));
     let (mut etcds, mut outages) = (start(), Vec::new());
     eventually("a write", || cluster[0].access().put("x"));
-    for run in RUNS..2 * RUNS {
+    for run in runs()..2 * runs() {
         std::thread::sleep(SETTLED);
         let writer = start_writer(cluster, run);
         for etcd in &mut etcds {
@@ -158,7 +157,7 @@ fn returns(etcd: &Etcd) {
     cluster.all_mut(Node::start_ready);
     fill(&cluster[0], megabytes << 20);
     let (mut returns, mut plain) = (Vec::new(), Vec::new());
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         std::thread::sleep(SETTLED);
         let flags = etcd_flags(&cluster[2]);
         cluster[2].stop();
@@ -272,7 +271,7 @@ fn upkeep(etcd: &Etcd) {
     );
     println!("{:<48} {:>9.2} %     aim < 0.5 %", "launcher's processor time there, of a core", most(&mut { percent }));
     for command in [&["defrag", "--all-nodes"][..], &["certificate", "rotate"], &["rolling-restart"]] {
-        let gaps: Vec<Duration> = (0..RUNS)
+        let gaps: Vec<Duration> = (0..runs())
             .map(|run| {
                 let accesses = cluster.nodes().iter().map(Node::access).collect();
                 let writer = Writer::with_timeout(accesses, run as u64, Duration::from_millis(500)).at_full_rate();
@@ -295,7 +294,7 @@ fn stops_and_kills(etcd: &Etcd) -> (Vec<Duration>, Vec<Duration>) {
     eventually("three voters", || cluster[0].sees_voters(3).then_some(()));
     let (mut stops, mut kills) = (Vec::new(), Vec::new());
     for (is_kill, gaps) in [(false, &mut stops), (true, &mut kills)] {
-        for run in 0..RUNS {
+        for run in 0..runs() {
             std::thread::sleep(Duration::from_secs(1));
             let name = eventually("a leader", || cluster.leader().map(|node| node.name.clone()));
             let leader = cluster.nodes().iter().position(|node| node.name == name).unwrap();

@@ -37,7 +37,7 @@ const MARKER_KEY: &str = "marker";
 
 fn main() {
     let Some(store) = SeaweedFs::start() else { return };
-    let (etcd, runs) = (measure::default_etcd(), number("QUORATE_BENCH_RUNS", 5));
+    let (etcd, runs) = (measure::default_etcd(), measure::runs());
     let config = format!(
         "token: {TOKEN}\netcd-disable-snapshots: true\netcd-auto-defrag: false\netcd-arg: [{QUOTA}]\n\
          etcd-archive-interval: 1h\netcd-s3: true\netcd-s3-endpoint: http://{}\netcd-s3-bucket: {BUCKET}\n\

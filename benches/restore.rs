@@ -17,14 +17,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kit::{Etcd, Node, Ran};
-use measure::{fill, mib, row, spread, status_field_of};
-
-const RUNS: usize = 5;
+use measure::{fill, mib, row, runs, spread, status_field_of};
 
 fn main() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
     let etcd = measure::default_etcd();
-    println!("\nrestores with etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
+    println!("\nrestores with etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
     let mut node = Node::new(&etcd).config("etcd-disable-snapshots: true\netcd-auto-defrag: false\n");
     node.start_ready();
     for number in 0..20 {
@@ -66,7 +64,7 @@ fn building(node: &Node, snapshot: &Path) {
     let mut ours = Vec::new();
     let mut theirs: Vec<Vec<Duration>> = vec![Vec::new(); tools.len()];
     let (mut copies, mut hashes) = (Vec::new(), Vec::new());
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         for ((_, tool), took) in tools.iter().zip(&mut theirs) {
             let _ = fs::remove_dir_all(&dir);
             took.push(timed(|| {
@@ -108,7 +106,7 @@ fn building(node: &Node, snapshot: &Path) {
 fn whole(node: &mut Node, snapshot: &Path) {
     let mut took = Vec::new();
     let mut most = 0;
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         let mut command = node.server_command();
         let path = format!("--cluster-reset-restore-path={}", snapshot.display());
         command.args(["--cluster-reset", &path, "--no-pre-restore-snapshot"]);

@@ -168,3 +168,8 @@ pub fn rclone(from: &str, to: &str, endpoint: &str) -> Duration {
 pub fn default_etcd() -> Etcd {
     Etcd::find("3.6").unwrap_or_else(Etcd::usual)
 }
+
+/// Returns how often to repeat a slow measurement, which `QUORATE_BENCH_RUNS` can change.
+pub fn runs() -> usize {
+    usize::try_from(crate::kit::number("QUORATE_BENCH_RUNS", 5)).unwrap()
+}
