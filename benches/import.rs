@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kit::database::{Database, Kind};
-use kit::{Etcd, Node};
+use kit::Node;
 use measure::{is_wanted, mib, status_field_of};
 
 const VALUE_BYTES: [usize; 2] = [128, 1024];

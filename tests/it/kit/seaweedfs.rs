@@ -1,4 +1,4 @@
-//! Runs SeaweedFS, an S3 server that is independent of the one in `s3`, and fast enough for benchmarks.
+//! Runs `SeaweedFS`, an S3 server that is independent of the one in `s3`, and fast enough for benchmarks.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
