@@ -207,7 +207,8 @@ check() { # FILE CHECKSUMS-FILE-OR-NOTHING NAME
     if [ -n "$public_key" ]; then
         openssl dgst -sha256 -verify "$public_key" -signature "$2.sig" "$2" >/dev/null 2>&1 ||
             fail 1 "SHA256SUMS has no valid signature for the key $public_key; nothing was installed" \
-                "get SHA256SUMS and SHA256SUMS.sig again; if the signature is still invalid, do not use the release"
+                "check the key, and get SHA256SUMS and SHA256SUMS.sig again; if the signature is still invalid, do not use the release"
+        say "SHA256SUMS is signed with $public_key"
         signed=true
     fi
     wanted=${INSTALL_QUORATE_SHA256:-}
@@ -230,7 +231,7 @@ fetch() { # URL
     name=$(basename "$1")
     say "downloading $1"
     download "$1" "$work/$name" || fail 1 "cannot download $1; nothing was installed" \
-        "check the network and proxy settings, or copy an archive to this machine and set INSTALL_QUORATE_ARTIFACT to its path"
+        "check that URL, the network and the proxy settings, or copy an archive to this machine and set INSTALL_QUORATE_ARTIFACT to its path"
     sums=
     if [ -z "${INSTALL_QUORATE_SHA256:-}" ]; then
         sums=$work/SHA256SUMS
@@ -261,7 +262,10 @@ case $artifact in
             [ -n "${INSTALL_QUORATE_RELEASES:-}" ] ||
                 fail 2 "cannot download release $INSTALL_QUORATE_VERSION, because no download URL is set" \
                     "set INSTALL_QUORATE_RELEASES to the base URL for releases, or INSTALL_QUORATE_ARTIFACT to the URL of an archive"
-            fetch "$INSTALL_QUORATE_RELEASES/v$INSTALL_QUORATE_VERSION/quorate-$INSTALL_QUORATE_VERSION-linux-$machine.tar.gz"
+            release=${INSTALL_QUORATE_VERSION#v}
+            releases=${INSTALL_QUORATE_RELEASES%/}
+            case $releases in /*) releases=file://$releases ;; esac
+            fetch "$releases/v$release/quorate-$release-linux-$machine.tar.gz"
         else
             fail 5 "no quorate executable was found next to this script, and no artifact was specified" \
                 "build quorate (make build), or set INSTALL_QUORATE_ARTIFACT to an archive or INSTALL_QUORATE_VERSION to a release"

@@ -132,6 +132,7 @@ test_script_installs_only_unaltered_files() {
     run_script $key
     write_key installed
     run_script $key "$local_copy"
+    run_script $key INSTALL_QUORATE_RELEASES=/releases/ "INSTALL_QUORATE_VERSION=v$version"
 }
 
 test_script_installs_on_rhel() {
