@@ -30,7 +30,8 @@ emulate_arm64() {
     mkdir "$work/binfmt"
     mount -t binfmt_misc none "$work/binfmt" || skip 'a private binfmt_misc needs Linux 6.7'
     # The bytes are the machine and version fields of an ELF header. With the flag F, qemu also works inside a chroot.
-    printf %s ":arm64:M:18:\\xb7\\x00\\x01\\x00\\x00\\x00::$qemu:F" >"$work/binfmt/register"
+    # With O, which distributions set too, it can run a file that is only open, as quorate does with etcd.
+    printf %s ":arm64:M:18:\\xb7\\x00\\x01\\x00\\x00\\x00::$qemu:OF" >"$work/binfmt/register"
 }
 
 start_server() {
