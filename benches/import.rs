@@ -16,8 +16,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kit::database::{Database, Kind};
 use kit::Node;
+use kit::database::{Database, Kind};
 use measure::{is_wanted, mib, status_field_of};
 
 const VALUE_BYTES: [usize; 2] = [128, 1024];

@@ -50,7 +50,7 @@ pub enum ResetError {
         why: ErrorReport,
     },
     /// The operation failed, and the previous data is back in place.
-    #[error("the {act} failed and was rolled back, so the previous data is in place")]
+    #[error("the {act} failed and was rolled back, so any previous data is in place")]
     RolledBack {
         act: &'static str,
         #[source]
@@ -143,9 +143,15 @@ impl Diagnostic for ResetError {
             Self::NoEarlierData(_) | Self::UnknownData { .. } => {
                 "list the snapshots that you can restore instead: quorate etcd-snapshot ls".into()
             }
-            Self::Space { dir, .. } => format!("check what is using the space: {}", du_command(dir)),
+            Self::Space { needed, free, dir } => format!(
+                "free up at least {} more, because any temporary copy of the backup takes space too. Check what is \
+                 using the space: {}",
+                format_bytes(needed.saturating_sub(*free)),
+                du_command(dir)
+            ),
             Self::Membership(_) => return None,
             Self::Untouched { why, .. } => return why.next_step(),
+            Self::RolledBack { why, .. } if why.code == ErrorCode::Cancelled => "run the same command again".into(),
             Self::RolledBack { why, .. } => {
                 return why.next_step().or_else(|| Some("fix the cause above, then run the same command again".into()));
             }

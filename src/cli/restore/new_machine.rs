@@ -245,10 +245,15 @@ impl NewConfiguration {
             dir.map_or(Ok(()), |dir| durable::create_dir_all(dir, PRIVATE_DIR_MODE))?;
             durable::write_file(&absolute_path(path), text.as_bytes(), PRIVATE_FILE_MODE)
         };
+        let had_dirs = self.files.iter().all(|(path, _)| path.parent().is_some_and(Path::exists));
         let done = self.files.iter().try_for_each(write).map_err(AppError::from).and_then(|()| restore());
         if done.is_err() && !quorate_etcd::data_state::has_data(&data) {
             // Report the original error. A leftover file only has the settings that a second attempt needs too.
-            let _ = durable::remove_files(&self.paths());
+            if had_dirs {
+                self.files.iter().for_each(|(path, _)| _ = durable::remove_file(&absolute_path(path)));
+            } else {
+                let _ = durable::remove_files(&self.paths());
+            }
         }
         let done = done?;
         if self.files.iter().any(|(_, text)| text.contains(options::ETCD_S3_BUCKET.name)) {
@@ -283,7 +288,8 @@ fn restored_values(context: &RestoreContext<'_>) -> Result<(OptionValues, Vec<St
                     pruning off. Review its schedule, retention and encryption";
         return Ok((values, vec![note.to_owned()]));
     };
-    let lacks = |spec: &OptionSpec| !context.given.options.contains_key(spec.name);
+    let lasting = without_flags(&context.given);
+    let lacks = |spec: &OptionSpec| !context.given.options.contains_key(spec.name) && !is_in_file(&lasting, spec);
     let lacks_datastore = omitted.iter().any(|name| name == options::DATASTORE_ENDPOINT.name);
     if lacks_datastore && !context.config.is_datastore_set && !context.args.copy {
         return Err(NewMachineError::NeedsDatastore.into());

@@ -174,10 +174,10 @@ fn growth_advice(context: &RestoreContext<'_>, config: &Config, report: &Recover
     } else {
         String::new()
     };
+    // The number of members is that of the base snapshot, so it may be outdated.
     Some(format!(
-        "The cluster had {} servers, and now has only this one. To add the others, {settings}copy this server's \
-         configuration and token to them, correct any node-name, node-ip and advertise-host, and start them.",
-        report.members_before
+        "The cluster now has only this server. To add the others, {settings}copy this server's \
+         configuration and token to them, correct any node-name, node-ip and advertise-host, and start them."
     ))
 }
 
