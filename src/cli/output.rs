@@ -89,10 +89,13 @@ pub(super) fn print_failures_as_json() {
     FAILURES_AS_JSON.store(true, Ordering::Relaxed);
 }
 
+pub(super) fn prints_failures_as_json() -> bool {
+    FAILURES_AS_JSON.load(Ordering::Relaxed)
+}
+
 /// Writes a failure to standard error, as JSON or text.
 pub(super) fn print_failure(failure: &AppError) {
-    let as_json = FAILURES_AS_JSON.load(Ordering::Relaxed);
-    print_stderr(&if as_json { failure.json_line() } else { failure.report() });
+    print_stderr(&if prints_failures_as_json() { failure.json_line() } else { failure.report() });
 }
 
 /// Like [`print_stderr`], for notes, which `-q` suppresses. Any quorate command in the note gets the flags that this

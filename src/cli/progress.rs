@@ -54,7 +54,8 @@ impl ProgressDisplay {
 
     /// Like [`Self::new`], but also names each step without a terminal, from the first second on.
     pub(super) fn with_steps(what: &str) -> Self {
-        Self { announced: Some(String::new()), ..Self::new(what) }
+        // A script may parse standard error.
+        Self { announced: (!output::prints_failures_as_json()).then(String::new), ..Self::new(what) }
     }
 
     fn line_interval(&self) -> Duration {
