@@ -72,6 +72,24 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
 }
 
 #[test]
+#[ignore = "make soak"]
+fn wal_that_hangs_just_after_a_start_is_noticed() {
+    let Some(mut cluster) = voters(3) else { return };
+    wait_for_tolerance(&cluster);
+    let leader = leader_of(&cluster);
+    let stalled = (leader + 1) % 3;
+    cluster[stalled].stop();
+    cluster[stalled].start_ready();
+    let wal = files_under(&cluster[stalled].etcd_dir().join("member/wal"));
+    let _hanging = SlowSyncs::hanging(cluster[stalled].child_pid().unwrap(), &wal);
+    eventually("a write that hangs on the follower", || {
+        cluster[leader].access().put("key");
+        (!cluster[stalled].is_serving()).then_some(())
+    });
+    assert!(wait_for_fault(&cluster[leader], ErrorCode::MemberStalled).starts_with(&cluster[stalled].name));
+}
+
+#[test]
 fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
     let Some(mut cluster) = voters(3) else { return };
     wait_for_tolerance(&cluster);

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_base::error::causes;
+use quorate_base::job::blocking;
 use quorate_base::random::with_jitter;
 use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_etcd::client::MemberHealth;
+use quorate_etcd::cluster::record_file;
 use quorate_etcd::{peer, peer_status};
 use quorate_plan::member_faults::UnreachablePeer;
 use quorate_plan::membership::ListedMember;
@@ -30,15 +32,30 @@ pub async fn run(context: Arc<ServerContext>) {
     if !context.binary.datastore.is_etcd() {
         return std::future::pending().await;
     }
+    // This applies until the member has been healthy, which it never becomes if its disk hangs from the start.
+    let data = context.data.clone();
+    let recorded = blocking(move || record_file::load(&data).ok().flatten()).await.ok().flatten();
+    let expects_peers = !context.config.servers.is_empty() || recorded.is_some_and(|record| record.member_count() > 1);
+    let has_peers = |own: &MemberHealth| own.member_list.len() > 1;
     // The last known members are kept, because a blocked link or a stall can make the local member unhealthy.
-    let mut known = None;
+    let (mut known, mut health) = (None, context.health.clone());
     loop {
-        tokio::time::sleep(with_jitter(CHECK_INTERVAL)).await;
+        let due = tokio::time::sleep(with_jitter(CHECK_INTERVAL));
+        if !known.as_ref().is_some_and(has_peers) {
+            // A member that has just started or joined may only be healthy for a part of the interval.
+            let in_cluster = health.wait_for(|health| health.facts().is_ok_and(|own| own.member_list.len() > 1));
+            drop(tokio::time::timeout_at(due.deadline(), in_cluster).await);
+            known = context.facts().ok().or(known);
+        }
+        due.await;
         known = context.facts().ok().or(known);
-        let Some(own) = known.as_ref().filter(|own| own.member_list.len() > 1) else { continue };
+        if !known.as_ref().map_or(expects_peers, has_peers) {
+            continue;
+        }
         context.faults.probe_disk(context.data.clone());
         let generation = context.child.borrow().generation;
-        let (is_stalled, unreachable) = tokio::join!(is_stalled(&context), check_peers(&context, own));
+        let peers = async { check_peers(&context, known.as_ref()?).await };
+        let (is_stalled, unreachable) = tokio::join!(is_stalled(&context), peers);
         // A check without a result leaves the previous result in place.
         if let Some(is_stalled) = is_stalled {
             context.faults.record_stall(is_stalled.then_some(generation));
