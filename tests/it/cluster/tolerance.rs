@@ -73,20 +73,19 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
 
 #[test]
 #[ignore = "make soak"]
-fn wal_that_hangs_just_after_a_start_is_noticed() {
+fn disk_is_checked_before_the_member_has_been_healthy() {
     let Some(mut cluster) = voters(3) else { return };
-    wait_for_tolerance(&cluster);
-    let leader = leader_of(&cluster);
-    let stalled = (leader + 1) % 3;
-    cluster[stalled].stop();
-    cluster[stalled].start_ready();
-    let wal = files_under(&cluster[stalled].etcd_dir().join("member/wal"));
-    let _hanging = SlowSyncs::hanging(cluster[stalled].child_pid().unwrap(), &wal);
-    eventually("a write that hangs on the follower", || {
-        cluster[leader].access().put("key");
-        (!cluster[stalled].is_serving()).then_some(())
-    });
-    assert!(wait_for_fault(&cluster[leader], ErrorCode::MemberStalled).starts_with(&cluster[stalled].name));
+    cluster.stop();
+    cluster[0].start();
+    let status = || {
+        let mut curl = std::process::Command::new("curl");
+        curl.args(["-fs", "-m", "10", "--noproxy", "*", "http://localhost/v1/status/own", "--unix-socket"]);
+        let response = curl.arg(cluster[0].server_dir().join("quorate.sock")).output().unwrap();
+        serde_json::from_slice::<serde_json::Value>(&response.stdout).ok()
+    };
+    eventually("a status", status);
+    let _hanging = SlowSyncs::hanging(cluster[0].launcher_pid(), &[]);
+    eventually("the stall", || (status()?["member_faults"]["stall"] == "disk").then_some(()));
 }
 
 #[test]

@@ -23,6 +23,8 @@ use crate::context::ServerContext;
 use crate::etcd_metrics::{MAX_SAMPLE_AGE, has_leader};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// This is longer than the other servers wait for a status, so that a slow member cannot count and yet go unchecked.
+const STALL_METRICS_TIMEOUT: Duration = Duration::from_secs(6);
 /// A follower notices a lost leader within two election timeouts, and a read times out after five seconds. One more
 /// read is therefore needed for each this many milliseconds of the election timeout.
 const ELECTION_MILLIS_PER_READ: u32 = 2500;
@@ -77,7 +79,7 @@ async fn is_stalled(context: &ServerContext) -> Option<bool> {
     if context.facts().is_ok() || !should_serve() {
         return Some(false);
     }
-    let before = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
+    let before = context.metrics.page(Duration::ZERO, STALL_METRICS_TIMEOUT).await?;
     if has_leader(&before) != Some(true) {
         return Some(false);
     }
@@ -87,7 +89,7 @@ async fn is_stalled(context: &ServerContext) -> Option<bool> {
             return Some(false);
         }
     }
-    let after = context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
+    let after = context.metrics.page(Duration::ZERO, STALL_METRICS_TIMEOUT).await?;
     Some(is_standing_still(&before, &after) && should_serve())
 }
 

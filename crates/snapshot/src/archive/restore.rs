@@ -449,8 +449,8 @@ fn verify_base(
 }
 
 impl ReplayRequest {
-    /// Checks whether the base itself can be the result. If a compaction would free much of it, it is rewritten, so that
-    /// the restored data does not exceed its quota.
+    /// Checks whether the base itself can be the result. If a compaction would free much of it, it is rewritten,
+    /// so that the restored data does not exceed its quota.
     fn is_satisfied_by(&self, base: &DatabaseSummary) -> bool {
         let is_target = base.revision == self.target && self.digest.is_none();
         let is_compact = base.pages.free_pages <= base.pages.used_pages / MAX_WASTE_DIVISOR
