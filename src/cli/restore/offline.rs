@@ -174,7 +174,7 @@ fn growth_advice(context: &RestoreContext<'_>, config: &Config, report: &Recover
     } else {
         String::new()
     };
-    // The number of members is that of the base snapshot, so it may be outdated.
+    // The member count is not shown, because it comes from the base snapshot and may be outdated.
     Some(format!(
         "The cluster now has only this server. To add the others, {settings}copy this server's \
          configuration and token to them, correct any node-name, node-ip and advertise-host, and start them."

@@ -267,7 +267,8 @@ impl ArchiveReader {
                 found.source.record_if_corrupt().await;
             }
             let VerifiedFile { file, verified: VerifiedSnapshot { sha256, .. } } = verified?;
-            // An open file outlives its name, so a walk only ever keeps one download.
+            // An open file outlives its name, so a walk only ever keeps one download. If the removal fails, as it can
+            // on NFS, the caller still removes the whole directory later.
             let _ = durable::remove_dir_all(&options.dir.join(INPUT_DIR));
             Ok((file, self.unsigned_note(Some((base, &found.manifest)), &[]).or(found.replaced_note(base, &sha256))))
         };

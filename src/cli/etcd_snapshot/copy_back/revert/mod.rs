@@ -250,7 +250,7 @@ impl Revert {
         let after = period.after.map_or_else(|| "latest".to_owned(), |after| after.to_string());
         let deletes = if scope.deletes_created { " --delete-created" } else { "" };
         let flags = format!(" --to={}{timeline} --until={after}{timeline}{deletes}", period.before);
-        // After a failure, the revert's own changes cannot always be told from those of other clients.
+        // After a failure, it may be unknown whether the revert or another client changed a key.
         let is_certain = self.summary.complete && period.is_exact;
 
         let skipped: BTreeSet<&[u8]> = self.summary.changed.iter().map(Vec::as_slice).collect();
