@@ -142,7 +142,13 @@ fn only_the_current_history_is_read() {
     restored(&node, &["--to", &good], "online");
     node.quorate(&["undelete", "key", "--yes"]).succeeds();
     assert_eq!(value(&node, "key"), "good");
-    node.quorate(&["revert", "key", "--to", &bad, "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["discarded"]);
+    // The suggested command must not change more keys than the refused command.
+    node.quorate(&["revert", "key", "--to", &bad, "--except=key2", "--delete-created", "--yes"]).fails(
+        ErrorCode::SnapshotAmbiguous,
+        &["discarded", &format!("--to={bad}:"), "--except=key2", "--delete-created"],
+    );
+    node.quorate(&["revert", "key", "--to", &good, "--until", &bad, "--yes"])
+        .fails(ErrorCode::SnapshotAmbiguous, &[&format!("--to={good}:"), &format!("--until={bad}:")]);
     assert!(node.quorate(&["etcd-snapshot", "changes"]).succeeds().contains("discarded"));
 
     restored(&node, &["--undo"], "online-undo");

@@ -39,6 +39,16 @@ pub(in crate::cli) struct RevertArgs {
     pub(super) flags: HistoryFlags,
 }
 
+impl RevertArgs {
+    /// Returns the flags that repeat this revert between other moments, each with a leading space.
+    pub(super) fn flags_between(&self, to: &str, until: Option<&str>) -> String {
+        let until = until.map(|until| format!(" --until={}", quote(until))).unwrap_or_default();
+        let deletes = if self.delete_created { " --delete-created" } else { "" };
+        let except = except_flags(self.except.iter().map(KeyArgument::bytes));
+        format!(" --to={}{until}{deletes}{except}", quote(to))
+    }
+}
+
 /// Returns the flags that leave `keys` out of a revert, each with a leading space.
 pub(super) fn except_flags<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
     keys.flat_map(|key| [" --except=".to_owned(), quote(&escape_key(key))]).collect()

@@ -17,9 +17,8 @@ use quorate_snapshot::archive::gap::GapKind;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
 
-use super::args::{RevertArgs, except_flags};
+use super::args::RevertArgs;
 use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
-use crate::cli::key_argument::KeyArgument;
 use crate::cli::other_archives::{self, ArchiveEndsEarly};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::block_on;
@@ -54,12 +53,14 @@ impl RevertTarget {
 
     /// Returns the flags that repeat this revert, each with a leading space.
     pub(super) fn flags(&self, args: &RevertArgs) -> String {
-        let ArchivePoint { timeline, revision } = &self.point;
-        let until = self.until.iter().map(|(until, _)| format!(" --until={}:{}", until.revision, until.timeline));
-        let deletes = if args.delete_created { " --delete-created" } else { "" };
-        let except = except_flags(args.except.iter().map(KeyArgument::bytes));
-        format!(" --to={revision}:{timeline}{}{deletes}{except}", until.collect::<String>())
+        let until = self.until.as_ref().map(|(until, _)| exact_moment(until));
+        args.flags_between(&exact_moment(&self.point), until.as_deref())
     }
+}
+
+/// Returns the value of `--to` or `--until` that names exactly this point.
+fn exact_moment(ArchivePoint { timeline, revision }: &ArchivePoint) -> String {
+    format!("{revision}:{timeline}")
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +80,7 @@ enum TargetError {
 diagnostic! { TargetError {
     Self::NoChange { advice, .. } => KeyNotFound("{advice}. To list the recent changes, run: quorate etcd-snapshot changes"),
     Self::Discarded { command, .. } => SnapshotAmbiguous(
-        "choose another moment: quorate etcd-snapshot changes. To bring the discarded values back, run: {command}"
+        "choose another moment: quorate etcd-snapshot changes. To use the discarded data, run: {command}"
     ),
     Self::EmptyPeriod => Usage("pass the moment before the bad writes to --to, and the moment after them to --until"),
     Self::FutureRevision { revision, .. } => Usage(
@@ -134,10 +135,13 @@ fn is_discarded(reader: &ArchiveReader, point: &ArchivePoint) -> bool {
     shortfall == Some(BackupShortfall::Discarded)
 }
 
+/// Finds the point that `typed` names. If a restore has discarded it, the error suggests the flags that `flags_with`
+/// returns for its exact name.
 async fn at_moment(
     command: &HistoryCommand<'_>,
     archive: &mut OpenArchive,
     typed: &str,
+    flags_with: &dyn Fn(&str) -> String,
 ) -> Result<FoundPoint, AppError> {
     let (reader, shown) = (&mut archive.reader, escape_control(typed.trim()));
     let moment = &local_moment::parse(typed)?;
@@ -156,7 +160,7 @@ async fn at_moment(
         reader.resolve(moment, &shown, archive.freshness).await?
     };
     if moment.timeline.is_none() && is_discarded(reader, &point) {
-        let command = command.command(&format!(" --to={}:{}", point.revision, point.timeline));
+        let command = command.command(&flags_with(&exact_moment(&point)));
         return Err(TargetError::Discarded { moment: shown, command }.into());
     }
     if !command.flags.accept_gap {
@@ -177,12 +181,14 @@ async fn at_moment(
 
 async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
     let mut archive = command.open().await?;
+    let with_start = |to: &str| args.flags_between(to, args.until.as_deref());
     let FoundPoint { point, mut description, mut notes } = match &args.to {
-        Some(to) => Box::pin(at_moment(command, &mut archive, to)).await?,
+        Some(to) => Box::pin(at_moment(command, &mut archive, to, &with_start)).await?,
         None => Box::pin(before_last_change(command, &mut archive)).await?,
     };
+    let with_end = |until: &str| args.flags_between(&exact_moment(&point), Some(until));
     let end = match &args.until {
-        Some(until) => Some(Box::pin(at_moment(command, &mut archive, until)).await?.point),
+        Some(until) => Some(Box::pin(at_moment(command, &mut archive, until, &with_end)).await?.point),
         None => None,
     };
     let (OpenArchive { reader, options, .. }, mut bar) = (&mut archive, ProgressDisplay::new("replaying the archive"));
