@@ -29,6 +29,7 @@ pub struct KeyMissing {
 struct NeededKeys {
     keys: Vec<EncryptionKey>,
     available: Vec<String>,
+    has_token: bool,
 }
 
 fn join(items: &[impl ToString], separator: &str) -> String {
@@ -38,6 +39,11 @@ fn join(items: &[impl ToString], separator: &str) -> String {
 diagnostic! { KeyMissing {
     Self { needed: Some(needed), .. } if !needed.keys.iter().any(EncryptionKey::is_token) => SnapshotKeyMissing(
         "pass the private key of a recipient with --identity FILE"
+    ),
+    Self { needed: Some(NeededKeys { has_token: true, .. }), .. } => SnapshotKeyMissing(
+        "this token does not open the backup. Check that it belongs to this cluster and is not older than the backup, \
+         and pass the right token with --token-file FILE. A newer token also needs the .keys directory next to the \
+         snapshots. A recipient's private key works too, with --identity FILE"
     ),
     Self { .. } => SnapshotKeyMissing(
         "pass the cluster's token with --token-file FILE, or the private key of a recipient with --identity FILE. A token \
@@ -55,7 +61,7 @@ impl KeyMissing {
             let own = BackupKeys::load();
             let identities = own.settings.identities.iter().map(|one| format!("identity {}", one.recipient().id));
             let token = own.token.iter().map(|token| format!("token key {}", token.key.id()));
-            NeededKeys { keys, available: token.chain(identities).collect() }
+            NeededKeys { keys, available: token.chain(identities).collect(), has_token: own.token.is_some() }
         });
         Self { location: escape_control(location), needed, is_intact: false }
     }
