@@ -65,6 +65,15 @@ impl OwnFaults {
         probe.pending_since = thread.is_ok().then(clock::monotonic);
     }
 
+    /// Replaces the checks on a member without peers, so that no earlier finding stays in place forever.
+    pub(crate) fn recheck_alone(&self, data: DataDir) {
+        self.record_unreachable(Vec::new());
+        let has_failed = self.disk_probe.lock().has_failed;
+        if has_failed {
+            self.probe_disk(data);
+        }
+    }
+
     /// Returns the faults that still hold.
     pub(crate) async fn current(
         &self,
@@ -88,5 +97,24 @@ impl OwnFaults {
             _ => stalled.map(|_| MemberStall::Raft),
         };
         MemberFaults { stall, unreachable_peers, is_unreported: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_error_of_a_single_member_ends_when_the_disk_works() {
+        let (dir, faults) = (tempfile::tempdir().unwrap(), OwnFaults::default());
+        let data = DataDir::new(dir.path());
+        durable::create_dir_all(&data.etcd(), durable::PRIVATE_DIR_MODE).unwrap();
+        faults.disk_probe.lock().has_failed = true;
+        faults.recheck_alone(data);
+        let begun = clock::monotonic();
+        while faults.disk_probe.lock().has_failed {
+            assert!(begun.elapsed() < Duration::from_secs(60));
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }

@@ -52,6 +52,7 @@ pub async fn run(context: Arc<ServerContext>) {
         due.await;
         known = context.facts().ok().or(known);
         if !known.as_ref().map_or(expects_peers, has_peers) {
+            context.faults.recheck_alone(context.data.clone());
             continue;
         }
         context.faults.probe_disk(context.data.clone());
