@@ -19,16 +19,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kit::{Node, Ran};
-use measure::{fill, mib, row, spread, status_field};
+use measure::{fill, mib, row, runs, spread, status_field};
 use nix::sys::signal::Signal;
 
-const RUNS: usize = 5;
+const METHODS: [&str; 2] = ["stream", "copy"];
 const MANY: usize = 10_000;
 
 fn main() {
     let etcd = measure::default_etcd();
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
-    println!("\nsnapshots of etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
+    println!("\nsnapshots of etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
     // Arguments after `--` select which measurements to run.
     let only: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     let wanted = |what: &str| only.is_empty() || only.iter().any(|word| word == what);
@@ -51,7 +51,8 @@ fn large_database(node: &Node, megabytes: usize, wanted: impl Fn(&str) -> bool) 
     fill(node, megabytes << 20);
     println!("\nfilled with {megabytes} MB of values like Kubernetes' in {:.0} s", begun.elapsed().as_secs_f64());
     settle(node);
-    for how in ["stream", "copy"] {
+    // If `stream` or `copy` is among the arguments, only that method is measured.
+    for how in METHODS.into_iter().filter(|how| wanted(how) || !METHODS.into_iter().any(&wanted)) {
         set(node, how);
         if wanted("save") {
             raw(node, how);
@@ -100,7 +101,7 @@ fn encrypted(node: &Node) {
     timed_shell("age-keygen -o identity; age-keygen -y identity >recipients");
     let (out, modes) = (node.dir.path().join("restored"), ["false", "token"]);
     let (mut saves, mut restores, mut theirs) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()], Vec::new());
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         let took = etcdctl_save(node, &node.dir.path().join("theirs.db"));
         theirs.push(
             took + timed_shell("zstd -qf theirs.db; age -R recipients theirs.db.zst >theirs.age; sync theirs.age"),
@@ -161,7 +162,7 @@ fn etcdctl_save(node: &Node, path: &Path) -> Duration {
 fn pairs(node: &Node, name: &str, args: &[&str], zip: Option<()>, aim: f64) {
     let theirs_path = node.dir.path().join("theirs.db");
     let (mut ours, mut theirs, mut sizes) = (Vec::new(), Vec::new(), (0, 0));
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         let mut took = etcdctl_save(node, &theirs_path);
         sizes.1 = fs::metadata(&theirs_path).unwrap().len();
         if zip.is_some() {
@@ -218,7 +219,7 @@ fn puts(node: &Node, how: &str) {
             ours / theirs
         );
     }
-    println!();
+    compare(&format!("save by {how} during those puts"), &ours.durations, &theirs.durations, 1.0);
 }
 
 /// Measures how much the launcher's anonymous memory grows during a save.
@@ -252,9 +253,11 @@ struct Puts {
     p99: f64,
     /// The median of the slowest put in each run.
     slowest: f64,
+    /// How long each run took.
+    durations: Vec<Duration>,
 }
 
-/// Measures put latency while `work` runs `RUNS` times.
+/// Measures put latency while `work` is repeated.
 fn puts_during(node: &Node, mut work: impl FnMut()) -> Puts {
     let round = Arc::new(AtomicU64::new(0));
     let is_over = Arc::new(AtomicBool::new(false));
@@ -276,23 +279,26 @@ fn puts_during(node: &Node, mut work: impl FnMut()) -> Puts {
             })
         }
     });
-    for _ in 0..RUNS {
+    let mut durations = Vec::new();
+    for _ in 0..runs() {
+        let begun = Instant::now();
         work();
+        durations.push(begun.elapsed());
         round.fetch_add(1, Ordering::Relaxed);
     }
     is_over.store(true, Ordering::Relaxed);
     let took = putter.join().unwrap();
     let slowest_of =
         |number: u64| took.iter().filter(|(_, round)| *round == number).map(|(took, _)| *took).fold(0.0, f64::max);
-    let mut slowest: Vec<f64> = (0..RUNS as u64).map(slowest_of).collect();
+    let mut slowest: Vec<f64> = (0..runs() as u64).map(slowest_of).collect();
     slowest.sort_by(f64::total_cmp);
     let mut all: Vec<f64> = took.iter().map(|(took, _)| *took).collect();
     all.sort_by(f64::total_cmp);
-    Puts { p99: all[all.len() * 99 / 100], slowest: slowest[RUNS / 2] }
+    Puts { p99: all[all.len() * 99 / 100], slowest: slowest[runs() / 2], durations }
 }
 
 fn idle_puts(node: &Node) {
-    let Puts { p99, slowest } = puts_during(node, || std::thread::sleep(Duration::from_secs(2)));
+    let Puts { p99, slowest, .. } = puts_during(node, || std::thread::sleep(Duration::from_secs(2)));
     println!("{:<48} {p99:>9.1} ms, slowest {slowest:.1} ms\n", "p99 of a put when nothing else is done");
 }
 
@@ -300,7 +306,7 @@ fn verify(node: &Node) {
     let saved = save(node, &["--snapshot-compress=none"]);
     let path = saved.path.to_str().unwrap();
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         let begun = Instant::now();
         let done = Command::new("openssl").args(["dgst", "-sha256", path]).stdout(Stdio::null()).status().unwrap();
         assert!(done.success());
@@ -338,7 +344,7 @@ fn listing(node: &Node) {
         };
         fs::write(manifests.join(format!("{name}.json")), serde_json::to_vec_pretty(&manifest).unwrap()).unwrap();
     }
-    let took: Vec<Duration> = (0..RUNS)
+    let took: Vec<Duration> = (0..runs())
         .map(|_| {
             let begun = Instant::now();
             let ran = Command::new(kit::executable())

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use etcd_client::SnapshotStreaming;
 use quorate_base::datadir::{DataDir, Datastore};
-use quorate_base::durable;
 use quorate_base::durable::{DirError, WriteError};
 use quorate_base::error::diagnostic;
 use quorate_base::job::blocking;
+use quorate_base::{clock, durable};
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::page::{DatabaseCorruption, MetaPage, ReadAt, ReadError};
 use quorate_etcd::client::{ClientError, EtcdClient};
@@ -32,6 +32,8 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A database up to this size is received in full instead of being pinned. The buffers between etcd and quorate (2 MiB
 /// in the HTTP/2 stream window and a few KiB in etcd) could otherwise end the transaction.
 pub const MAX_STREAMED_BYTES: u64 = 16 << 20;
+/// While clients are writing, etcd commits to its database every 100 ms. It counts as idle after this time.
+const WRITE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of two meta pages at the largest page size.
 const META_PAGES_BYTES: usize = 2 * 65536;
 
@@ -225,6 +227,13 @@ impl PinnedDatabase {
     #[must_use]
     pub fn is_pinned(&self) -> bool {
         self.held.is_some()
+    }
+
+    /// Checks whether a running etcd has just written to its database, on the same file system as `other`.
+    pub(crate) fn is_writing_beside(&self, other: &File) -> bool {
+        let (Ok(database), Ok(other)) = (self.file.metadata(), other.metadata()) else { return false };
+        let is_recent = |modified| clock::now().duration_since(modified).unwrap_or_default() < WRITE_IDLE_TIMEOUT;
+        self.is_pinned() && database.dev() == other.dev() && database.modified().is_ok_and(is_recent)
     }
 
     /// Reads the snapshot stream to its end, which unpins the database. Returns the whole stream with its trailer, for

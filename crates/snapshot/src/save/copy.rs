@@ -1,8 +1,9 @@
 //! Makes a direct copy: reads the database of a running etcd straight from its file while a read transaction pins it.
 //!
-//! The copy runs at disk speed. It first determines the reachable pages, then copies them with zeros in place of all
-//! other pages, and appends the SHA-256. Deleted secrets in free pages therefore never reach a snapshot. The zeros are
-//! safe because bbolt never reads a free page before writing it. `inspect` checks the result.
+//! The copy runs at disk speed, and at about half of it while clients are writing. It first determines the reachable
+//! pages, then copies them with zeros in place of all other pages, and appends the SHA-256. Deleted secrets in free
+//! pages therefore never reach a snapshot. The zeros are safe because bbolt never reads a free page before writing it.
+//! `inspect` checks the result.
 
 use std::sync::mpsc::{self, SyncSender};
 
@@ -126,6 +127,9 @@ fn write_pages(
         at += wanted as u64;
         job.set_done(at);
         chunks.send(chunk).map_err(|_| CopyError::WorkerPanicked)?;
+        if sink.file().is_some_and(|file| live.is_writing_beside(file)) {
+            sink.yield_disk();
+        }
     }
     Ok(())
 }

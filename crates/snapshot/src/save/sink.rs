@@ -68,6 +68,13 @@ impl SnapshotSink {
         Ok(())
     }
 
+    /// Pauses so that etcd can use the disk. A compressed file grows too slowly to need this.
+    pub(super) fn yield_disk(&mut self) {
+        if let Some((file, pace)) = &mut self.raw {
+            pace.yield_disk(file);
+        }
+    }
+
     pub(super) fn written(&self) -> u64 {
         self.written
     }

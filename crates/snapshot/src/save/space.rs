@@ -3,16 +3,20 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_base::durable::WriteError;
 use quorate_base::error::{OutOfSpace, diagnostic};
-use quorate_base::{durable, host, shell};
+use quorate_base::{clock, durable, host, shell};
 
 /// The number of bytes that are written between two checks of the free space.
 const SPACE_CHECK_BYTES: u64 = 32 << 20;
 
 /// The number of bytes in each writeback request. At most twice this amount is in flight.
 const WRITEBACK_BYTES: u64 = 1 << 20;
+
+/// The longest pause after a writeback request. The pauses therefore add up to at most five seconds for each GiB.
+const MAX_PAUSE: Duration = Duration::from_millis(5);
 
 /// The disk space that must remain free, because etcd's WAL is probably on the same disk.
 pub(super) const RESERVED_FREE_BYTES: u64 = 96 << 20;
@@ -68,6 +72,16 @@ impl SpaceCheckedWriter {
     /// Preallocates `bytes` bytes in `file`.
     pub(super) fn reserve(&self, file: &File, bytes: u64) -> Result<(), DiskSpaceError> {
         Ok(durable::preallocate(file, bytes).map_err(|error| self.write_error(error))?)
+    }
+
+    /// Waits for the pending writeback, and then leaves the disk idle for as long as that took. Otherwise, a copy that
+    /// is faster than the disk keeps its queue full, and each of etcd's fsyncs has to wait in that queue.
+    pub(super) fn yield_disk(&mut self, file: &File) {
+        if !self.on_its_way.is_empty() {
+            let begun = clock::monotonic();
+            durable::write_back(file, 0..0, std::mem::take(&mut self.on_its_way));
+            std::thread::sleep(begun.elapsed().min(MAX_PAUSE));
+        }
     }
 
     fn write_error(&self, source: io::Error) -> WriteError {
