@@ -25,6 +25,7 @@ use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayedSnapshot};
 use crate::catalog::{Catalog, LaterSeals};
 use crate::list::{self, ListedSnapshot, SnapshotStatus};
 use crate::manifest::Manifest;
+pub use crate::progress::FetchStep;
 use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
 use crate::store::select::LocatedSnapshot;
@@ -49,24 +50,6 @@ pub struct ResolvedBackup {
     is_unseen: bool,
     /// The warnings of the search for a snapshot. The locator's `notify` has already received them.
     pub notes: Vec<String>,
-}
-
-/// The work that a backup needs before it can be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FetchStep {
-    Download,
-    Replay,
-}
-
-impl FetchStep {
-    /// Returns the label for a progress display.
-    #[must_use]
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::Download => "downloading the snapshot",
-            Self::Replay => "replaying the archive",
-        }
-    }
 }
 
 /// A private directory for a download or a replay.
@@ -404,9 +387,8 @@ impl ResolvedBackup {
             ResolvedData::Moment { mut reader, point } => {
                 let scratch = scratch(FetchStep::Replay)?;
                 let replay = ReplayOptions { dir: scratch.path.clone(), history: options.history, job: job.clone() };
-                let progress = &mut |done, all| progress(FetchStep::Replay, done, all);
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
-                    replayed = Box::pin(reader.replay(&point, &self.named, &replay, progress)) => replayed?,
+                    replayed = Box::pin(reader.replay_in_steps(&point, &self.named, &replay, progress)) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
                 };
                 let (manifest, summary, shown) = (Some(manifest), Some(summary), format!("@{}", point.revision));

@@ -47,6 +47,7 @@ pub mod list_protection;
 pub mod manage;
 pub mod manifest;
 pub mod pinned_database;
+mod progress;
 pub mod protection;
 pub mod save;
 pub mod status;

@@ -7,9 +7,10 @@
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
 use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::job::{CancelOnDrop, JobControl, blocking};
@@ -30,6 +31,7 @@ use crate::file::SnapshotFile;
 use crate::inspect::ProgressCallback;
 use crate::inspect::summary::DatabaseSummary;
 use crate::manifest::{Manifest, VerificationResult};
+use crate::progress::{FetchStep, StepProgress, with_progress};
 use crate::protection::keyring::BackupKeys;
 use crate::status::SnapshotStatus;
 use crate::store::remote::RemoteSnapshot;
@@ -48,7 +50,6 @@ const MAX_CONCURRENT_DOWNLOADS: usize = 64;
 const MAX_DOWNLOAD_BYTES: u64 = 16 << 20;
 /// A base counts as compact if it has at most one free page or outdated record for this many that are in use.
 const MAX_WASTE_DIVISOR: u64 = 8;
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How much history a replayed snapshot has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -138,6 +139,17 @@ impl ArchiveReader {
         options: &ReplayOptions,
         progress: &mut ReplayProgress<'_>,
     ) -> Result<ReplayedSnapshot, AppError> {
+        self.replay_in_steps(point, shown, options, &mut |_, done, all| progress(done, all)).await
+    }
+
+    /// Like [`Self::replay`], but tells `progress` whether the files are still being downloaded.
+    pub(crate) async fn replay_in_steps(
+        &mut self,
+        point: &ArchivePoint,
+        shown: &str,
+        options: &ReplayOptions,
+        progress: &mut StepProgress<'_>,
+    ) -> Result<ReplayedSnapshot, AppError> {
         let mut key_missing = None;
         for _ in 0..MAX_ATTEMPTS {
             // Without a damaged base, the segments after the base before it are needed too.
@@ -213,10 +225,21 @@ impl ArchiveReader {
         Ok(SegmentFile { name, path })
     }
 
-    async fn fetch_segments(&self, cover: &[StoredSegment], dir: &Path) -> Result<Vec<SegmentFile>, AttemptError> {
+    /// Makes all of `cover` available as local files, and adds the size of each download to `downloaded`.
+    async fn fetch_segments(
+        &self,
+        cover: &[StoredSegment],
+        dir: &Path,
+        downloaded: &AtomicU64,
+    ) -> Result<Vec<SegmentFile>, AttemptError> {
         let largest = cover.iter().map(|segment| segment.size).fold(1, u64::max);
         let fitting = usize::try_from(MAX_DOWNLOAD_BYTES / largest).unwrap_or(usize::MAX);
-        let fetches = stream::iter(cover.to_vec()).map(|segment| self.fetch_segment(segment, dir));
+        let fetches = stream::iter(cover.to_vec()).map(|segment| async move {
+            let size = if segment.is_local { 0 } else { segment.size };
+            let file = self.fetch_segment(segment, dir).await?;
+            downloaded.fetch_add(size, Ordering::Relaxed);
+            Ok(file)
+        });
         fetches.buffered(fitting.clamp(MAX_CONCURRENT_READS, MAX_CONCURRENT_DOWNLOADS)).try_collect().await
     }
 
@@ -292,7 +315,7 @@ impl ArchiveReader {
         base: &BaseSnapshot,
         point: &ArchivePoint,
         options: &ReplayOptions,
-        progress: &mut ReplayProgress<'_>,
+        progress: &mut StepProgress<'_>,
     ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
         let inputs = options.dir.join(INPUT_DIR);
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
@@ -303,15 +326,21 @@ impl ArchiveReader {
         let size =
             |is_wanted: fn(&&StoredSegment) -> bool| cover.iter().filter(is_wanted).map(|one| one.size).sum::<u64>();
         let base_download = if base.is_local || inputs.join(&base.name).exists() { 0 } else { base.size };
-        check_space(&options.dir, base_download + size(|segment| !segment.is_local))?;
+        let download = base_download + size(|segment| !segment.is_local);
+        check_space(&options.dir, download)?;
         durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
+        let (of_base, of_segments) = (AtomicU64::new(0), AtomicU64::new(0));
+        let mut base_progress = |done, _| of_base.store(done, Ordering::Relaxed);
         // Neither download is abandoned if the other fails, because the next attempt reuses the files.
-        let (found, segments) = tokio::join!(
-            Box::pin(self.provide_base(base, options, progress)),
-            Box::pin(self.fetch_segments(&cover, &inputs))
+        let downloads = future::join(
+            Box::pin(self.provide_base(base, options, &mut base_progress)),
+            Box::pin(self.fetch_segments(&cover, &inputs, &of_segments)),
         );
+        let downloaded = || (of_base.load(Ordering::Relaxed) + of_segments.load(Ordering::Relaxed)).min(download);
+        let (found, segments) =
+            with_progress(downloads, || progress(FetchStep::Download, downloaded(), download)).await;
         let ((found, signed_sha256), segments) = (found?, segments?);
-        let total = 2 * (found.manifest.database_size + size(|_| true));
+        let total = found.manifest.database_size + size(|_| true);
         let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
 
         let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
@@ -329,13 +358,9 @@ impl ArchiveReader {
             history: options.history,
         };
         let (to, worker_job, revision) = (path.clone(), job.0.clone(), base.revision);
-        let mut working = std::pin::pin!(blocking(move || request.run(revision, &cover, &to, &worker_job)));
-        let done = loop {
-            match tokio::time::timeout(PROGRESS_INTERVAL, &mut working).await {
-                Ok(done) => break done?,
-                Err(_) => progress(job.0.done().min(total), total),
-            }
-        };
+        let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
+        // A replay reads its input twice.
+        let done = with_progress(working, || progress(FetchStep::Replay, (job.0.done() / 2).min(total), total)).await?;
         if matches!(done, Err(AttemptError::Base(_))) {
             found.source.record_if_corrupt().await;
         }
