@@ -57,6 +57,7 @@ pub mod offline;
 pub mod offline_snapshot;
 pub mod operation;
 pub mod options;
+pub mod preload;
 pub mod rejoin;
 pub mod replay;
 pub mod report;

@@ -13,6 +13,8 @@ use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::JobControl;
 use quorate_base::log_failure;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
+use quorate_recovery::preload::preload_prepared;
+use quorate_recovery::report::ProgressReporter;
 use tokio::task::JoinSet;
 
 use crate::restore_all::error::RestoreAllError;
@@ -78,11 +80,11 @@ async fn prepare_all(
         });
     }
     let (service, node) = (state.restore.clone(), request.coordinator.clone());
-    let report = move |step: &'static str, done, total| {
+    let report: ProgressReporter = Arc::new(move |step, done, total| {
         service.set_progress(&node, step, done, total);
         progress(step, done, total);
-    };
-    let own = prepare::prepare(&state.restore, request, Some(path.to_path_buf()), job, Arc::new(report)).await?;
+    });
+    let own = prepare::prepare(&state.restore, request, Some(path.to_path_buf()), job, report.clone()).await?;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     loop {
         let prepared = tokio::select! {
@@ -100,6 +102,8 @@ async fn prepare_all(
             return Err(RestoreAllError::DataDiffers { node }.into());
         }
     }
+    preload_prepared(&state.context.data, job, &report).await;
+    state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     Ok(own)
 }
 

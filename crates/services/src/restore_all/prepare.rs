@@ -21,6 +21,7 @@ use quorate_recovery::isolated_etcd::{IsolatedEtcdError, IsolatedProgram};
 use quorate_recovery::journal::OperationKind;
 use quorate_recovery::operation::RecoveryOperation;
 use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
+use quorate_recovery::preload::preload_prepared;
 use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::source::SnapshotInput;
 use quorate_recovery::swap;
@@ -90,6 +91,10 @@ pub async fn prepare(
     let built = build(service, request, own, path, job, &progress).await;
     if local.is_none() {
         durable::remove_dir_all(&context.data.downloads())?;
+        // The coordinator does this last, because it usually has to wait for the other servers.
+        if built.is_ok() {
+            preload_prepared(&context.data, job, &progress).await;
+        }
     }
     built
 }
