@@ -1,7 +1,7 @@
 //! The known flaws that let a client bypass etcd's permission checks, and the warning about them.
 //!
 //! The warning never changes a server's health, because a degraded cluster would fail the `upgrade-check` that leads to
-//! the fix. SECURITY.md describes how to keep the table up to date.
+//! the fix. CONTRIBUTING.md describes how to keep the table up to date.
 
 use quorate_base::error::ErrorCode;
 use quorate_base::version::EtcdVersion;
