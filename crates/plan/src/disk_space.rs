@@ -17,7 +17,7 @@ use crate::condition::{HealthCondition, HealthProblem, problem};
 /// With less free space than this, etcd's next page or WAL segment may not fit.
 const DISK_FULL_BYTES: u64 = 16 << 20;
 /// With less free space than this, the operator is warned. It equals four WAL segments.
-const DISK_LOW_BYTES: u64 = 256 << 20;
+pub const DISK_LOW_BYTES: u64 = 256 << 20;
 /// etcd always has two WAL segments of 64 MB, and briefly a third, so a log up to this size cannot be shrunk.
 const MIN_LOG_BYTES: u64 = 200 << 20;
 /// With fewer free inodes than this, the operator is warned. etcd creates a file for each WAL segment and Raft

@@ -212,14 +212,14 @@ pub(crate) fn build_from_source(
 
 /// Puts the database of `source` at `path`, without its trailer.
 fn move_or_copy_database(
-    SourceSnapshot { file: snapshot, is_temporary, .. }: &SourceSnapshot,
+    source: &SourceSnapshot,
     path: &Path,
     control: &JobControl,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<File, BuildError> {
-    // A file keeps the SELinux label and the attributes of its first directory, so it must be from beside the data.
-    let is_linked = *is_temporary && !snapshot.is_encrypted && durable::link(&snapshot.database, path).is_ok();
-    if *is_temporary {
+    let snapshot = &source.file;
+    let is_linked = source.is_movable() && durable::link(&snapshot.database, path).is_ok();
+    if source.is_temporary {
         // If the build fails, the edited download must not be taken as evidence that the bucket's object is corrupt.
         durable::remove_file(&snapshot.path)?;
     }

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use quorate_base::clock;
 use quorate_base::datadir::{Datastore, lock};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::version::EtcdVersion;
-use quorate_base::{clock, host};
 use quorate_boltdb::database::LengthCheck;
 use quorate_etcd::data_state::data_state;
 use quorate_plan::restore as plan;
@@ -16,11 +16,11 @@ use quorate_snapshot::pinned_database::PinnedDatabase;
 use quorate_snapshot::verify::{VerifyError, VerifyOptions};
 
 use crate::build::DroppedLeases;
-use crate::error::ResetError;
 use crate::journal::{OperationKind, RecoveryPaths};
-use crate::operation::{RESERVED_FREE_BYTES, RecoveryOperation};
+use crate::operation::RecoveryOperation;
 use crate::options::RecoveryProcess;
 use crate::report::RecoveryReport;
+use crate::source::SourceSnapshot;
 use crate::{authentication, replay, retired};
 
 impl RecoveryOperation<'_> {
@@ -62,7 +62,7 @@ impl RecoveryOperation<'_> {
         let mut notes = Vec::new();
         let bump = self.revision_bump(OperationKind::Restore, inspection.revision, &mut notes)?;
         let after = bump.apply(inspection.revision)?;
-        let common = self.base_report(OperationKind::Restore, verified.database_size, &inspection, after)?;
+        let common = self.base_report(OperationKind::Restore, Some(&opened), &inspection, after)?;
         let mut report = RecoveryReport { notes, ..common };
         self.select_etcd_for(&opened.file).await?;
         if let Some(written) = inspection.etcd_version().and_then(|text| text.parse::<EtcdVersion>().ok()) {
@@ -96,10 +96,9 @@ impl RecoveryOperation<'_> {
             inspected.map_err(|error| VerifyError::of(error, &bolt, None))
         });
         let inspection = inspected.await??;
-        let needed = replay::size(self.data);
         let mut notes = Vec::new();
         let after = self.revision_bump(kind, inspection.revision, &mut notes)?.apply(inspection.revision)?;
-        let mut report = RecoveryReport { notes, ..self.base_report(kind, needed, &inspection, after)? };
+        let mut report = RecoveryReport { notes, ..self.base_report(kind, None, &inspection, after)? };
         if self.data.datastore() == Some(Datastore::Etcd) {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
             report.notes.push("this server's last few writes may not be counted here".to_owned());
@@ -134,17 +133,12 @@ impl RecoveryOperation<'_> {
     fn base_report(
         &self,
         kind: OperationKind,
-        needed: u64,
+        snapshot: Option<&SourceSnapshot>,
         inspection: &DatabaseSummary,
         after: i64,
     ) -> Result<RecoveryReport, AppError> {
         let paths = RecoveryPaths::of(self.data, clock::unix_seconds(clock::now()))?;
-        let needed = needed + RESERVED_FREE_BYTES;
-        let dir = paths.work.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
-        let free = host::free_bytes(dir).unwrap_or(u64::MAX);
-        if free < needed {
-            return Err(ResetError::Space { needed, free, dir: dir.to_path_buf() }.into());
-        }
+        let space = Some(self.check_space(&paths, snapshot)?);
         Ok(RecoveryReport {
             kind: Some(kind),
             old: paths.old.filter(|_| retired::is_in_use(self.data)),
@@ -152,7 +146,7 @@ impl RecoveryOperation<'_> {
             revision: Some((inspection.revision, after)),
             keys: Some(inspection.keys),
             members_before: inspection.members.len(),
-            space: Some((needed, free)),
+            space,
             ..RecoveryReport::default()
         })
     }

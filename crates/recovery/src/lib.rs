@@ -66,6 +66,7 @@ pub mod revision;
 pub mod set_aside;
 pub mod shared_database;
 pub mod source;
+mod space;
 pub(crate) mod stage;
 mod stored_values;
 pub mod survey;

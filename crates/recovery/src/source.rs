@@ -1,16 +1,19 @@
 //! Keeps the snapshot of a restore open from the plan until the new data is built, so that it is unpacked, hashed and
 //! searched only once.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use quorate_base::error::AppError;
+use quorate_base::host;
 use quorate_base::job::blocking;
 use quorate_boltdb::page::ReadError;
 use quorate_snapshot::browse::BrowseError;
 use quorate_snapshot::fetch::FetchedBackup;
 use quorate_snapshot::file::{self, SnapshotFile};
 use quorate_snapshot::inspect::ProgressCallback;
+use quorate_snapshot::store::source::SnapshotSource;
 use quorate_snapshot::trailer::FileHashes;
 use quorate_snapshot::verify::{self, VerifiedSnapshot, VerifyError, VerifyOptions};
 use tokio::sync::OnceCell;
@@ -26,8 +29,10 @@ pub struct SnapshotInput {
 }
 
 impl SnapshotInput {
-    pub(crate) fn of(fetched: &mut FetchedBackup) -> Self {
-        let is_temporary = fetched.scratch.as_ref().is_some_and(|scratch| scratch.pending.is_some());
+    /// If `keeps_download` is set, a downloaded snapshot is left unchanged, so that another attempt can use it.
+    pub(crate) fn of(fetched: &mut FetchedBackup, keeps_download: bool) -> Self {
+        let is_kept = keeps_download && matches!(fetched.source, SnapshotSource::Download { .. });
+        let is_temporary = fetched.scratch.is_some() && !is_kept;
         let mut input = Self { hashes: fetched.source.hashes(), is_temporary, open: None };
         if let Some(open) = fetched.open.take() {
             input.keep(open.file, open.verified.into());
@@ -65,6 +70,24 @@ pub(crate) struct SourceSnapshot {
 impl SourceSnapshot {
     pub(crate) fn verified(&self) -> Option<&VerifiedSnapshot> {
         self.verified.get()
+    }
+
+    /// Checks whether the file itself may become the new database.
+    pub(crate) fn is_movable(&self) -> bool {
+        // A file keeps the SELinux label and the attributes of its first directory, so it must be from beside the data.
+        // An encrypted snapshot may have been decrypted elsewhere.
+        self.is_temporary && !self.file.is_encrypted
+    }
+
+    /// Predicts whether a build in `dir` will move the database instead of copying it.
+    pub(crate) fn will_move_to(&self, dir: &Path) -> bool {
+        let (Ok(database), Ok(target)) = (self.file.database.metadata(), dir.metadata()) else { return false };
+        let mount_point = |path| host::disk::mount_of(path).map(|mount| mount.point);
+        // A link cannot cross bind mounts, and NFS cannot link the unnamed file that a snapshot is unpacked into.
+        let can_link = database.dev() == target.dev()
+            && mount_point(&self.file.path) == mount_point(dir)
+            && host::network_file_system(dir).is_none();
+        self.is_movable() && self.verified().is_some() && can_link
     }
 
     /// Verifies the snapshot, unless that has been done. This blocks.

@@ -1,7 +1,7 @@
 //! The prepare step of a reset, restore or migration. It builds the new data next to the data in use, either from a
 //! snapshot or from a copy with the WAL applied.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_base::datadir::DataDir;
@@ -9,7 +9,7 @@ use quorate_base::durable::{DirError, DirHandle, PRIVATE_DIR_MODE, PathContext a
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
-use quorate_base::{clock, faults, host};
+use quorate_base::{clock, faults};
 use quorate_boltdb::membership::InitialMember;
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::data_state::{data_state, has_data, log_end};
@@ -21,7 +21,7 @@ use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::DataState;
 use quorate_plan::{etcd_version, reset_check};
 use quorate_snapshot::browse;
-use quorate_snapshot::verify::VerifyError;
+use quorate_snapshot::verify::{VerifyError, VerifyOptions};
 use quorate_sql::datastore;
 
 use crate::build::{BuiltDataDir, DataDirSpec, ExpectedCluster};
@@ -29,12 +29,12 @@ use crate::error::ResetError;
 use crate::isolated_etcd::IsolatedEtcd;
 use crate::journal::{ExpectedData, OperationKind, RecoveryJournal, RecoveryPaths};
 use crate::offline_snapshot::DataChange;
-use crate::operation::{PreparedData, RESERVED_FREE_BYTES, RecoveryOperation};
+use crate::operation::{PreparedData, RecoveryOperation};
 use crate::report::RecoveryReport;
 use crate::revision::database_revision;
 use crate::source::SourceSnapshot;
 use crate::workspace::{RecoveryDirs, StageDir};
-use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, survivors};
+use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, space, survivors};
 
 /// The subdirectory of the stage in which etcd applies the WAL.
 const REPLAY_DIR: &str = "replay";
@@ -96,7 +96,7 @@ impl RecoveryOperation<'_> {
             members_before: before.as_ref().map_or(0, ClusterRecord::member_count).max(self.current_member_count()),
             ..RecoveryReport::default()
         };
-        report.space = Some(self.check_space(&paths, opened.as_ref())?);
+        report.space = Some(self.check_space(&paths, opened.as_deref())?);
         let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
         // A corrupt snapshot is reported later, when the data is built.
         let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.file.database).ok());
@@ -126,6 +126,7 @@ impl RecoveryOperation<'_> {
         if found == DataState::Present && !self.options.no_pre_restore_snapshot {
             self.save_safety_snapshot(before.as_ref(), &mut report).await;
         }
+        report.notes.extend(space::low_space_note(&paths));
         // Identify the directory before etcd's user owns it, so that the swap can check that it has not been replaced.
         let member = work.enter(&[StageDir::BUILT, DataDir::MEMBER_NAME])?.id()?;
         faults::point("restore::give").on("change the owner of", &work.path(StageDir::BUILT))?;
@@ -237,20 +238,14 @@ impl RecoveryOperation<'_> {
         if opened.file.trailer.is_none() && !self.options.skip_hash {
             return Err(VerifyError::NoHash(opened.file.path.clone()).into());
         }
+        if opened.is_movable() && opened.verified().is_none() {
+            // Only a verified file is moved into place, and a plan whose own download has expired counts on that. If
+            // the verification fails, the build works on a copy and reports the damage.
+            let (source, mut checking) = (opened.clone(), self.start_check("verifying the snapshot"));
+            let demands = VerifyOptions { skip_hash: self.options.skip_hash };
+            blocking(move || drop(source.verify(demands, &mut checking))).await?;
+        }
         Ok(opened)
-    }
-
-    /// Checks that the disk has room for the new data. Returns the needed and the free space in bytes.
-    fn check_space(
-        &self,
-        paths: &RecoveryPaths,
-        snapshot: Option<&Arc<SourceSnapshot>>,
-    ) -> Result<(u64, u64), AppError> {
-        let dir = paths.work.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/")).to_path_buf();
-        let needed = RESERVED_FREE_BYTES
-            + snapshot.map_or_else(|| replay::size(self.data), |snapshot| snapshot.file.database_size);
-        let free = host::free_bytes(&dir).unwrap_or(u64::MAX);
-        if free < needed { Err(ResetError::Space { needed, free, dir }.into()) } else { Ok((needed, free)) }
     }
 
     fn data_dir_spec(&self, expected: &ExpectedCluster, bump: RevisionBump) -> Result<DataDirSpec, AppError> {

@@ -5,12 +5,14 @@ use std::process::{Command, Stdio};
 
 use etcd_client::{Txn, TxnOp};
 use quorate_base::error::{ErrorCode, ErrorReport};
+use quorate_recovery::operation::RESERVED_FREE_BYTES;
+use quorate_snapshot::fetch::FetchStep;
 
 use super::new_machine::{bare_machine, restore_from_url};
 use super::{json, restore, restored, value};
 use crate::archive::{archive_dir, flush, put, segments, start_archiving};
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
+use crate::kit::{Etcd, FaultHold, MemberProcess, Mount, Node, Ran, TOKEN, delete_dir, eventually, files_under};
 
 fn server(store: &Store) -> Node {
     let node = Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: false\n", store.config()));
@@ -197,6 +199,53 @@ fn backup_is_fetched_once_and_not_into_tmpdir() {
 }
 
 #[test]
+fn download_needs_no_room_for_a_second_copy() {
+    let store = Store::start();
+    let mut node = server(&store);
+    start_archiving(&mut node);
+    for key in 0..6 {
+        put(&node, &key.to_string(), &"x".repeat(1 << 20));
+    }
+    let saved = json(&node.quorate(&["etcd-snapshot", "save", "--snapshot-compress=none", "-ojson"]));
+    node.stop();
+    delete_dir(&node.data_dir);
+    let size = RESERVED_FREE_BYTES + saved["size"].as_u64().unwrap() * 3 / 2;
+    let url = format!("s3://backups/prod/{}", saved["name"].as_str().unwrap());
+    let Some(disk) = Mount::tmpfs(&node.data_dir, &format!("size={size},mode=700")) else { return };
+
+    // This command keeps its download for another attempt, so its dry run must count a copy.
+    node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={url}"), "--dry-run"])
+        .fails(ErrorCode::NoSpace, &[]);
+    let result = restored(&node, &[&url], "offline");
+    assert!(result["notes"].to_string().contains("MiB free"), "{result:#}");
+    disk.remount("size=400m");
+    node.start_ready();
+    assert_eq!(value(&node, "5").len(), 1 << 20);
+    node.stop();
+}
+
+#[test]
+fn progress_is_shown_while_only_segments_are_downloading() {
+    let store = Store::start();
+    let mut node =
+        Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\netcd-s3-archive: true\n", store.config()));
+    start_archiving(&mut node);
+    let first = put(&node, "key", "1");
+    flush(&node);
+    put(&node, "key", "2");
+    node.stop();
+    delete_dir(&node.data_dir);
+
+    store.inject(Fault::Drip, 0, usize::MAX, |seen| seen.is("GET", ".zst") && !seen.is("GET", "base"));
+    let log = node.dir.path().join("restore.log");
+    let mut command = node.with_server_flags(&["restore", "--to", &first.to_string(), "--dry-run"]);
+    let _restoring = MemberProcess::spawn(command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap()));
+    eventually("a progress line", || {
+        fs::read_to_string(&log).ok().filter(|log| log.contains(FetchStep::Download.label()))
+    });
+}
+
+#[test]
 fn snapshot_that_changes_after_the_plan_is_not_restored() {
     let store = Store::start();
     let mut node = server(&store);
@@ -211,6 +260,7 @@ fn snapshot_that_changes_after_the_plan_is_not_restored() {
     node.stop();
     let file = node.dir.path().join("snapshot");
     fs::copy(store.path(&format!("prod/{}", saved["name"].as_str().unwrap())), &file).unwrap();
+    let original = fs::read(&file).unwrap();
 
     for (source, is_download) in [(file.to_str().unwrap(), false), ("s3://backups/prod/", true)] {
         delete_dir(&node.data_dir);
@@ -222,6 +272,7 @@ fn snapshot_that_changes_after_the_plan_is_not_restored() {
         let built = files_under(&node.data_dir).into_iter().find(|path| path.ends_with("member/snap/db")).unwrap();
         let changed = if is_download { &built } else { &file };
         let mut bytes = fs::read(changed).unwrap();
+        assert!(original.starts_with(&bytes), "the snapshot has been replayed");
         // Free pages may have further copies of the value.
         let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"planned value")).collect();
         for at in places {

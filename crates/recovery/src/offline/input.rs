@@ -121,7 +121,8 @@ impl RestoredBackup {
         let fetched = match operation.options.staged.take(&location) {
             Some(staged) => Ok(staged),
             None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await.map(|mut fetched| {
-                let input = SnapshotInput::of(&mut fetched);
+                // A dry run must make the same choice as the real run, because it affects the space that is needed.
+                let input = SnapshotInput::of(&mut fetched, !operation.options.is_planned);
                 (fetched, input)
             }),
         };
