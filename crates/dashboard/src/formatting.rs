@@ -59,15 +59,25 @@ pub fn format_time_of_day(seconds: u64) -> String {
     to_utc(seconds).format("%H:%M:%S").to_string()
 }
 
-/// Formats a Unix time as `12:04` if it is today, as `17 June, 12:04` if it is this year, and otherwise with the year.
+/// Formats a Unix time as `12:04 UTC` if it is today, as `17 June, 12:04 UTC` if it is this year, and otherwise with
+/// the year. It always names the zone, because `--to` reads a bare time as local time.
 pub fn format_time(seconds: u64, now: u64) -> String {
+    format_with_day(seconds, now, "%H:%M")
+}
+
+/// Like [`format_time`], but takes Unix milliseconds and includes the seconds.
+pub(crate) fn format_second(ms: u64, now_ms: u64) -> String {
+    format_with_day(ms / 1000, now_ms / 1000, "%H:%M:%S")
+}
+
+fn format_with_day(seconds: u64, now: u64, time_format: &str) -> String {
     let (at, now) = (to_utc(seconds), to_utc(now));
-    let format = match at.date_naive() {
-        day if day == now.date_naive() => "%H:%M",
-        day if day.year() == now.year() => "%-d %B, %H:%M",
-        _ => "%-d %B %Y, %H:%M UTC",
+    let day_format = match at.date_naive() {
+        day if day == now.date_naive() => "",
+        day if day.year() == now.year() => "%-d %B, ",
+        _ => "%-d %B %Y, ",
     };
-    at.format(format).to_string()
+    format!("{}{} UTC", at.format(day_format), at.format(time_format))
 }
 
 /// Converts an RFC 3339 timestamp to Unix time.
@@ -109,8 +119,8 @@ mod tests {
             assert_eq!(format_duration(seconds), text);
         }
         let now = 1_781_706_667;
-        assert_eq!((format_time_of_day(now), format_time(now, now)), ("14:31:07".into(), "14:31".into()));
-        assert_eq!(format_time(now - 86_400, now), "16 June, 14:31");
+        assert_eq!((format_time_of_day(now), format_time(now, now)), ("14:31:07".into(), "14:31 UTC".into()));
+        assert_eq!(format_time(now - 86_400, now), "16 June, 14:31 UTC");
         assert_eq!(format_time(now - 400 * 86_400, now), "13 May 2025, 14:31 UTC");
         assert_eq!(
             ["the disk is full", "etcd has ended", "node3 is not reachable"].map(capitalize),

@@ -85,7 +85,7 @@ impl Band<'_> {
     fn render_hour(&self, hour_ms: u64, revisions: u64) -> Markup {
         let left = hour_ms % DAY_MS / MINUTE_MS;
         let height = (revisions.saturating_mul(BAR_HEIGHT) / self.peak.max(1)).clamp(2, BAR_HEIGHT);
-        let (start, count) = (to_utc(hour_ms).format("%-d %B, %H:%M"), with_thousands_separators(revisions));
+        let (start, count) = (to_utc(hour_ms).format("%-d %B, %H:%M UTC"), with_thousands_separators(revisions));
         let label = format!("{start}: {count} {}", if revisions == 1 { "change" } else { "changes" });
         let period = self.query.from_ms.zip(self.query.to_ms);
         let is_selected = period.is_some_and(|(from_ms, to_ms)| (from_ms..=to_ms).contains(&hour_ms));

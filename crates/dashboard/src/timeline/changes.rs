@@ -96,7 +96,7 @@ fn render_moment(moment: &RestorableMoment, query: &TimelineQuery, is_external: 
 
 fn list_title(query: &TimelineQuery) -> String {
     let what = if query.only_deletions { "Deletions" } else { "Changes" };
-    let minute = |ms: u64| to_utc(ms).format("%-d %B, %H:%M");
+    let minute = |ms: u64| to_utc(ms).format("%-d %B, %H:%M UTC");
     match query.from_ms.zip(query.to_ms) {
         Some((from_ms, to_ms)) => format!("{what} from {} to {}", minute(from_ms), minute(to_ms.saturating_add(1))),
         None if query.at.is_some() => format!("{what} up to this moment"),

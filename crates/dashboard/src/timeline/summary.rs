@@ -10,6 +10,7 @@ use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 
+use crate::formatting::format_second;
 use crate::layout::{capitalize, format_duration, format_time, spell_count};
 use crate::{layout, next_step};
 
@@ -31,12 +32,6 @@ pub fn window_before(windows: &[ArchiveWindow], index: usize) -> Option<&Archive
 /// Formats Unix milliseconds in UTC, in a form that the field for a moment and `--to` accept.
 pub fn format_exact_time(ms: u64) -> String {
     to_utc(ms).format("%Y-%m-%d %H:%M:%S%.3f UTC").to_string()
-}
-
-/// Formats Unix milliseconds for a sentence, as in `14:03:07` or `17 June, 14:03:07`.
-fn format_second(ms: u64, now_ms: u64) -> String {
-    let minute = format_time(ms / 1000, now_ms / 1000);
-    if minute.ends_with("UTC") { minute } else { format!("{minute}:{:02}", ms / 1000 % 60) }
 }
 
 /// Returns the CSS class and the sentence for the heading. `windows` are the windows of the current timeline.
@@ -202,8 +197,8 @@ mod tests {
         };
         let (early, late, mut archive) = (window(1000, 2000), window(5000, 61_000), ArchiveStatus::default());
         for (windows, is_current, class, fact) in [
-            (vec![&early], true, "good", "since 00:00:01."),
-            (vec![&early], false, "attention", "to 00:00:02."),
+            (vec![&early], true, "good", "since 00:00:01 UTC."),
+            (vec![&early], false, "attention", "to 00:00:02 UTC."),
             (vec![&early, &late], true, "attention", "one gap"),
             (vec![], true, "attention", "yet"),
         ] {
@@ -211,7 +206,7 @@ mod tests {
             assert!(found == class && title.contains(fact), "{found}: {title}");
         }
         archive.local = ArchiveStoreStatus { revision: 2, is_base_missing: true, ..ArchiveStoreStatus::default() };
-        assert!(heading(&archive, &[&early], true, 100_000).1.contains("to 00:00:02."));
+        assert!(heading(&archive, &[&early], true, 100_000).1.contains("to 00:00:02 UTC."));
         archive.s3 = Some(ArchiveStoreStatus { last_failure: Some("denied".into()), ..ArchiveStoreStatus::default() });
         assert_eq!(heading(&archive, &[&early], true, 100_000).0, "attention");
     }
