@@ -271,7 +271,10 @@ fn puts_during(node: &Node, mut work: impl FnMut()) -> Puts {
                 let mut took = Vec::new();
                 while !is_over.load(Ordering::Relaxed) {
                     let begun = Instant::now();
-                    client.put("probe", "x", None).await.unwrap();
+                    // A put that times out counts with the time that it has waited.
+                    if let Err(error) = client.put("probe", "x", None).await {
+                        assert!(begun.elapsed() >= Duration::from_secs(1), "{error}");
+                    }
                     took.push((begun.elapsed().as_secs_f64() * 1000.0, round.load(Ordering::Relaxed)));
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
