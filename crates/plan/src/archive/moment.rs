@@ -196,7 +196,7 @@ fn parse_age(text: &str) -> Option<i64> {
 
 /// Parses a time with an offset as Go, `date` and S3 print it. `text` is in lower case, with single spaces.
 fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>> {
-    const FORMATS: [&str; 9] = [
+    const FORMATS: [&str; 10] = [
         "%Y-%m-%d %H:%M:%S%.f %z",
         "%Y-%m-%dt%H:%M:%S%.f%:z",
         "%Y%m%dt%H%M%S%z",
@@ -206,6 +206,7 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
         "%a %b %d %I:%M:%S %p %z %Y",
         "%d %b %Y %H:%M:%S %z",
         "%d %B %Y %H:%M %z",
+        "%d %B %Y %H:%M:%S %z",
     ];
     // Go repeats the offset as the name of the zone, and may add a reading of its monotonic clock.
     let mut words: Vec<&str> = text.split(' ').filter(|word| !word.starts_with("m=")).collect();
@@ -227,17 +228,20 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
     parsed.filter(|time| time.year() >= 1000).map(MappedLocalTime::Single)
 }
 
-/// Parses a date as systemctl prints it (`wed 2026-12-30`), or as journalctl does (`dec 30`). Returns the rest of the
-/// text too. `text` is in lower case.
-fn parse_systemd_date(text: &str, today: NaiveDate) -> Option<(NaiveDate, &str)> {
+/// Parses a date as systemctl prints it (`wed 2026-12-30`), as journalctl does (`dec 30`), or as the dashboard does
+/// (`30 december,`). Returns the rest of the text too. `text` is in lower case, with periods in place of commas.
+fn parse_named_date(text: &str, today: NaiveDate) -> Option<(NaiveDate, &str)> {
     if let Ok(parsed) = NaiveDate::parse_and_remainder(text, "%a %Y-%m-%d") {
         return Some(parsed).filter(|(date, _)| date.year() >= 1000);
     }
-    let (month, rest) = text.split_once(' ')?;
-    let (day, rest) = rest.split_once(' ')?;
+    let (first, rest) = text.split_once(' ')?;
+    let (second, rest) = rest.split_once(' ')?;
+    let second = second.trim_end_matches('.');
+    let (month, day) = if first.parse::<Month>().is_ok() { (first, second) } else { (second, first) };
     let (month, day) = (month.parse::<Month>().ok()?.number_from_month(), day.parse().ok()?);
     // Tomorrow's date is from another zone, and not from last year.
-    let dates = [today.year(), today.year() - 1].map(|year| NaiveDate::from_ymd_opt(year, month, day));
+    let dates =
+        [today.year() + 1, today.year(), today.year() - 1].map(|year| NaiveDate::from_ymd_opt(year, month, day));
     Some((dates.into_iter().flatten().find(|date| Some(*date) <= today.succ_opt())?, rest))
 }
 
@@ -247,11 +251,12 @@ fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedL
     // Python's logging, which Patroni uses, puts a comma before the milliseconds.
     let text = &*text.replace(',', ".");
     let with_dashes = text.replace('/', "-");
+    let is_relative = text.starts_with("yesterday") || text.starts_with("today");
     let (date, rest) = if let Some(rest) = text.strip_prefix("yesterday") {
         (Some(today.pred_opt()?), rest)
     } else if let Some(rest) = text.strip_prefix("today") {
         (Some(today), rest)
-    } else if let Some((date, rest)) = parse_systemd_date(text, today) {
+    } else if let Some((date, rest)) = parse_named_date(text, today) {
         (Some(date), rest)
     } else {
         // A year with fewer digits could also be a day or a month.
@@ -276,7 +281,12 @@ fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedL
         offset if offset.len() <= 6 => offset.parse().ok()?,
         _ => return None,
     };
-    let date = date.unwrap_or_else(|| now.with_timezone(&offset).date_naive());
+    // The named zone may already or still be on another day than this machine.
+    let today_there = now.with_timezone(&offset).date_naive();
+    let date = match date {
+        Some(date) if is_relative => today_there.checked_add_signed(date - today)?,
+        date => date.unwrap_or(today_there),
+    };
     Some(offset.from_local_datetime(&date.and_time(time)))
 }
 
@@ -321,6 +331,13 @@ mod tests {
                     "2026-11-02T14:03:00+0100",
                     "2026-11-02 14:03:00.000 +01:00",
                     "2 November 2026, 13:03 UTC",
+                    "2 November 2026, 13:03:00 UTC",
+                    "2 November, 13:03 UTC",
+                    "2 November, 13:03:00 UTC",
+                    "13:03 UTC",
+                    // It is already 3 November in these zones.
+                    "today 01:03 +12:00",
+                    "yesterday 23:03 +10:00",
                 ],
                 "@2026-11-02T13:03:00.000Z",
             ),
@@ -332,6 +349,12 @@ mod tests {
                 assert_eq!(parse(text).as_deref(), Ok(expected), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn another_zone_may_already_be_in_the_next_year() {
+        let now = DateTime::parse_from_rfc3339("2026-12-31T20:00:00-05:00").unwrap();
+        assert_eq!(Moment::parse("1 January, 00:30 UTC", &now).unwrap().to_string(), "@2027-01-01T00:30:00.000Z");
     }
 
     #[test]
