@@ -36,7 +36,7 @@ struct NoBackups(Vec<String>);
 
 diagnostic!(NoBackups => NoGoodSnapshot(
     "name the bucket and the exact folder, as in s3://BUCKET/FOLDER/, and pass the cluster's token with --token-file. \
-     Alternatively, name a snapshot file: quorate restore PATH"
+     With a wrong token, the backups may not be found. Alternatively, name a snapshot file: quorate restore PATH"
 ));
 
 #[derive(Debug, thiserror::Error)]

@@ -299,7 +299,8 @@ fn add_leases(pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>, used: &BTreeSet<i64>, ttls
 
 /// Checks that `dir` has room for `bytes` more bytes of a replay.
 pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), OutOfSpace> {
-    let remedy = "free up space on that disk. Unless you are restoring a server, you can set TMPDIR to another disk";
+    let remedy = "free up space on that disk, and allow for an uncompressed copy of the data in addition. Unless you \
+                  are restoring a server, you can set TMPDIR to another disk";
     OutOfSpace::check("replaying the archive", bytes + RESERVED_FREE_BYTES, host::free_bytes(dir), dir, remedy)
 }
 
