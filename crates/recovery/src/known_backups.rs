@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{ActionCondition, Advice, AppError, ErrorReport, diagnostic};
-use quorate_base::text::format_ago;
-use quorate_base::{clock, log_failure};
+use quorate_base::text::{escape_control, format_ago};
+use quorate_base::{clock, log_failure, shell};
 use quorate_config::Config;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::record::RecordReason;
 use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::start::restore_or_create;
 use quorate_plan::start::{KnownSnapshot, StartRefusal};
+use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::catalog::{Catalog, served};
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::store::locate::{SearchScope, SnapshotLocator, with_rke1_dirs};
@@ -108,13 +110,19 @@ pub(crate) fn locator(config: &Config, data: &DataDir) -> SnapshotLocator {
     }
 }
 
-/// Searches for the newest backup on this node, and in S3 if uploads are enabled.
-pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
+/// Returns a locator for the stores that this server writes to. It leaves out a directory that cannot be listed.
+async fn own_stores(config: &Config, data: &DataDir) -> SnapshotLocator {
     let mut locator = SnapshotLocator { dirs: vec![config.snapshot.place(data)], ..locator(config, data) };
     if let Err(failure) = locator.local_catalog().await {
         log_failure!(warn, failure.to_report(), "cannot list the backups on this server");
         locator.dirs.clear();
     }
+    locator
+}
+
+/// Searches for the newest backup on this node, and in S3 if uploads are enabled.
+pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
+    let locator = own_stores(config, data).await;
     let listed = tokio::time::timeout(S3_TIMEOUT, locator.catalog()).await;
     let (unseen, catalog) = match listed.unwrap_or_else(|_| Err(StoreTimeout(S3_TIMEOUT).into())) {
         Ok(catalog) => (catalog.require_all_stores().err(), Some(catalog)),
@@ -180,6 +188,47 @@ pub async fn check_nothing_is_hidden(config: &Config, data: &DataDir) -> Result<
     let hidden =
         other.map(|history| catalog.describe_history(&history)).or_else(|| unplaced().map(|one| one.to_string()));
     hidden.map_or(Ok(()), |hidden| Err(HiddenBackups(hidden).into()))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the option may be left over from an earlier restore, and {named} would hide the backups of {timeline}")]
+struct RestoredBefore {
+    named: String,
+    timeline: String,
+}
+
+diagnostic! { RestoredBefore {
+    Self { named, .. } => SnapshotsExist(
+        "to restore the newest state, set restore-if-new to true on every server. To restore that backup anyway, run \
+         this on one server: quorate restore {}",
+        shell::quote(named)
+    ),
+}}
+
+/// Fails if the cluster has already been restored from the backup `named`, and has newer backups. `restore-if-new` may
+/// then be left over from that recovery.
+pub async fn check_not_restored_before(config: &Config, data: &DataDir, named: &str) -> Result<(), AppError> {
+    let stores = own_stores(config, data).await;
+    let catalog = tokio::time::timeout(S3_TIMEOUT, stores.catalog()).await.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
+    catalog.require_all_stores()?;
+    let records = catalog.facts.records.iter().map(|known| &known.record);
+    let mut restores: Vec<_> = records.filter(|record| record.reason == RecordReason::Restored).collect();
+    if restores.is_empty() {
+        return Ok(());
+    }
+    let locator = SnapshotLocator { notify: |_| {}, ..locator(config, data) };
+    let resolved = Box::pin(locator.resolve(named, async { ArchiveFreshness::Unknown })).await?;
+    // A snapshot without a manifest has no point, so it matches any earlier import.
+    let point = Box::pin(resolved.provenance(&locator)).await.point;
+    restores.retain(|record| record.parent == point);
+    let mut histories = catalog.graph.histories();
+    histories.retain(|history| {
+        catalog.graph.may_own(&catalog.viewer, history) && restores.iter().any(|one| history.contains(&one.timeline))
+    });
+    let newer = histories.iter().filter_map(|one| catalog.newest(one)).find(|one| Some(&one.point) != point.as_ref());
+    let Some(newer) = newer else { return Ok(()) };
+    let timeline = catalog.describe_timeline(&newer.point.timeline);
+    Err(RestoredBefore { named: escape_control(named), timeline }.into())
 }
 
 /// The backups with keys that would keep a new machine with this configuration from creating a cluster.

@@ -236,3 +236,32 @@ fn token_from_before_a_rotation_does_not_restore_older_data() {
     assert_eq!(value(&node), "after");
     node.stop();
 }
+
+#[test]
+fn named_backup_is_restored_only_once() {
+    let store = Store::start();
+    let mut node = uploading(Node::new(&Etcd::usual()), &store);
+    set(&mut node, "token", TOKEN);
+    node.start_ready();
+    put(&node, "key", "old");
+    let name = super::json(&node.quorate(&["etcd-snapshot", "save", "-ojson"]))["name"].as_str().unwrap().to_owned();
+    put(&node, "key", "mistake");
+    lose_disk(&mut node);
+    set(&mut node, "restore-if-new", &name);
+    node.start_ready();
+    assert_eq!(value(&node), "old");
+    put(&node, "key", "new");
+    wait_uploaded(&node);
+    lose_disk(&mut node);
+
+    for named in [name.clone(), format!("s3://backups/prod/{name}")] {
+        set(&mut node, "restore-if-new", &named);
+        node.run_server().fails(ErrorCode::SnapshotsExist, &["restore-if-new", &named]);
+    }
+    super::restored(&node, &[&name], "offline");
+    delete_dir(&node.data_dir);
+    set(&mut node, "restore-if-new", "true");
+    node.start_ready();
+    assert_eq!(value(&node), "new");
+    node.stop();
+}

@@ -16,6 +16,7 @@ use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::snapshot_select::is_latest;
+use quorate_recovery::known_backups;
 use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
@@ -178,12 +179,15 @@ pub(super) async fn restore_new_cluster(
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
     let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
-    if wants_newest {
-        let data = config.data();
-        let check = Box::pin(quorate_recovery::known_backups::check_nothing_is_hidden(config, &data));
-        let Some(checked) = stay_alive(config, signals, check).await else { return Ok(NextStep::Exit) };
-        checked.map_err(|failure| not_restored(failure.to_report()))?;
-    }
+    let check = async {
+        if wants_newest {
+            known_backups::check_nothing_is_hidden(config, &config.data()).await
+        } else {
+            known_backups::check_not_restored_before(config, &config.data(), &backup).await
+        }
+    };
+    let Some(checked) = stay_alive(config, signals, Box::pin(check)).await else { return Ok(NextStep::Exit) };
+    checked.map_err(|failure| not_restored(failure.to_report()))?;
     let request = RecoverRequest {
         is_latest_snapshot: is_latest(&backup),
         action: RequestedRecovery::Restore(backup),
