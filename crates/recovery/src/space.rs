@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_base::error::AppError;
 use quorate_base::host;
 use quorate_base::text::format_bytes;
 use quorate_boltdb::wal;
@@ -20,7 +21,7 @@ impl RecoveryOperation<'_> {
         &self,
         paths: &RecoveryPaths,
         snapshot: Option<&SourceSnapshot>,
-    ) -> Result<(u64, u64), ResetError> {
+    ) -> Result<(u64, u64), AppError> {
         let dir = paths.work.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
         let copied = match snapshot {
             // Another datastore needs room for the converted data.
@@ -29,7 +30,11 @@ impl RecoveryOperation<'_> {
             None => replay::size(self.data),
         };
         let (needed, free) = (copied + RESERVED_FREE_BYTES, host::free_bytes(dir).unwrap_or(u64::MAX));
-        if free < needed { Err(ResetError::Space { needed, free, dir: dir.to_path_buf() }) } else { Ok((needed, free)) }
+        if free < needed {
+            Err(ResetError::Space { needed, free, dir: dir.to_path_buf() }.into())
+        } else {
+            Ok((needed, free))
+        }
     }
 }
 
