@@ -9,6 +9,7 @@ use std::process::Command;
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
 use nix::sys::signal::Signal;
+use quorate_base::durable;
 use quorate_base::error::ErrorCode;
 
 use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, eventually, executable, skip};
@@ -343,4 +344,17 @@ fn commands_look_where_the_running_server_keeps_its_snapshots() {
     command.args(["etcd-snapshot", "ls", "-o", "json", "--data-dir"]).arg(&node.data_dir);
     command.env("QUORATE_ETCD_SNAPSHOT_DIR", &elsewhere);
     assert!(Ran::of(&command.output().unwrap()).succeeds().contains("a-other-"));
+}
+
+/// A thinly provisioned disk fails some writes during a save, and works again before the final fsync.
+#[test]
+fn early_writeback_does_not_hide_a_disk_error_from_fsync() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(pool) = Mount::tmpfs(&dir.path().join("pool"), "size=20m") else { return };
+    let Some(disk) = Mount::ext4(&dir.path().join("disk"), &pool.path.join("image"), 64) else { return };
+    let mut file = fs::File::create(disk.path.join("snapshot")).unwrap();
+    let written = file.write_all(&vec![1; 32 << 20]);
+    durable::write_back(&file, 0..32 << 20, 0..32 << 20);
+    pool.remount("size=100m");
+    assert!(written.and_then(|()| file.sync_all()).is_err());
 }

@@ -238,7 +238,7 @@ pub fn copy_range(from: &File, to: &File, offset: u64, length: usize) -> io::Res
 /// cache. If the file system does not support it, the final fsync does all the work.
 pub fn write_back(file: &File, begin: std::ops::Range<u64>, wait_for: std::ops::Range<u64>) {
     use std::os::fd::AsRawFd as _;
-    let range = |range: std::ops::Range<u64>, flags: libc::c_uint| {
+    let range = |file: &File, range: std::ops::Range<u64>, flags: libc::c_uint| {
         let (Ok(from), Ok(length)) = (i64::try_from(range.start), i64::try_from(range.end - range.start)) else {
             return;
         };
@@ -249,8 +249,14 @@ pub fn write_back(file: &File, begin: std::ops::Range<u64>, wait_for: std::ops::
             let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), from, length, flags) };
         }
     };
-    range(begin, libc::SYNC_FILE_RANGE_WRITE);
-    range(wait_for, libc::SYNC_FILE_RANGE_WAIT_BEFORE);
+    range(file, begin, libc::SYNC_FILE_RANGE_WRITE);
+    // Linux reports a failed write only once to each open file. A wait on `file` itself would consume the error, and
+    // the final fsync would then succeed although the data is not on the disk.
+    if !wait_for.is_empty()
+        && let Ok(reopened) = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))
+    {
+        range(&reopened, wait_for, libc::SYNC_FILE_RANGE_WAIT_BEFORE);
+    }
 }
 
 /// Allocates disk space for the first `bytes` bytes of an open file, without changing its length. Does nothing if the
