@@ -20,6 +20,7 @@ mod quota;
 mod recovery;
 mod released;
 mod released_paths;
+mod released_signatures;
 mod restore;
 mod robustness;
 mod s3;
