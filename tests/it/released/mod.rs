@@ -2,6 +2,7 @@
 //! `tests/released/make.sh` has made.
 
 mod backups;
+mod defaults;
 mod timelines;
 mod upgrade;
 

@@ -1,5 +1,5 @@
-//! What 0.4.0 wrote still opens: timeline records, the settings that they save, and the data of etcd 3.6.
-//! `tests/released/make.sh 91174759 timelines` creates the fixtures.
+//! What 0.4.0 and 0.5.0 wrote still opens: timeline records, the settings that they save, and the data of etcd 3.6.
+//! `tests/released/make.sh COMMIT timelines` creates the fixtures.
 //!
 //! The server in the fixtures was rolled back twice, and the second rollback was undone.
 
@@ -21,7 +21,7 @@ use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, TOKEN, eventually, files_under};
 use crate::recovery::new_machine::{bare_machine, restore_from};
 
-const COMMIT: &str = "91174759";
+const COMMITS: [&str; 2] = ["91174759", "589f65bc"];
 
 /// The contents of `server.json`.
 #[derive(Deserialize, Serialize)]
@@ -33,8 +33,8 @@ struct ReleasedServer {
 }
 
 impl ReleasedServer {
-    fn read() -> Self {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(COMMIT).join("server.json");
+    fn read(commit: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join("server.json");
         serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
     }
 }
@@ -48,9 +48,9 @@ fn timeline(node: &Node) -> Value {
     node.status_json()["archive"]["timeline"].clone()
 }
 
-fn released_bucket() -> Store {
+fn released_bucket(commit: &str) -> Store {
     let store = Store::start();
-    unpack(COMMIT, "bucket.tar.gz", store.root.path());
+    unpack(commit, "bucket.tar.gz", store.root.path());
     store
 }
 
@@ -98,17 +98,19 @@ fn writes_the_fixtures() {
 
 #[test]
 fn backups_form_one_history_in_which_every_moment_opens() {
-    let store = released_bucket();
-    let local = Node::new(&Etcd::usual()).config("node-name: node\n");
-    unpack(COMMIT, "server.tar.gz", &local.data_dir);
-    let snapshots = local.server_dir().join("db/snapshots");
-    assert_eq!(records::read_local(&snapshots).unwrap().len(), files_under(&snapshots.join(".timelines")).len());
-    for node in [local, server(&Etcd::usual(), &store)] {
-        let listed: Value = serde_json::from_str(node.quorate(&["backups", "-ojson"]).succeeds()).unwrap();
-        assert_eq!(listed["histories"].as_array().unwrap().len(), 1, "{listed:#}");
-        assert_eq!(["latest", "@latest"].map(|name| value_at(&node, name, "key")), ["brought back", "newest"]);
-        for (value, moment) in ReleasedServer::read().moments {
-            assert_eq!(value_at(&node, &moment, "key"), value, "{moment}");
+    for commit in COMMITS {
+        let store = released_bucket(commit);
+        let local = Node::new(&Etcd::usual()).config("node-name: node\n");
+        unpack(commit, "server.tar.gz", &local.data_dir);
+        let snapshots = local.server_dir().join("db/snapshots");
+        assert_eq!(records::read_local(&snapshots).unwrap().len(), files_under(&snapshots.join(".timelines")).len());
+        for node in [local, server(&Etcd::usual(), &store)] {
+            let listed: Value = serde_json::from_str(node.quorate(&["backups", "-ojson"]).succeeds()).unwrap();
+            assert_eq!(listed["histories"].as_array().unwrap().len(), 1, "{listed:#}");
+            assert_eq!(["latest", "@latest"].map(|name| value_at(&node, name, "key")), ["brought back", "newest"]);
+            for (value, moment) in ReleasedServer::read(commit).moments {
+                assert_eq!(value_at(&node, &moment, "key"), value, "{moment}");
+            }
         }
     }
 }
@@ -116,19 +118,21 @@ fn backups_form_one_history_in_which_every_moment_opens() {
 #[test]
 fn upgraded_server_continues_its_timeline_and_can_undo() {
     let Some(etcd) = Etcd::find("3.6") else { return };
-    let (released, store) = (ReleasedServer::read(), released_bucket());
-    let mut node = server(&etcd, &store);
-    unpack(COMMIT, "server.tar.gz", &node.data_dir);
-    node.start_ready();
-    assert_eq!((facts(&node), get(&node, "key")), (released.identity, "newest".into()));
-    put(&node, "key", "upgraded");
-    wait_uploaded(&node);
-    assert_eq!(timeline(&node), released.timeline);
-    assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).succeeds(), "upgraded\n");
-    node.quorate(&["restore", "--undo", "--yes"]).succeeds();
-    node.wait_ready();
-    assert_eq!(get(&node, "key"), "undone");
-    node.stop();
+    for commit in COMMITS {
+        let (released, store) = (ReleasedServer::read(commit), released_bucket(commit));
+        let mut node = server(&etcd, &store);
+        unpack(commit, "server.tar.gz", &node.data_dir);
+        node.start_ready();
+        assert_eq!((facts(&node), get(&node, "key")), (released.identity, "newest".into()));
+        put(&node, "key", "upgraded");
+        wait_uploaded(&node);
+        assert_eq!(timeline(&node), released.timeline);
+        assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).succeeds(), "upgraded\n");
+        node.quorate(&["restore", "--undo", "--yes"]).succeeds();
+        node.wait_ready();
+        assert_eq!(get(&node, "key"), "undone");
+        node.stop();
+    }
 }
 
 #[test]
@@ -136,7 +140,7 @@ fn upgraded_server_fills_an_empty_bucket_but_does_not_upload_its_archive() {
     let Some(etcd) = Etcd::find("3.6") else { return };
     let store = Store::start();
     let mut node = Node::new(&etcd).config(&format!("{}{TOKEN_MODE}token: {TOKEN}\nnode-name: node\n", store.config()));
-    unpack(COMMIT, "server.tar.gz", &node.data_dir);
+    unpack("91174759", "server.tar.gz", &node.data_dir);
     node.start_ready();
     assert_eq!(wait_at_risk(&node, "nothing")["uploads"], "snapshots");
     node.stop();
@@ -146,14 +150,16 @@ fn upgraded_server_fills_an_empty_bucket_but_does_not_upload_its_archive() {
 #[test]
 fn bare_machine_gets_the_newest_data_and_the_saved_settings() {
     let Some(etcd) = Etcd::find("3.6") else { return };
-    let (store, mut node) = (released_bucket(), bare_machine());
-    node.etcd = Some(etcd.binary());
-    restore_from(&store, &node, TOKEN, &[]).succeeds();
-    let written = fs::read_to_string(node.config_path()).unwrap().replace(['"', '\''], "");
-    for setting in ["etcd-snapshot-retention: 17\n", TOKEN_MODE, KEEP_ARCHIVE] {
-        assert!(written.contains(setting), "{setting} is not in:\n{written}");
+    for commit in COMMITS {
+        let (store, mut node) = (released_bucket(commit), bare_machine());
+        node.etcd = Some(etcd.binary());
+        restore_from(&store, &node, TOKEN, &[]).succeeds();
+        let written = fs::read_to_string(node.config_path()).unwrap().replace(['"', '\''], "");
+        for setting in ["etcd-snapshot-retention: 17\n", TOKEN_MODE, KEEP_ARCHIVE] {
+            assert!(written.contains(setting), "{setting} is not in:\n{written}");
+        }
+        node.start_ready();
+        assert_eq!(get(&node, "key"), "newest");
+        node.stop();
     }
-    node.start_ready();
-    assert_eq!(get(&node, "key"), "newest");
-    node.stop();
 }

@@ -69,6 +69,12 @@ fn bucket_has_every_write_after_a_rolling_upgrade_from_0_4() {
     upgrade_and_restore("91174759");
 }
 
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn bucket_has_every_write_after_a_rolling_upgrade_from_0_5() {
+    upgrade_and_restore("589f65bc");
+}
+
 fn upgrade_and_restore(commit: &str) {
     let Some(released) = released_executable(commit) else { return };
     let store = Store::start();
