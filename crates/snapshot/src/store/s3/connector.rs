@@ -4,6 +4,7 @@
 //! connector handles `etcd-s3-skip-ssl-verify` and self-signed server certificates (see `certificate`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
@@ -88,7 +89,12 @@ pub(super) fn client(target: &S3Target, asked: RequestTarget) -> Result<SharedHt
 /// Checks whether the system has any root certificates. A minimal machine may have none, and a store with a private CA
 /// does not need them.
 fn has_system_roots() -> bool {
-    !rustls_native_certs::load_native_certs().certs.is_empty()
+    // The SDK reads the certificates only once. If there are none, check again, because they may be installed later.
+    static HAS_ROOTS: AtomicBool = AtomicBool::new(false);
+    if !HAS_ROOTS.load(Ordering::Relaxed) && !rustls_native_certs::load_native_certs().certs.is_empty() {
+        HAS_ROOTS.store(true, Ordering::Relaxed);
+    }
+    HAS_ROOTS.load(Ordering::Relaxed)
 }
 
 /// Returns an HTTP client that checks server certificates with a custom `verifier`.
