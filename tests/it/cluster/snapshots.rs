@@ -151,7 +151,7 @@ fn servers_on_one_database_have_their_turns_too() {
     let store = Store::start();
     let slot = (now() / 60 + 30) * 60;
     let config = format!(
-        "token: a-long-password-for-a-test\netcd-snapshot-schedule-cron: '{} * * * *'\n{}",
+        "token: 8a1c5e9bd0f24c7396ab3d5f7e810246\netcd-snapshot-schedule-cron: '{} * * * *'\n{}",
         slot / 60 % 60,
         store.config()
     );

@@ -23,7 +23,7 @@ impl Server {
     }
 
     fn configure(&mut self, endpoint: &str, more: &str) -> &mut Self {
-        let lines = format!("token: a-long-password-for-a-test\ndatastore-endpoint: \"{endpoint}\"\n{more}");
+        let lines = format!("token: 8a1c5e9bd0f24c7396ab3d5f7e810246\ndatastore-endpoint: \"{endpoint}\"\n{more}");
         write_private(&self.0.config_path(), lines);
         self
     }
@@ -319,7 +319,7 @@ fn etcd_user_does_not_need_to_read_the_key() {
     let ports = Ports::claim();
     let Some(database) = start_with_port(Kind::Postgres, &ports) else { return };
     chown(database.certificates().join("client.key"), Some(0), Some(0)).unwrap();
-    let lines = format!("{}token: a-long-password-for-a-test\n", database.lines_with_tls(&[ports.base]));
+    let lines = format!("{}token: 8a1c5e9bd0f24c7396ab3d5f7e810246\n", database.lines_with_tls(&[ports.base]));
     let mut server = Server::new();
     fs::set_permissions(server.0.dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     write_private(&server.0.config_path(), &lines);

@@ -7,7 +7,7 @@ use super::shared::{server, start_two};
 use crate::kit::database::{Database, Kind};
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
-const TOKEN: &str = "token: a-long-password-for-a-test\n";
+const TOKEN: &str = "token: 8a1c5e9bd0f24c7396ab3d5f7e810246\n";
 
 fn json_of(node: &Node, command: &str) -> Value {
     let args: Vec<&str> = command.split(' ').chain(["-o", "json"]).collect();
@@ -147,7 +147,7 @@ fn migration_between_shared_databases_keeps_the_writes_of_other_servers() {
     super::migrate(&one, "mysql").succeeds();
     one.start_ready();
     assert_eq!(one.status_json()["datastore"], "mysql");
-    assert_eq!(one.etcdctl(&["get", "late", "--print-value-only"]), "1\n");
+    assert_eq!(one.get("late"), "1");
     one.stop();
 }
 

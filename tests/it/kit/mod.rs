@@ -30,6 +30,7 @@ mod ports;
 mod process;
 pub mod prometheus;
 pub mod relay;
+mod requests;
 pub mod s3;
 pub mod seaweedfs;
 mod skip;

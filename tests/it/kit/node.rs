@@ -40,6 +40,8 @@ impl Default for Host {
 }
 
 const INCIDENT_WINDOW: &str = "QUORATE_TEST_INCIDENT_WINDOW_MS";
+/// A root certificate that has signed nothing.
+const UNUSED_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/kit/unused-root.crt");
 
 /// A server that runs under strace. The server must be stopped before strace is.
 pub struct Traced(Child);
@@ -338,6 +340,10 @@ impl Node {
         if self.host.loopback != IpAddr::from(Ipv4Addr::LOCALHOST) {
             command.env("QUORATE_TEST_LOOPBACK", self.host.loopback.to_string());
         }
+        // Reading the machine's root certificates takes longer than most commands do. Benchmarks include that time.
+        if cfg!(feature = "fault-injection") {
+            command.env("SSL_CERT_FILE", UNUSED_ROOT).env_remove("SSL_CERT_DIR");
+        }
         command.stdin(Stdio::null());
         command
     }
@@ -546,24 +552,6 @@ impl Node {
             let removed = self.quorate(&["etcdctl", "--", "member", "remove", id]);
             (removed.code == Some(0) || !self.etcdctl(&["member", "list"]).contains(id)).then_some(())
         });
-    }
-
-    /// Returns etcd's member list, or `None` if etcd is not serving.
-    pub fn members(&self) -> Option<Vec<serde_json::Value>> {
-        let ran = self.quorate(&["etcdctl", "--", "member", "list", "-w", "json"]);
-        serde_json::from_str::<serde_json::Value>(&ran.out).ok()?["members"].as_array().cloned()
-    }
-
-    /// Waits until etcd is serving, and returns its member list.
-    #[track_caller]
-    pub fn listed_members(&self) -> Vec<serde_json::Value> {
-        eventually("the list of members", || self.members())
-    }
-
-    /// Returns whether the cluster has exactly `count` members, all of which are voters and have started.
-    pub fn sees_voters(&self, count: usize) -> bool {
-        let is_voter = |member: &serde_json::Value| member["isLearner"] != true && member["name"].is_string();
-        self.members().is_some_and(|members| members.len() == count && members.iter().all(is_voter))
     }
 
     pub fn launcher_pid(&self) -> i32 {

@@ -16,7 +16,7 @@ use crate::kit::{Etcd, Node, delete_dir, eventually_gone};
 
 fn put_and_delete(node: &Node, value: &str) {
     put(node, "key", value);
-    node.etcdctl(&["del", "key"]);
+    node.delete("key");
 }
 
 fn crash(node: &mut Node) {
@@ -33,11 +33,11 @@ fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
     put(&node, "keys/unwanted", "value");
     put(&node, "keys/wanted", "value");
     flush(&node);
-    node.etcdctl(&["del", "keys/unwanted"]);
+    node.delete("keys/unwanted");
     let preview = format!("--since={}", revision(&node));
     // Only a pause of this length makes the deletions unrelated.
     std::thread::sleep(Duration::from_millis(MAX_PAUSE_MS + 1000));
-    node.etcdctl(&["del", "keys/wanted"]);
+    node.delete("keys/wanted");
     let since = format!("--since={}", revision(&node));
     crash(&mut node);
     node.start_ready();

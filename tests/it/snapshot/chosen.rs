@@ -18,13 +18,13 @@ fn the_one_in_the_bucket_is_restored_also_by_a_new_server() {
     let restore = |node: &Node| {
         let ran = node.quorate(&["etcd", "snapshot-restore", "--name", "nightly", "--s3", "--yes"]);
         assert!(ran.succeeds().contains("restored s3://"), "{ran:?}");
-        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "bucket\n");
+        assert_eq!(node.get("a"), "bucket");
     };
     let mut old = Node::new(&Etcd::usual()).config(&config("old")).arg("--node-name=old");
     old.start_ready();
-    old.etcdctl(&["put", "a", "bucket"]);
+    old.put("a", "bucket");
     let name = save(&old, &["--name=nightly", "--s3"])["name"].as_str().unwrap().to_owned();
-    old.etcdctl(&["put", "a", "node"]);
+    old.put("a", "node");
     save(&old, &["--name=nightly"]);
     restore(&old);
     old.stop();
