@@ -16,9 +16,9 @@ impl Template {
     pub fn new() -> Self {
         let mut node = Node::new(&Etcd::usual());
         node.start_ready();
-        node.etcdctl(&["put", "a", "1"]);
+        node.put("a", "1");
         let name = save(&node);
-        node.etcdctl(&["put", "b", "1"]);
+        node.put("b", "1");
         node.stop();
         assert!(snapshot_dir(&node).join(&name).exists());
         Self { node, name }
@@ -84,10 +84,32 @@ fn again(node: &mut Node, act: &[&str], new: &str, context: &str) {
     node.stop();
 }
 
-fn sweep(steps: &[&str], fault: &str) {
+/// The two faults that a sweep injects in turn.
+type FaultOrder = [&'static str; 2];
+
+/// Generates two tests from each sweep. Either test visits every step, and together they inject both faults at each.
+macro_rules! in_both_orders {
+    ($($sweep:ident),+) => {$(
+        mod $sweep {
+            #[test]
+            fn kill_first() {
+                super::$sweep(["kill", "eio"]);
+            }
+
+            #[test]
+            fn error_first() {
+                super::$sweep(["eio", "kill"]);
+            }
+        }
+    )+};
+}
+
+in_both_orders!(building, exchanging, finishing, resetting, undoing);
+
+fn sweep(steps: &[&str], faults: FaultOrder) {
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
-    for step in steps {
+    for (step, fault) in steps.iter().zip(faults.iter().cycle()) {
         survives(&template, &["--cluster-reset", &path], &format!("restore::{step}=return({fault})"), "a");
     }
 }
@@ -98,34 +120,16 @@ pub const UNDO_BUMP: &str = "bump";
 pub const GOING_BACK: [&str; 3] = ["new_back", "old_back", "tidy"];
 pub const FINISHING: [&str; 8] = ["committed", "label", "name", "remember", "identity", "token", "flag", "tidy"];
 
-#[test]
-fn building_fails() {
-    sweep(&BUILDING, "eio");
+fn building(faults: FaultOrder) {
+    sweep(&BUILDING, faults);
 }
 
-#[test]
-fn building_is_killed() {
-    sweep(&BUILDING, "kill");
+fn exchanging(faults: FaultOrder) {
+    sweep(&EXCHANGING, faults);
 }
 
-#[test]
-fn exchanging_fails() {
-    sweep(&EXCHANGING, "eio");
-}
-
-#[test]
-fn exchanging_is_killed() {
-    sweep(&EXCHANGING, "kill");
-}
-
-#[test]
-fn finishing_fails() {
-    sweep(&FINISHING, "eio");
-}
-
-#[test]
-fn finishing_is_killed() {
-    sweep(&FINISHING, "kill");
+fn finishing(faults: FaultOrder) {
+    sweep(&FINISHING, faults);
 }
 
 /// What does not pass the gate goes back; killed on the way back, the next start goes on with that.
@@ -182,23 +186,19 @@ fn a_signal_rolls_it_back() {
     }
 }
 
-#[test]
-fn a_reset_fails_or_is_killed() {
+fn resetting(faults: FaultOrder) {
     let template = Template::new();
-    for step in ["edited", "exchanged", "gate", "remember"] {
-        for fault in ["eio", "kill"] {
-            survives(&template, &["--cluster-reset"], &format!("restore::{step}=return({fault})"), "a b");
-        }
+    for (step, fault) in ["edited", "exchanged", "gate", "remember"].iter().zip(faults.iter().cycle()) {
+        survives(&template, &["--cluster-reset"], &format!("restore::{step}=return({fault})"), "a b");
     }
 }
 
-#[test]
-fn an_undoing_fails_or_is_killed() {
+fn undoing(faults: FaultOrder) {
     let template = Template::new();
     let path = format!("--cluster-reset-restore-path={}", template.name);
     // In use is what was restored, without b; back goes what has it.
     restored(&template.node.run_server_with(&["--cluster-reset", &path]));
-    for step in [
+    let steps = [
         "old_aside",
         "new_in_place",
         "exchanged",
@@ -210,23 +210,22 @@ fn an_undoing_fails_or_is_killed() {
         "remember",
         "flag",
         "tidy",
-    ] {
-        for fault in ["eio", "kill"] {
-            let mut node = template.copy();
-            node.env = vec![("FAILPOINTS".into(), format!("restore::{step}=return({fault})"))];
-            let ran = node.run_server_with(&["--undo-reset"]);
-            assert_ne!(ran.code, Some(0), "{step} {fault}: {ran:#?}");
-            node.env.clear();
-            node.start_ready();
-            let found = keys(&node);
-            let is_done = ran.error_code() == Some(ErrorCode::ResetNotRecorded);
-            if ran.code.is_some() {
-                assert_eq!(found, if is_done { "a b" } else { "a" }, "{step} {fault}: {ran:#?}");
-            }
-            assert!(found == "a" || found == "a b", "{step} {fault}: {found}");
-            assert_eq!(node.retire().len(), 1, "{step} {fault}");
-            node.stop();
-            left_nothing(&node);
+    ];
+    for (step, fault) in steps.iter().zip(faults.iter().cycle()) {
+        let mut node = template.copy();
+        node.env = vec![("FAILPOINTS".into(), format!("restore::{step}=return({fault})"))];
+        let ran = node.run_server_with(&["--undo-reset"]);
+        assert_ne!(ran.code, Some(0), "{step} {fault}: {ran:#?}");
+        node.env.clear();
+        node.start_ready();
+        let found = keys(&node);
+        let is_done = ran.error_code() == Some(ErrorCode::ResetNotRecorded);
+        if ran.code.is_some() {
+            assert_eq!(found, if is_done { "a b" } else { "a" }, "{step} {fault}: {ran:#?}");
         }
+        assert!(found == "a" || found == "a b", "{step} {fault}: {found}");
+        assert_eq!(node.retire().len(), 1, "{step} {fault}");
+        node.stop();
+        left_nothing(&node);
     }
 }
