@@ -1,38 +1,31 @@
 //! Measures how long servers take to join, bootstrap and restore a cluster, and how long clients are interrupted when a
 //! server stops. Run it with `make bench`. It prints medians and sets no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use kit::{Access, Cluster, Etcd, Node, Writer, eventually};
-use measure::{end, etcd_flags, fill, mib, plain_etcd, processor_time, row, runs, status_field};
+use crate::kit::{self, Access, Cluster, Etcd, Node, Writer, eventually};
+use crate::measure::{self, end, etcd_flags, fill, mib, plain_etcd, processor_time, row, runs, status_field};
 
 const IDLE: Duration = Duration::from_secs(60);
 /// How long to wait before adding a member. etcd only accepts a new member once the existing members have been
 /// connected for five seconds.
 const SETTLED: Duration = Duration::from_millis(5_500);
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("clusters of etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
-    // An argument selects one benchmark, as in `cargo bench --bench cluster -- restores`.
-    if std::env::args().any(|arg| arg == "restores") {
+    // An argument selects one benchmark, as in `make bench BENCHES=cluster ONLY=restores`.
+    if measure::arguments().any(|arg| arg == "restores") {
         return restores(&etcd);
     }
-    if std::env::args().any(|arg| arg == "returns") {
+    if measure::arguments().any(|arg| arg == "returns") {
         return returns(&etcd);
     }
-    if std::env::args().any(|arg| arg == "upkeep") {
+    if measure::arguments().any(|arg| arg == "upkeep") {
         return upkeep(&etcd);
     }
-    if std::env::args().any(|arg| arg == "idle") {
+    if measure::arguments().any(|arg| arg == "idle") {
         return idle(&etcd);
     }
     let joins: Vec<[Duration; 2]> = (0..runs()).map(|_| joins(&etcd)).collect();
@@ -224,11 +217,11 @@ fn wait_for_one_hash(cluster: &Cluster) {
     });
 }
 
-/// Compares the CPU time of idle launchers with the build of 0.4.0 that `QUORATE_BENCH_RELEASED` names, at the same
+/// Compares the CPU time of idle launchers with the earlier build that `QUORATE_BENCH_BASELINE` names, at the same
 /// time.
 fn idle(etcd: &Etcd) {
-    let Some(released) = std::env::var_os("QUORATE_BENCH_RELEASED").filter(|path| Path::new(path).exists()) else {
-        return println!("idle CPU time: skipped, because QUORATE_BENCH_RELEASED names no executable");
+    let Some(released) = std::env::var_os("QUORATE_BENCH_BASELINE").filter(|path| Path::new(path).exists()) else {
+        return println!("idle CPU time: skipped, because QUORATE_BENCH_BASELINE names no executable");
     };
     let mut clusters = [None, Some(released)].map(|executable| {
         let mut cluster = network(etcd).with_founders();
@@ -245,7 +238,7 @@ fn idle(etcd: &Etcd) {
     std::thread::sleep(IDLE * 2);
     let [ours, theirs] = [0, 1].map(|index| used(&clusters[index]) - before[index]);
     println!(
-        "three idle launchers: {ours:.2} s of CPU time, and {theirs:.2} s in 0.4.0: {:.2} (aim 1.0)",
+        "three idle launchers: {ours:.2} s of CPU time, and {theirs:.2} s in the baseline: {:.2} (aim 1.0)",
         ours / theirs
     );
     clusters.iter_mut().for_each(Cluster::stop);

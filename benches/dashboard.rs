@@ -1,20 +1,13 @@
 //! Measures how quickly the dashboard's first page loads, and how much CPU an open page uses. Run it with `make bench`.
 //! It sets no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use kit::Node;
-use measure::{processor_time, row};
+use crate::kit::Node;
+use crate::measure::{self, processor_time, row};
 
 const RUNS: usize = 5;
 /// How long the page stays open.
@@ -22,7 +15,7 @@ const OPEN: Duration = Duration::from_secs(60);
 /// How often the page's script refreshes it.
 const REFRESH: Duration = Duration::from_secs(10);
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("The dashboard of a server with etcd {}, {RUNS} runs, medians (min to max)\n", etcd.version());
     let mut node = Node::new(&etcd);

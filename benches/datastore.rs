@@ -5,13 +5,6 @@
 //! To check for regressions, set `QUORATE_BENCH_BASELINE` to an earlier quorate executable. Its throughput is then
 //! measured in alternation with the other servers.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,11 +13,12 @@ use std::time::{Duration, Instant};
 use etcd_client::{
     Client, CompactionOptions, Compare, CompareOp, ConnectOptions, GetOptions, Txn, TxnOp, WatchOptions,
 };
-use kit::client_urls::{APP_USER, enable_auth};
-use kit::database::{Database, Kind, Setup};
-use kit::kine::Kine;
-use kit::{Access, Etcd, Node};
-use measure::{is_wanted, mib, processor_time, spread, status_field};
+
+use crate::kit::client_urls::{APP_USER, enable_auth};
+use crate::kit::database::{Database, Kind, Setup};
+use crate::kit::kine::Kine;
+use crate::kit::{self, Access, Etcd, Node};
+use crate::measure::{self, is_wanted, mib, processor_time, spread, status_field};
 
 const RUNS: usize = 5;
 const TIME: Duration = Duration::from_secs(3);
@@ -70,7 +64,7 @@ impl Server {
     }
 }
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("SQLite next to etcd {}: {RUNS} runs each, in turns, medians\n", etcd.version());
     let mut sqlite = Node::new(&etcd).arg("--datastore-endpoint=sqlite://");

@@ -4,21 +4,14 @@
 //! An argument selects the cases whose names contain it, such as `sqlite-to-etcd`. `QUORATE_BENCH_KEYS` sets the number
 //! of keys. The time of an import includes the 15 s for which the source must stay unchanged.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kit::Node;
-use kit::database::{Database, Kind};
-use measure::{is_wanted, mib, status_field_of};
+use crate::kit::database::{Database, Kind};
+use crate::kit::{self, Node};
+use crate::measure::{self, is_wanted, mib, status_field_of};
 
 const VALUE_BYTES: [usize; 2] = [128, 1024];
 /// The name of each case, its source (`None` for SQLite), and its target.
@@ -37,7 +30,7 @@ enum Target {
     SameServer,
 }
 
-fn main() {
+pub fn run() {
     let keys = kit::number("QUORATE_BENCH_KEYS", 1_000_000);
     println!("\nimports of {keys} keys from kine; aim < 60 s, in memory that does not grow with the values\n");
     for (name, source, target) in CASES.into_iter().filter(|(name, ..)| is_wanted(name)) {

@@ -4,24 +4,17 @@
 //! It prints medians and ratios from a single run, next to the project's targets. It sets no pass or fail limits,
 //! because timings vary between machines.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant, SystemTime};
 
-use kit::Node;
-use measure::{end, etcd_flags, mib, plain_etcd, processor_time, row, status_field};
+use crate::kit::{self, Node};
+use crate::measure::{self, end, etcd_flags, mib, plain_etcd, processor_time, row, status_field};
 
 const RUNS: usize = 7;
 const IDLE: Duration = Duration::from_secs(60);
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("quorate against etcd {}, {} runs each, medians (min to max)\n", etcd.version(), RUNS);
     let mut node = Node::new(&etcd).arg("--log-format=json");
@@ -44,7 +37,7 @@ fn main() {
     row("restart until ready: bare etcd, 500/5000 ms", &bare_slow, None, Some(&total));
     idle(&mut node);
     let size = fs::metadata(kit::executable()).unwrap().len();
-    println!("{:<48} {:>9.1} MiB   aim < 20 MiB", "executable without an etcd inside", mib(size));
+    println!("{:<48} {:>9.1} MiB", "size of the executable", mib(size));
 }
 
 struct Start {

@@ -3,8 +3,6 @@
 //!
 //! The argument `quorate` or `etcd` measures only that cluster, and a number sets the number of runs.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
 #[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/containers/kit/mod.rs"]
 mod kit;
@@ -60,9 +58,9 @@ struct Sample {
     retries: usize,
 }
 
-fn main() {
-    let is_given = |name: &str| std::env::args().any(|argument| argument == name);
-    let runs = std::env::args().find_map(|argument| argument.parse().ok()).unwrap_or(RUNS);
+pub fn run() {
+    let is_given = |name: &str| crate::measure::arguments().any(|argument| argument == name);
+    let runs = crate::measure::arguments().find_map(|argument| argument.parse().ok()).unwrap_or(RUNS);
     println!("three pods behind a Service, {runs} runs each, medians (min to max)");
     if !is_given("quorate") {
         plain_etcd(runs);

@@ -4,13 +4,6 @@
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the snapshot, and `QUORATE_BENCH_RUNS` the number of
 //! runs. It prints medians and ratios, and sets no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -19,10 +12,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Txn, TxnOp};
-use kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY};
-use kit::seaweedfs::SeaweedFs;
-use kit::{Etcd, MemberProcess, Node, Ports, Ran, TOKEN, eventually, number};
-use measure::{fill_with, is_wanted, mib, rclone, row, spread, status_field_of, value};
+
+use crate::kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY};
+use crate::kit::seaweedfs::SeaweedFs;
+use crate::kit::{self, Etcd, MemberProcess, Node, Ports, Ran, TOKEN, eventually, number};
+use crate::measure::{self, fill_with, is_wanted, mib, rclone, row, spread, status_field_of, value};
 
 const VALUE_BYTES: usize = 8000;
 /// Twelve hours at the default interval, with about 100,000 changes.
@@ -35,7 +29,7 @@ const QUOTA: &str = "quota-backend-bytes=17179869184";
 /// The key that is written last. Its value shows which state a recovery has brought back.
 const MARKER_KEY: &str = "marker";
 
-fn main() {
+pub fn run() {
     let Some(store) = SeaweedFs::start() else { return };
     let (etcd, runs) = (measure::default_etcd(), measure::runs());
     let config = format!(

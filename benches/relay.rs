@@ -2,22 +2,16 @@
 //! with `make bench`. It sets no pass or fail limits.
 //!
 //! Authentication is on, and all clients log in as the same user, so only the route differs. To run a subset, pass part
-//! of a name, as in `cargo bench --bench relay -- sqlite`.
-
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
+//! of a name, as in `make bench BENCHES=relay ONLY=sqlite`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
-use kit::Node;
-use kit::client_urls::{APP_USER, ClientUrl, enable_auth};
-use measure::{is_wanted, processor_time};
+
+use crate::kit::client_urls::{APP_USER, ClientUrl, enable_auth};
+use crate::kit::{self, Node};
+use crate::measure::{self, is_wanted, processor_time};
 
 const RUNS: usize = 5;
 const RUN_TIME: Duration = Duration::from_secs(2);
@@ -46,7 +40,7 @@ struct Sample {
     child_cpu: f64,
 }
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("The relay next to direct mutual TLS, etcd {}: {RUNS} runs each, in turns, medians", etcd.version());
     for (datastore, endpoint) in [("etcd", ""), ("sqlite", "sqlite://")] {
@@ -72,7 +66,7 @@ fn compare(node: &Node, [https, http]: &[ClientUrl; 2], workload: &Workload) {
     let routes = [("direct, mutual TLS", None), ("relay, https", Some(https)), ("relay, http", Some(http))];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let runs: Vec<[Sample; 3]> =
-        (0..RUNS).map(|_| routes.map(|(_, url)| runtime.block_on(run(node, url, workload)))).collect();
+        (0..RUNS).map(|_| routes.map(|(_, url)| runtime.block_on(sample(node, url, workload)))).collect();
     let median = |route: usize| {
         let mut samples: Vec<Sample> = runs.iter().map(|run| run[route]).collect();
         samples.sort_by(|a, b| a.rate.total_cmp(&b.rate));
@@ -102,7 +96,7 @@ async fn connect(node: &Node, url: Option<&ClientUrl>) -> Client {
     Client::connect([format!("https://{}:{}", access.host, access.port)], Some(options)).await.unwrap()
 }
 
-async fn run(node: &Node, url: Option<&ClientUrl>, workload: &Workload) -> Sample {
+async fn sample(node: &Node, url: Option<&ClientUrl>, workload: &Workload) -> Sample {
     let (value, is_write) = (vec![b'x'; workload.value_bytes], workload.is_write);
     let mut connections = Vec::new();
     for _ in 0..workload.clients.div_ceil(CLIENTS_PER_CONNECTION) {

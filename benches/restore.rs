@@ -4,22 +4,15 @@
 //! It prints medians and ratios from a single run, next to the project's targets. It sets no pass or fail limits,
 //! because timings vary between machines.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kit::{Etcd, Node, Ran};
-use measure::{fill, mib, row, runs, spread, status_field_of};
+use crate::kit::{self, Etcd, Node, Ran};
+use crate::measure::{self, fill, mib, row, runs, spread, status_field_of};
 
-fn main() {
+pub fn run() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
     let etcd = measure::default_etcd();
     println!("\nrestores with etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());

@@ -5,13 +5,6 @@
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database. It prints medians and ratios, and sets
 //! no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -19,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
-use kit::{Etcd, Node, Ran};
-use measure::{fill, is_wanted, mib, rclone, row, spread, status_field_of};
+use crate::kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
+use crate::kit::{self, Etcd, Node, Ran};
+use crate::measure::{self, fill, is_wanted, mib, rclone, row, spread, status_field_of};
 
 const RUNS: usize = 5;
 
-fn main() {
+pub fn run() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(1024, |text| text.parse().unwrap());
     let store = Store::start();
     let etcd = measure::default_etcd();

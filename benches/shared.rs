@@ -1,22 +1,16 @@
 //! Measures how servers on a shared PostgreSQL or MySQL database affect each other. Run it with `make bench`. It sets
 //! no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::time::{Duration, Instant};
 
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
-use kit::database::{Database, Kind, Setup};
-use kit::relay::Relay;
-use kit::{Access, Node};
-use measure::{mib, processor_time, spread};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
+
+use crate::kit::database::{Database, Kind, Setup};
+use crate::kit::relay::Relay;
+use crate::kit::{Access, Node};
+use crate::measure::{self, mib, processor_time, spread};
 
 const RUNS: usize = 5;
 const TIME: Duration = Duration::from_secs(3);
@@ -24,9 +18,9 @@ const CLIENTS: usize = 64;
 /// Six connections divide evenly among one, two and three servers.
 const CONNECTIONS: usize = 6;
 
-/// `cargo bench --bench shared -- Postgres18` only measures the databases whose name contains the argument.
-fn main() {
-    let only = std::env::args().skip(1).find(|arg| !arg.starts_with('-')).unwrap_or_default();
+/// `make bench BENCHES=shared ONLY=Postgres18` only measures the databases whose name contains the argument.
+pub fn run() {
+    let only = measure::arguments().next().unwrap_or_default();
     for kind in [Kind::Postgres18, Kind::Mysql].into_iter().filter(|kind| format!("{kind:?}").contains(&only)) {
         let Some(database) = Database::start_with(kind, Setup { is_durable: true, ..Setup::default() }) else {
             continue;

@@ -4,13 +4,6 @@
 //! It prints medians and ratios from a single run, next to the project's targets. It sets no pass or fail limits,
 //! because timings vary between machines.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
-
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "measure/mod.rs"]
-mod measure;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,19 +11,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kit::{Node, Ran};
-use measure::{fill, mib, row, runs, spread, status_field};
 use nix::sys::signal::Signal;
+
+use crate::kit::{self, Node, Ran};
+use crate::measure::{self, fill, mib, row, runs, spread, status_field};
 
 const METHODS: [&str; 2] = ["stream", "copy"];
 const MANY: usize = 10_000;
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(850, |text| text.parse().unwrap());
     println!("\nsnapshots of etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
-    // Arguments after `--` select which measurements to run.
-    let only: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    // The arguments select which measurements to run.
+    let only: Vec<String> = measure::arguments().collect();
     let wanted = |what: &str| only.is_empty() || only.iter().any(|word| word == what);
     let mut node = Node::new(&etcd).config(&settings(false)).env("QUORATE_LOG", "quorate=info,etcd=error");
     node.start_ready();

@@ -11,15 +11,15 @@ const VALUE_BYTES: usize = 256;
 
 /// Deletes `keys` keys in one revision, and returns the time and the peak memory for bringing them back.
 fn measure(etcd: &Etcd, keys: usize) -> (Duration, u64) {
-    let mut node = Node::new(etcd).config(crate::QUIET);
+    let mut node = Node::new(etcd).config(super::QUIET);
     node.start_ready();
-    crate::switch_archive(&node, true);
+    super::switch_archive(&node, true);
     fill_with(&node, keys, VALUE_BYTES);
     eventually("the deletion", || {
         let options = etcd_client::DeleteOptions::new().with_prefix();
         node.access().ask(async |client| client.delete("/registry/", Some(options)).await.ok())
     });
-    crate::switch_archive(&node, true);
+    super::switch_archive(&node, true);
     let (begun, mut peak) = (Instant::now(), 0);
     let mut command = node.quorate_command(&["undelete", "/registry/", "--yes"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -7,16 +7,9 @@
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database, and `QUORATE_BENCH_CHANGES` the number
 //! of changes. It prints medians and ratios, and sets no pass or fail limits.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods, missing_docs)]
 #![allow(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
 
-#[path = "../tests/it/kit/mod.rs"]
-mod kit;
-#[path = "archive/loss.rs"]
 mod loss;
-#[path = "measure/mod.rs"]
-mod measure;
-#[path = "archive/undelete.rs"]
 mod undelete;
 
 use std::fs;
@@ -24,18 +17,19 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use etcd_client::{Txn, TxnOp};
-use kit::past::{GeneratedPast, record_present};
-use kit::s3::Store;
-use kit::{Etcd, Node, Ran, eventually, number};
-use measure::{fill_with, is_wanted, mib, processor_time, row, spread, status_field_of, value};
 use nix::sys::signal::Signal;
+
+use crate::kit::past::{GeneratedPast, record_present};
+use crate::kit::s3::Store;
+use crate::kit::{self, Etcd, Node, Ran, eventually, number};
+use crate::measure::{self, fill_with, is_wanted, mib, processor_time, row, spread, status_field_of, value};
 
 const VALUE_BYTES: usize = 2000;
 /// The number of changes on which the baseline is timed. The result is scaled to all changes.
 const BASELINE_CHANGES: usize = 20_000;
 const QUIET: &str = "etcd-disable-snapshots: true\netcd-auto-defrag: false\netcd-archive-max-size: 16GiB\n";
 
-fn main() {
+pub fn run() {
     let etcd = measure::default_etcd();
     println!("\nthe archive of changes, etcd {}, medians (min to max)\n", etcd.version());
     if is_wanted("writes") {

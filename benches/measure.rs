@@ -1,7 +1,5 @@
 //! Helpers that the benchmarks share, for measuring processes, filling databases and printing results.
 
-#![allow(dead_code, reason = "no bench uses all of it")]
-
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -12,10 +10,15 @@ use etcd_client::{Txn, TxnOp};
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY};
 use crate::kit::{Etcd, Node, Ran, network};
 
-/// Returns whether to run the measurement `name`. `cargo bench --bench datastore -- compaction` only runs those whose
+/// Returns the arguments that follow the benchmark's name, without the flags that cargo adds.
+pub fn arguments() -> impl Iterator<Item = String> {
+    std::env::args().skip(2).filter(|arg| !arg.starts_with('-'))
+}
+
+/// Returns whether to run the measurement `name`. `make bench BENCHES=datastore ONLY=compaction` only runs those whose
 /// name contains `compaction`.
 pub fn is_wanted(name: &str) -> bool {
-    std::env::args().skip(1).find(|arg| !arg.starts_with('-')).is_none_or(|only| name.contains(&only))
+    arguments().next().is_none_or(|only| name.contains(&only))
 }
 
 /// Returns a size field such as `VmRSS:` from `/proc/PID/status`, in bytes.

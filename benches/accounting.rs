@@ -1,6 +1,6 @@
 //! Measures the CPU time and the memory that counting writes by prefix needs, beside a map with one entry for each key.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::cast_precision_loss)]
+#![allow(clippy::cast_precision_loss)]
 
 use std::collections::HashMap;
 use std::fs;
@@ -40,7 +40,7 @@ fn measure(name: &str, keys: u64, mut count: impl FnMut(u64, String, WriteKind))
     micros
 }
 
-fn main() {
+pub fn run() {
     let [_, ours] = [100_000, 1_000_000].map(|keys| {
         let (mut counter, mut series) = (WriteCounter::default(), SpaceSeries::default());
         measure("accounting", keys, |write, key, kind| {
