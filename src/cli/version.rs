@@ -42,7 +42,7 @@ pub(super) fn run(args: &VersionArgs) -> Result<AppExitCode, AppError> {
     let etcd = embedded::facts("etcd").map(|(version, sha256)| EmbeddedEtcdVersion { version, sha256 });
     let versions = VersionReport {
         version: env!("CARGO_PKG_VERSION"),
-        commit: option_env!("QUORATE_COMMIT"),
+        commit: quorate_base::build_info::commit(),
         etcd,
         etcd_versions: embedded::versions(),
     };

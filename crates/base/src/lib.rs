@@ -26,6 +26,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod backoff;
+pub mod build_info;
 pub mod checksum;
 pub mod clock;
 pub mod compression;

@@ -22,7 +22,7 @@ use crate::launcher::start::PreparedStart;
 /// Logs the versions of quorate and etcd. This is the server's first log line, written before it waits for any other
 /// server.
 pub(crate) fn log_versions(config: &Config, config_file: &str, etcd: EtcdVersion) {
-    let commit = option_env!("QUORATE_COMMIT").and_then(|commit| commit.get(..12));
+    let commit = quorate_base::build_info::commit().and_then(|commit| commit.get(..12));
     let build = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     tracing::info!(
         event = "server-starting",
