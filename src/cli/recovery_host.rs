@@ -79,7 +79,7 @@ impl RecoveryHost {
             Self::Server(data) => ask_server(data, endpoints::ASSESS_RECOVERY, request, "checking the cluster"),
             Self::Command(config, _) => {
                 let _progress = ProgressDisplay::new("checking the cluster");
-                run_here(Box::pin(offline::assess(config, request)))
+                run_here(offline::assess(config, request))
             }
         }
     }
@@ -117,7 +117,7 @@ fn run_here<T>(work: impl Future<Output = Result<T, AppError>>) -> Result<T, App
     done
 }
 
-fn ask_server<R: Serialize, T: DeserializeOwned>(
+fn ask_server<R: Serialize, T: DeserializeOwned + Send>(
     data: &DataDir,
     endpoint: Stream<R, T>,
     request: &R,

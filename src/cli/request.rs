@@ -122,12 +122,12 @@ pub(super) fn get_json<T: DeserializeOwned>(
 
 /// Sends a request that may change something, and waits for the result. `progress` receives the current step, the bytes
 /// done and the total. `look` is the command to suggest if the outcome is unknown.
-pub(super) fn call_server<R: Serialize, T: DeserializeOwned>(
+pub(super) fn call_server<R: Serialize, T: DeserializeOwned + Send>(
     target: &ControlTarget,
     endpoint: Stream<R, T>,
     request: &R,
     look: &'static str,
-    progress: impl FnMut(&str, u64, u64),
+    progress: impl FnMut(&str, u64, u64) + Send,
 ) -> Result<T, AppError> {
     match interrupt::during_request(look, || block_on(target.stream(endpoint, request, STALL_TIMEOUT, progress)))? {
         Ok(result) => Ok(result),
@@ -137,7 +137,7 @@ pub(super) fn call_server<R: Serialize, T: DeserializeOwned>(
 }
 
 /// Sends a request that changes nothing, and waits for the result.
-pub(super) fn query_server<R: Serialize, T: DeserializeOwned>(
+pub(super) fn query_server<R: Serialize, T: DeserializeOwned + Send>(
     target: &ControlTarget,
     endpoint: Stream<R, T>,
     request: &R,

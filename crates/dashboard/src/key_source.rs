@@ -102,7 +102,7 @@ pub fn positional(text: &str) -> String {
 
 /// Sends a request that reads `from`. If the dashboard's own server has no usable copy of that snapshot, the request
 /// goes to a server that has a copy.
-pub async fn call<R: Serialize, T: DeserializeOwned>(
+pub async fn call<R: Serialize, T: DeserializeOwned + Send>(
     dashboard: &DashboardContext,
     status: &ServerStatus,
     from: &KeySource,

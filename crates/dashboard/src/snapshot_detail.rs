@@ -114,7 +114,7 @@ pub async fn server_with_copy(
     }
 }
 
-async fn call_server_with_copy<R: Serialize, T: DeserializeOwned>(
+async fn call_server_with_copy<R: Serialize, T: DeserializeOwned + Send>(
     dashboard: &DashboardContext,
     status: &ServerStatus,
     row: &CatalogEntry,

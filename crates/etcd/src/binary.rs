@@ -17,6 +17,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_base::datadir::{DataDir, SQL_SERVER_ARGS};
 use quorate_base::durable::WriteError;
 use quorate_base::error::{AppError, diagnostic};
@@ -522,18 +523,20 @@ pub async fn find_version_mismatch(config: &Config) -> Option<BinaryError> {
 }
 
 /// Like [`find_installed`], but for the given datastore instead of the server's current one.
-pub async fn find_installed_for(
-    config: &Config,
-    data: &DataDir,
+pub fn find_installed_for<'a>(
+    config: &'a Config,
+    data: &'a DataDir,
     datastore: Datastore,
-) -> Result<InstalledEtcd, BinaryError> {
-    let found = find_closest(config, data, datastore, wanted_version(config, data)).await?;
-    match config.etcd.version {
-        Some(requested) if datastore.is_etcd() && requested != found.version.first_of_minor() => {
-            Err(BinaryError::NotRequested { requested, found: found.version, origin: found.program.source })
+) -> BoxFuture<'a, Result<InstalledEtcd, BinaryError>> {
+    Box::pin(async move {
+        let found = find_closest(config, data, datastore, wanted_version(config, data)).await?;
+        match config.etcd.version {
+            Some(requested) if datastore.is_etcd() && requested != found.version.first_of_minor() => {
+                Err(BinaryError::NotRequested { requested, found: found.version, origin: found.program.source })
+            }
+            _ => Ok(found),
         }
-        _ => Ok(found),
-    }
+    })
 }
 
 /// Finds and checks the embedded etcd that is closest to `wanted`, or the etcd for a new cluster if that is `None`.
@@ -541,17 +544,19 @@ pub async fn find_installed_for(
 ///
 /// # Errors
 /// Fails if the other etcd cannot be run, or rejects `etcd-arg`.
-pub async fn find_other_embedded(
-    config: &Config,
-    data: &DataDir,
+pub fn find_other_embedded<'a>(
+    config: &'a Config,
+    data: &'a DataDir,
     current: EtcdVersion,
     wanted: Option<EtcdVersion>,
-) -> Result<Option<InstalledEtcd>, BinaryError> {
-    let is_other = etcd_choice::preferred(&embedded::versions(), wanted).is_some_and(|best| best != current);
-    if config.etcd.binary.is_some() || !is_other {
-        return Ok(None);
-    }
-    Box::pin(find_closest(config, data, Datastore::Etcd, wanted)).await.map(Some)
+) -> BoxFuture<'a, Result<Option<InstalledEtcd>, BinaryError>> {
+    Box::pin(async move {
+        let is_other = etcd_choice::preferred(&embedded::versions(), wanted).is_some_and(|best| best != current);
+        if config.etcd.binary.is_some() || !is_other {
+            return Ok(None);
+        }
+        Box::pin(find_closest(config, data, Datastore::Etcd, wanted)).await.map(Some)
+    })
 }
 
 /// Finds and checks the etcd that is closest to `wanted`. If that is `None`, the result is the newest embedded etcd

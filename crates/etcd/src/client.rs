@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use etcd_client::{AlarmAction, AlarmType, Certificate, Client, ConnectOptions, Identity, TlsOptions};
+use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{causes, diagnostic};
 use quorate_plan::membership::{ListedMember, free_peer_url};
@@ -227,14 +228,21 @@ impl EtcdClient {
     }
 
     /// Like [`Self::connect`], but with a custom timeout for slow requests such as compaction and defragmentation.
-    pub async fn connect_for(data: &DataDir, url: &str, timeout: Duration) -> Result<Self, ClientError> {
-        let read = |path: PathBuf| fs::read(&path).map_err(|source| ClientError::Certificate { path, source });
-        let launcher = data.certificate("launcher");
-        let tls = TlsOptions::new()
-            .ca_certificate(Certificate::from_pem(read(data.certificate("server-ca").certificate)?))
-            .identity(Identity::from_pem(read(launcher.certificate)?, read(launcher.key)?));
-        let options = ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
-        Ok(Self { client: with_request_timeout(Client::connect([url], Some(options))).await?, timeout })
+    pub fn connect_for<'a>(
+        data: &'a DataDir,
+        url: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Self, ClientError>> {
+        Box::pin(async move {
+            let read = |path: PathBuf| fs::read(&path).map_err(|source| ClientError::Certificate { path, source });
+            let launcher = data.certificate("launcher");
+            let tls = TlsOptions::new()
+                .ca_certificate(Certificate::from_pem(read(data.certificate("server-ca").certificate)?))
+                .identity(Identity::from_pem(read(launcher.certificate)?, read(launcher.key)?));
+            let options =
+                ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
+            Ok(Self { client: with_request_timeout(Client::connect([url], Some(options))).await?, timeout })
+        })
     }
 
     /// Checks the health of the member, and returns its status.

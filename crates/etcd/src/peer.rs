@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -71,74 +72,76 @@ async fn get_as_peer(data: &DataDir, url: &str, path: &str) -> Result<String, Pr
 }
 
 /// Works like [`get_as_peer`], and adds `headers` to the request.
-pub(crate) async fn get_with_headers(
-    data: &DataDir,
-    url: &str,
-    path: &str,
-    headers: &[(&str, &str)],
-) -> Result<String, ProbeError> {
-    let authority = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
-    let split = authority.and_then(|authority| authority.rsplit_once(':'));
-    let parsed = split.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse::<u16>().ok()?)));
-    let Some((host, port)) = parsed else { return Err(ProbeError::Url { url: url.to_owned() }) };
-    let late = || io::Error::from(io::ErrorKind::TimedOut);
-    let TlsIdentity { chain, key } = TlsIdentity::load(data, PEER_LEAF)?;
-    let own = chain.first().cloned();
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| invalid(PEER_LEAF, error))?
-        .with_root_certificates(tls::authorities(data, PEER_CA)?)
-        .with_client_auth_cert(chain, key)
-        .map_err(|error| invalid(PEER_LEAF, error))?;
-    let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await;
-    let connected = connected.unwrap_or_else(|_| Err(late()));
-    let stream = connected.map_err(|source| ProbeError::Connect { url: url.to_owned(), source })?;
-    let address = stream.local_addr().map(|address| address.ip().to_canonical());
-    // If the source address is not in the certificate, etcd closes the connection without giving a reason, so check for
-    // that locally.
-    let rejected = async || {
-        let (Some(own), Ok(address)) = (&own, address) else { return None };
-        let why = address_rejected_message("this server", address);
-        (!certificate_covers_address(own, address).await)
-            .then(|| ProbeError::AddressRejected { url: url.to_owned(), why })
-    };
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| ProbeError::Url { url: url.to_owned() })?;
-    let handshake =
-        tokio::time::timeout(PROBE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await;
-    let handshake = handshake.unwrap_or_else(|_| Err(late()));
-    let stream = match handshake {
-        Ok(stream) => stream,
-        Err(source) => return Err(rejected().await.unwrap_or(ProbeError::Tls { url: url.to_owned(), source })),
-    };
-    let answer = async {
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // Dropping the set stops the connection task when the request ends.
-        let mut driver = tokio::task::JoinSet::new();
-        driver.spawn(async move { drop(connection.await) });
-        let request = Request::get(path).header(hyper::header::HOST, format!("{host}:{port}"));
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap_or_default()).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-        Ok::<_, hyper::Error>((status, String::from_utf8_lossy(&body).into_owned()))
-    };
-    let failed = |why: String| ProbeError::Answer { url: url.to_owned(), why };
-    let answered =
-        tokio::time::timeout(PROBE_TIMEOUT, answer).await.map_err(|_| failed("the request timed out".into()))?;
-    match answered {
-        Err(error) => Err(rejected().await.unwrap_or_else(|| failed(error.to_string()))),
-        Ok((StatusCode::OK, body)) => Ok(body),
-        // These are the two statuses with which `reply` rejects a request.
-        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Err(ProbeError::EtcdNotStarted { url: url.to_owned() }),
-        Ok((StatusCode::FORBIDDEN, body)) => Err(ProbeError::AddressRejected {
-            url: url.to_owned(),
-            why: quorate_base::text::escape_control(body.trim()),
-        }),
-        Ok((status, body)) => {
-            Err(failed(format!("status {}: {}", status.as_u16(), quorate_base::text::escape_control(body.trim()))))
+pub(crate) fn get_with_headers<'a>(
+    data: &'a DataDir,
+    url: &'a str,
+    path: &'a str,
+    headers: &'a [(&'a str, &'a str)],
+) -> BoxFuture<'a, Result<String, ProbeError>> {
+    Box::pin(async move {
+        let authority = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
+        let split = authority.and_then(|authority| authority.rsplit_once(':'));
+        let parsed = split.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse::<u16>().ok()?)));
+        let Some((host, port)) = parsed else { return Err(ProbeError::Url { url: url.to_owned() }) };
+        let late = || io::Error::from(io::ErrorKind::TimedOut);
+        let TlsIdentity { chain, key } = TlsIdentity::load(data, PEER_LEAF)?;
+        let own = chain.first().cloned();
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(PEER_LEAF, error))?
+            .with_root_certificates(tls::authorities(data, PEER_CA)?)
+            .with_client_auth_cert(chain, key)
+            .map_err(|error| invalid(PEER_LEAF, error))?;
+        let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await;
+        let connected = connected.unwrap_or_else(|_| Err(late()));
+        let stream = connected.map_err(|source| ProbeError::Connect { url: url.to_owned(), source })?;
+        let address = stream.local_addr().map(|address| address.ip().to_canonical());
+        // If the source address is not in the certificate, etcd closes the connection without giving a reason, so check
+        // for that locally.
+        let rejected = async || {
+            let (Some(own), Ok(address)) = (&own, address) else { return None };
+            let why = address_rejected_message("this server", address);
+            (!certificate_covers_address(own, address).await)
+                .then(|| ProbeError::AddressRejected { url: url.to_owned(), why })
+        };
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| ProbeError::Url { url: url.to_owned() })?;
+        let handshake =
+            tokio::time::timeout(PROBE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await;
+        let handshake = handshake.unwrap_or_else(|_| Err(late()));
+        let stream = match handshake {
+            Ok(stream) => stream,
+            Err(source) => return Err(rejected().await.unwrap_or(ProbeError::Tls { url: url.to_owned(), source })),
+        };
+        let answer = async {
+            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+            // Dropping the set stops the connection task when the request ends.
+            let mut driver = tokio::task::JoinSet::new();
+            driver.spawn(async move { drop(connection.await) });
+            let request = Request::get(path).header(hyper::header::HOST, format!("{host}:{port}"));
+            let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+            let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap_or_default()).await?;
+            let status = answer.status();
+            let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;
+            let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+            Ok::<_, hyper::Error>((status, String::from_utf8_lossy(&body).into_owned()))
+        };
+        let failed = |why: String| ProbeError::Answer { url: url.to_owned(), why };
+        let answered =
+            tokio::time::timeout(PROBE_TIMEOUT, answer).await.map_err(|_| failed("the request timed out".into()))?;
+        match answered {
+            Err(error) => Err(rejected().await.unwrap_or_else(|| failed(error.to_string()))),
+            Ok((StatusCode::OK, body)) => Ok(body),
+            // These are the two statuses with which `reply` rejects a request.
+            Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Err(ProbeError::EtcdNotStarted { url: url.to_owned() }),
+            Ok((StatusCode::FORBIDDEN, body)) => Err(ProbeError::AddressRejected {
+                url: url.to_owned(),
+                why: quorate_base::text::escape_control(body.trim()),
+            }),
+            Ok((status, body)) => {
+                Err(failed(format!("status {}: {}", status.as_u16(), quorate_base::text::escape_control(body.trim()))))
+            }
         }
-    }
+    })
 }
 
 fn address_rejected_message(caller: &str, address: IpAddr) -> String {

@@ -272,7 +272,7 @@ impl SnapshotLocator {
             let moment = crate::archive::local_moment::parse(named)?;
             let freshness = Box::pin(flush).await;
             let mut reader = Box::new(Box::pin(ArchiveReader::open(self)).await?);
-            let point = Box::pin(reader.resolve(&moment, &shown, freshness)).await?;
+            let point = reader.resolve(&moment, &shown, freshness).await?;
             ResolvedData::Moment { reader, point }
         } else {
             let SearchMatch { snapshot: located, catalog } = self.search(named, &mut log).await?;
@@ -388,7 +388,7 @@ impl ResolvedBackup {
                 let scratch = scratch(FetchStep::Replay)?;
                 let replay = ReplayOptions { dir: scratch.path.clone(), history: options.history, job: job.clone() };
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
-                    replayed = Box::pin(reader.replay_in_steps(&point, &self.named, &replay, progress)) => replayed?,
+                    replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
                 };
                 let (manifest, summary, shown) = (Some(manifest), Some(summary), format!("@{}", point.revision));
@@ -411,7 +411,7 @@ impl ResolvedBackup {
                 let scratch = scratch(FetchStep::Download)?;
                 let progress = &mut |done, all| progress(FetchStep::Download, done, all);
                 let path = if options.accepts_unopened {
-                    Box::pin(object.fetch_as_stored(&scratch.path, job, progress)).await?
+                    object.fetch_as_stored(&scratch.path, job, progress).await?
                 } else {
                     Box::pin(object.fetch(&scratch.path, job, progress)).await?
                 };

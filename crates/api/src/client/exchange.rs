@@ -16,6 +16,9 @@ use crate::StreamEvent;
 /// The maximum size of a buffered response, or of one line of a streamed response.
 pub(super) const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
+/// Receives the lines of a response. It is a trait object, so that the exchange is compiled once for all routes.
+pub(super) type LineHandler<'a> = dyn FnMut(&[u8]) + Send + 'a;
+
 /// The method, `Host` header and path of a request.
 pub(super) struct RequestHead<'a> {
     pub(super) method: Method,
@@ -116,7 +119,7 @@ pub(super) async fn request_lines(
     head: RequestHead<'_>,
     body: Vec<u8>,
     stall: Duration,
-    mut line: impl FnMut(&[u8]),
+    line: &mut LineHandler<'_>,
 ) -> io::Result<HttpResponse> {
     let mut answer = send(sender, head, body, stall).await?;
     let status = answer.status();

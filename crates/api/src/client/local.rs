@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -89,12 +90,18 @@ impl ControlError {
 }
 
 /// Sends `GET path` to the launcher that runs on `data`, and returns the body if the status is 200.
-pub(super) async fn get(data: &DataDir, path: &str, timeout: Duration) -> Result<Bytes, ControlError> {
-    let root = data.root().to_path_buf();
-    let stream = connect(data, path).await?;
-    let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
-    let HttpResponse { status, body } = request(stream, path, timeout).await.map_err(no_answer)?;
-    if status == StatusCode::OK { Ok(body) } else { Err(error_from_response(status, &body)) }
+pub(super) fn get<'a>(
+    data: &'a DataDir,
+    path: &'a str,
+    timeout: Duration,
+) -> BoxFuture<'a, Result<Bytes, ControlError>> {
+    Box::pin(async move {
+        let root = data.root().to_path_buf();
+        let stream = connect(data, path).await?;
+        let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
+        let HttpResponse { status, body } = request(stream, path, timeout).await.map_err(no_answer)?;
+        if status == StatusCode::OK { Ok(body) } else { Err(error_from_response(status, &body)) }
+    })
 }
 
 fn error_from_response(status: StatusCode, body: &[u8]) -> ControlError {
@@ -119,14 +126,13 @@ pub(super) async fn post(
     path: &str,
     body: Vec<u8>,
     stall: Duration,
-    mut line: impl FnMut(&[u8]),
+    line: &mut exchange::LineHandler<'_>,
 ) -> Result<(), ControlError> {
     let root = data.root().to_path_buf();
     let no_answer = |source| ControlError::NoAnswer { path: root.clone(), source };
     let (mut sender, connection) = http_handshake(connect(data, path).await?).await.map_err(no_answer)?;
     let driven = tokio::spawn(connection);
-    let exchanged =
-        exchange::request_lines(&mut sender, RequestHead::post("localhost", path), body, stall, &mut line).await;
+    let exchanged = exchange::request_lines(&mut sender, RequestHead::post("localhost", path), body, stall, line).await;
     driven.abort();
     let HttpResponse { status, body: rest } =
         exchanged.map_err(|source| ControlError::OutcomeUnknown(Box::new(no_answer(source))))?;
@@ -137,14 +143,14 @@ pub(super) async fn post(
 ///
 /// # Errors
 /// Fails if no server is running, the status is not 200, or the connection fails.
-pub async fn call<R: Serialize, T: DeserializeOwned>(
+pub async fn call<R: Serialize, T: DeserializeOwned + Send>(
     data: &DataDir,
     endpoint: Post<R, T>,
     request: &R,
     stall: Duration,
 ) -> Result<Option<T>, ControlError> {
     let (body, mut response) = (serde_json::to_vec(request).unwrap_or_default(), None);
-    post(data, endpoint.path, body, stall, |line| response = serde_json::from_slice(line).ok()).await?;
+    post(data, endpoint.path, body, stall, &mut |line| response = serde_json::from_slice(line).ok()).await?;
     Ok(response)
 }
 

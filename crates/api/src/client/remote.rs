@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -85,42 +85,55 @@ impl Drop for RemoteConnection {
 
 impl RemoteConnection {
     /// Connects to `url`, authenticates this client, and verifies that the server belongs to the cluster.
-    pub async fn open(url: &ServerUrl, credentials: &ControlCredentials) -> Result<Self, RemoteError> {
-        match credentials {
-            ControlCredentials::Launcher(tls) => {
-                let stream = connect(url, tls).await?;
-                let (sender, driver) = http_handshake(url, stream).await?;
-                Ok(Self { url: url.clone(), sender, driver, is_known: true, challenge: None })
+    pub fn open<'a>(
+        url: &'a ServerUrl,
+        credentials: &'a ControlCredentials,
+    ) -> BoxFuture<'a, Result<Self, RemoteError>> {
+        Box::pin(async move {
+            match credentials {
+                ControlCredentials::Launcher(tls) => {
+                    let stream = connect(url, tls).await?;
+                    let (sender, driver) = http_handshake(url, stream).await?;
+                    Ok(Self { url: url.clone(), sender, driver, is_known: true, challenge: None })
+                }
+                ControlCredentials::Token(token) => Self::open_with_token(url, token).await,
             }
-            ControlCredentials::Token(token) => Self::open_with_token(url, token).await,
-        }
+        })
     }
 
     /// Connects and authenticates with the token, but fails with `Itself` if `url` leads back to this process. `own` is
     /// the instance ID of this process's remote listener.
-    pub async fn open_unless_self(url: &ServerUrl, token: &Secret, own: &str) -> Result<Self, RemoteError> {
-        let opened = Self::open_with_token(url, token).await;
-        let said = match &opened {
-            Ok(connection) => connection.challenge.clone(),
-            Err(RemoteError::Unreachable { .. }) => None,
-            // The CA check can fail before the server identifies itself, so ask for its identity separately.
-            Err(_) => Self::identify(url).await.ok(),
-        };
-        if said.is_some_and(|said| said.instance == own) {
-            return Err(RemoteError::Itself { url: url.clone() });
-        }
-        opened
+    pub fn open_unless_self<'a>(
+        url: &'a ServerUrl,
+        token: &'a Secret,
+        own: &'a str,
+    ) -> BoxFuture<'a, Result<Self, RemoteError>> {
+        Box::pin(async move {
+            let opened = Self::open_with_token(url, token).await;
+            let said = match &opened {
+                Ok(connection) => connection.challenge.clone(),
+                Err(RemoteError::Unreachable { .. }) => None,
+                // The CA check can fail before the server identifies itself, so ask for its identity separately.
+                Err(_) => Self::identify(url).await.ok(),
+            };
+            if said.is_some_and(|said| said.instance == own) {
+                return Err(RemoteError::Itself { url: url.clone() });
+            }
+            opened
+        })
     }
 
     /// Returns the identity that the server at `url` claims to have. The response is not authenticated, so use it only
     /// for comparisons.
-    pub async fn identify(url: &ServerUrl) -> Result<AuthChallenge, RemoteError> {
-        let local = |source| RemoteError::Local { url: url.clone(), source };
-        let stream = connect(url, &ClientTls::unverified().map_err(local)?).await?;
-        let (sender, driver) = http_handshake(url, stream).await?;
-        let mut connection = Self { url: url.clone(), sender, driver, is_known: false, challenge: None };
-        let client_nonce = random::random_bytes().map_err(PkiError::Random).map_err(local)?;
-        connection.post(endpoints::AUTH_CHALLENGE, &AuthRequest { client_nonce }).await
+    pub fn identify(url: &ServerUrl) -> BoxFuture<'_, Result<AuthChallenge, RemoteError>> {
+        Box::pin(async move {
+            let local = |source| RemoteError::Local { url: url.clone(), source };
+            let stream = connect(url, &ClientTls::unverified().map_err(local)?).await?;
+            let (sender, driver) = http_handshake(url, stream).await?;
+            let mut connection = Self { url: url.clone(), sender, driver, is_known: false, challenge: None };
+            let client_nonce = random::random_bytes().map_err(PkiError::Random).map_err(local)?;
+            connection.post(endpoints::AUTH_CHALLENGE, &AuthRequest { client_nonce }).await
+        })
     }
 
     /// Connects, checks the server's CA if the token has a CA hash, and exchanges proofs of the token, which
@@ -234,16 +247,16 @@ impl RemoteConnection {
     /// Sends `request` and reads the response as a stream of [`StreamEvent`](crate::StreamEvent)s. Progress
     /// events are passed to `progress`, and the final result is returned. `stall` is the longest time to wait for an
     /// event.
-    pub async fn stream<R: Serialize, T: DeserializeOwned>(
+    pub async fn stream<R: Serialize, T: DeserializeOwned + Send>(
         &mut self,
         endpoint: Stream<R, T>,
         request: &R,
         stall: Duration,
-        mut progress: impl FnMut(&str, u64, u64),
+        mut progress: impl FnMut(&str, u64, u64) + Send,
     ) -> Result<T, RemoteError> {
         let body = serde_json::to_vec(request).unwrap_or_default();
         let mut last = None;
-        let read = |line: &[u8]| last = exchange::parse_event(line, &mut progress).or(last.take());
+        let read = &mut |line: &[u8]| last = exchange::parse_event(line, &mut progress).or(last.take());
         self.lines(endpoint.path, body, stall, read).await?;
         match last {
             Some(result) => result.map_err(|report| self.refused(report)),
@@ -258,7 +271,7 @@ impl RemoteConnection {
         path: &str,
         body: Vec<u8>,
         stall: Duration,
-        line: impl FnMut(&[u8]),
+        line: &mut exchange::LineHandler<'_>,
     ) -> Result<(), RemoteError> {
         let host = self.host();
         let sent = exchange::request_lines(&mut self.sender, RequestHead::post(&host, path), body, stall, line).await;
@@ -309,26 +322,33 @@ impl RemoteConnection {
 
     /// Sends a request and reads the whole response. `timeout` covers the entire exchange, so a server cannot stretch
     /// it by sending slowly.
-    async fn request_buffered(
-        &mut self,
+    fn request_buffered<'a>(
+        &'a mut self,
         method: Method,
-        path: &str,
+        path: &'a str,
         body: Vec<u8>,
         timeout: Duration,
-    ) -> Result<(StatusCode, Vec<u8>), RemoteError> {
-        let host = self.host();
-        let mut whole = Vec::new();
-        let keep = |line: &[u8]| whole.extend([line, b"\n"].concat());
-        let sending =
-            exchange::request_lines(&mut self.sender, RequestHead { method, host: &host, path }, body, timeout, keep);
-        match tokio::time::timeout(timeout, sending).await {
-            Ok(Ok(HttpResponse { status, body: rest })) => {
-                whole.extend_from_slice(&rest);
-                Ok((status, whole))
+    ) -> BoxFuture<'a, Result<(StatusCode, Vec<u8>), RemoteError>> {
+        Box::pin(async move {
+            let host = self.host();
+            let mut whole = Vec::new();
+            let keep = &mut |line: &[u8]| whole.extend([line, b"\n"].concat());
+            let sending = exchange::request_lines(
+                &mut self.sender,
+                RequestHead { method, host: &host, path },
+                body,
+                timeout,
+                keep,
+            );
+            match tokio::time::timeout(timeout, sending).await {
+                Ok(Ok(HttpResponse { status, body: rest })) => {
+                    whole.extend_from_slice(&rest);
+                    Ok((status, whole))
+                }
+                Ok(Err(source)) => Err(self.find_failure_cause(source).await),
+                Err(_) => Err(self.find_failure_cause(io::ErrorKind::TimedOut.into()).await),
             }
-            Ok(Err(source)) => Err(self.find_failure_cause(source).await),
-            Err(_) => Err(self.find_failure_cause(io::ErrorKind::TimedOut.into()).await),
-        }
+        })
     }
 
     fn host(&self) -> String {

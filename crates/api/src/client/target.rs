@@ -58,16 +58,16 @@ impl ControlTarget {
     /// # Errors
     /// Fails in the same cases as [`Self::get`]. The error is `OutcomeUnknown` if the connection is lost after the
     /// request was sent.
-    pub async fn stream<R: Serialize, T: DeserializeOwned>(
+    pub async fn stream<R: Serialize, T: DeserializeOwned + Send>(
         &self,
         endpoint: Stream<R, T>,
         request: &R,
         stall: Duration,
-        mut progress: impl FnMut(&str, u64, u64),
+        mut progress: impl FnMut(&str, u64, u64) + Send,
     ) -> Result<T, ControlError> {
         let body = serde_json::to_vec(request).unwrap_or_default();
         let mut last = None;
-        let line = |line: &[u8]| last = exchange::parse_event(line, &mut progress).or(last.take());
+        let line = &mut |line: &[u8]| last = exchange::parse_event(line, &mut progress).or(last.take());
         match self {
             Self::Local(data) => local::post(data, endpoint.path, body, stall, line).await?,
             Self::Remote { url, credentials } => {

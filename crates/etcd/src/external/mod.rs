@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 pub use error::ExternalError;
 use etcd_client::{Client, ConnectOptions};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_config::external::{ExternalEtcdConfig, PasswordSource};
@@ -78,26 +78,29 @@ impl ExternalEtcd {
         Ok(leaf.map(|(_, leaf)| leaf.validity().not_after.to_datetime().into()))
     }
 
-    async fn connect(&self, url: &EtcdUrl, access: ChannelAccess) -> Result<Client, ExternalError> {
-        let open = async |options| {
-            with_request_timeout(Client::from_channel(transport::channel(&self.config, url, access)?, options)).await
-        };
-        let mut options = None;
-        if let Some(login) = &self.config.login {
-            let path = if let PasswordSource::File(path) = &login.password { path.clone() } else { "".into() };
-            let password = login.password.read().map_err(|why| ExternalError::PasswordFile { path, why })?;
-            options =
-                Some(ConnectOptions::new().with_user(&login.user, password.reveal()).with_auto_token_refresh(true));
-        }
-        let opened = match open(options).await {
-            // etcdctl also ignores the user in this case.
-            Err(error) if error.to_string().ends_with("authentication is not enabled") => open(None).await,
-            opened => opened,
-        };
-        match opened {
-            Ok(client) => Ok(client),
-            Err(error) => Err(ExternalError::of_request(&self.config, url, &error).await),
-        }
+    fn connect<'a>(&'a self, url: &'a EtcdUrl, access: ChannelAccess) -> BoxFuture<'a, Result<Client, ExternalError>> {
+        Box::pin(async move {
+            let open = async |options| {
+                with_request_timeout(Client::from_channel(transport::channel(&self.config, url, access)?, options))
+                    .await
+            };
+            let mut options = None;
+            if let Some(login) = &self.config.login {
+                let path = if let PasswordSource::File(path) = &login.password { path.clone() } else { "".into() };
+                let password = login.password.read().map_err(|why| ExternalError::PasswordFile { path, why })?;
+                options =
+                    Some(ConnectOptions::new().with_user(&login.user, password.reveal()).with_auto_token_refresh(true));
+            }
+            let opened = match open(options).await {
+                // etcdctl also ignores the user in this case.
+                Err(error) if error.to_string().ends_with("authentication is not enabled") => open(None).await,
+                opened => opened,
+            };
+            match opened {
+                Ok(client) => Ok(client),
+                Err(error) => Err(ExternalError::of_request(&self.config, url, &error).await),
+            }
+        })
     }
 
     /// Returns a read-only client for `url`.

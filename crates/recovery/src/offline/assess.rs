@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_api::client::{ControlError, ControlTarget};
 use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, RecoveryAssessment};
@@ -52,10 +53,15 @@ struct UnreadableDatabase;
 diagnostic!(UnreadableDatabase => EtcdKeepsExiting);
 
 /// Describes the server that uses `config`.
-pub async fn assess(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
-    let (config, request) = (config.clone(), request.clone());
-    // The assessment reads files synchronously, so a hung disk must not block the caller's other tasks.
-    blocking(move || tokio::runtime::Handle::current().block_on(assess_server(&config, &request))).await?
+pub fn assess<'a>(
+    config: &'a Config,
+    request: &'a AssessRequest,
+) -> BoxFuture<'a, Result<RecoveryAssessment, AppError>> {
+    Box::pin(async move {
+        let (config, request) = (config.clone(), request.clone());
+        // The assessment reads files synchronously, so a hung disk must not block the caller's other tasks.
+        blocking(move || tokio::runtime::Handle::current().block_on(assess_server(&config, &request))).await?
+    })
 }
 
 async fn assess_server(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {

@@ -18,6 +18,7 @@ mod stalled;
 
 pub use assess::{assess, is_restore_unfinished};
 pub use comparison::describe_newest;
+use futures_util::future::BoxFuture;
 pub use newest::{is_newest_state, with_override};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
@@ -71,27 +72,29 @@ enum RestoreInput {
 ///
 /// # Errors
 /// If the operation fails, the data is either unchanged or has been rolled back.
-pub async fn run(
-    config: &Config,
-    options: &RecoveryOptions,
-    control: &JobControl,
+pub fn run<'a>(
+    config: &'a Config,
+    options: &'a RecoveryOptions,
+    control: &'a JobControl,
     progress: ProgressReporter,
-) -> Result<RecoveryReport, AppError> {
-    if config.external.is_some() {
-        return Err(ExternalRefusal::Restore.into());
-    }
-    let (control, config, mut options) = (control.clone(), config.clone(), options.clone());
-    // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot block
-    // the caller's other tasks, such as signal handling.
-    let done = tokio::task::spawn_blocking(move || {
-        if matches!(options.action, RecoveryAction::Restore { .. }) {
-            let data = &config.data();
-            options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
-            options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
+) -> BoxFuture<'a, Result<RecoveryReport, AppError>> {
+    Box::pin(async move {
+        if config.external.is_some() {
+            return Err(ExternalRefusal::Restore.into());
         }
-        tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control, &progress))
-    });
-    done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
+        let (control, config, mut options) = (control.clone(), config.clone(), options.clone());
+        // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot
+        // block the caller's other tasks, such as signal handling.
+        let done = tokio::task::spawn_blocking(move || {
+            if matches!(options.action, RecoveryAction::Restore { .. }) {
+                let data = &config.data();
+                options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
+                options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
+            }
+            tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control, &progress))
+        });
+        done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
+    })
 }
 
 /// Like [`run`], for a request that a command has built.

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use futures_util::future::BoxFuture;
 use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE};
 use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::host::files::read_small;
@@ -203,38 +204,44 @@ pub async fn resume_replacing(config: &Config, data: &DataDir) -> Result<(), App
 
 /// Replaces the database's data with the local data, unless the operation left the local data unchanged. If
 /// `intent.database_at` is set and other servers have written since then, the operation is abandoned instead.
-async fn publish(config: &Config, data: &DataDir, intent: ReplacementIntent) -> Result<(), AppError> {
-    let member = data.etcd_member();
-    let present = match member.join(SQLITE_FILE).exists().then(|| local_copy::read_history(&member)) {
-        // Only the data from before the operation can be damaged.
-        Some(Err(error)) if error.is_damaged() => None,
-        present => present.transpose().map_err(SharedAccessError::from)?,
-    };
-    let Some(present) = present.filter(|present| !intent.is_unchanged(present)) else {
+fn publish<'a>(
+    config: &'a Config,
+    data: &'a DataDir,
+    intent: ReplacementIntent,
+) -> BoxFuture<'a, Result<(), AppError>> {
+    Box::pin(async move {
+        let member = data.etcd_member();
+        let present = match member.join(SQLITE_FILE).exists().then(|| local_copy::read_history(&member)) {
+            // Only the data from before the operation can be damaged.
+            Some(Err(error)) if error.is_damaged() => None,
+            present => present.transpose().map_err(SharedAccessError::from)?,
+        };
+        let Some(present) = present.filter(|present| !intent.is_unchanged(present)) else {
+            durable::remove_file(&data.replacing())?;
+            return Ok(());
+        };
+        let database = access::configured_database(config)?;
+        let mut sender =
+            ImagePublisher { data, database: &database, intent, present, uploaded: None, tries: 0, conflicts: 0 };
+        let mut waiting = LogThrottle::default();
+        let manifest = loop {
+            match sender.try_publish().await {
+                Ok(Some(manifest)) => break manifest,
+                Ok(None) => return abandon(data, &database, &sender.intent).await,
+                Err(failure) if failure.is_transient() => log_and_pause(&failure, &mut waiting).await,
+                Err(failure) => return Err(failure.into()),
+            }
+        };
+        modify_copy(data, async { Ok(local_copy::adopt(&member, database.datastore(), &manifest)?) }).await?;
         durable::remove_file(&data.replacing())?;
-        return Ok(());
-    };
-    let database = access::configured_database(config)?;
-    let mut sender =
-        ImagePublisher { data, database: &database, intent, present, uploaded: None, tries: 0, conflicts: 0 };
-    let mut waiting = LogThrottle::default();
-    let manifest = loop {
-        match sender.try_publish().await {
-            Ok(Some(manifest)) => break manifest,
-            Ok(None) => return abandon(data, &database, &sender.intent).await,
-            Err(failure) if failure.is_transient() => log_and_pause(&failure, &mut waiting).await,
-            Err(failure) => return Err(failure.into()),
-        }
-    };
-    modify_copy(data, async { Ok(local_copy::adopt(&member, database.datastore(), &manifest)?) }).await?;
-    durable::remove_file(&data.replacing())?;
-    tracing::info!(
-        event = "database-replaced",
-        "the shared database now contains this server's data; the other servers will switch to it"
-    );
-    // If this fails, the leader removes the old images later.
-    let _ = image::trim_images(&mut *database.tables(), manifest.position.seq).await;
-    Ok(())
+        tracing::info!(
+            event = "database-replaced",
+            "the shared database now contains this server's data; the other servers will switch to it"
+        );
+        // If this fails, the leader removes the old images later.
+        let _ = image::trim_images(&mut *database.tables(), manifest.position.seq).await;
+        Ok(())
+    })
 }
 
 /// Abandons the operation and sets the new data aside, so that this server fetches a fresh copy from the database.

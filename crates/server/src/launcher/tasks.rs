@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use futures_util::future::BoxFuture;
 use quorate_base::error::diagnostic;
 use quorate_base::faults;
 use tokio::task::{Id, JoinSet};
@@ -30,6 +31,11 @@ pub(crate) struct BackgroundTasks {
 impl BackgroundTasks {
     /// Spawns `task`, which must keep running until the server shuts down.
     pub(crate) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// This function is not generic, so that tokio's task code is compiled only once.
+    fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, ()>) {
         let started = self.set.spawn(async move {
             if faults::point(&format!("task::{name}")).is_ok() {
                 task.await;

@@ -4,6 +4,7 @@
 //! that may select too late is always refused, for example if it occurs twice because a clock was set back, or if two
 //! timelines were being written.
 
+use futures_util::future::BoxFuture;
 use quorate_base::error::AppError;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::clock::{CLOCK_TOLERANCE_MS, conflicts, is_dated_ahead};
@@ -40,25 +41,28 @@ struct MomentQuery<'a> {
 
 impl ArchiveReader {
     /// Resolves `moment` to a revision. `shown` is the moment as the operator has typed it.
-    pub async fn resolve(
-        &mut self,
-        moment: &Moment,
-        shown: &str,
+    pub fn resolve<'a>(
+        &'a mut self,
+        moment: &'a Moment,
+        shown: &'a str,
         freshness: ArchiveFreshness,
-    ) -> Result<ArchivePoint, AppError> {
-        let history = self.select(moment.timeline.as_ref(), shown)?;
-        let query = MomentQuery { history, is_named: moment.timeline.is_some(), shown, freshness };
-        let point = match moment.position {
-            ArchivePosition::Revision(revision) => self.resolve_revision(&query, revision).await?,
-            ArchivePosition::Latest => self.resolve_latest(&query)?,
-            ArchivePosition::Time(at_ms) => Box::pin(self.resolve_time(&query, at_ms)).await?,
-        };
-        if !query.is_named {
-            self.notes.extend(self.catalog.rival_notes(&query.history));
-            self.notes
-                .extend(self.catalog.rollback_note(&query.history).filter(|_| point.timeline == query.history.head));
-        }
-        Ok(point)
+    ) -> BoxFuture<'a, Result<ArchivePoint, AppError>> {
+        Box::pin(async move {
+            let history = self.select(moment.timeline.as_ref(), shown)?;
+            let query = MomentQuery { history, is_named: moment.timeline.is_some(), shown, freshness };
+            let point = match moment.position {
+                ArchivePosition::Revision(revision) => self.resolve_revision(&query, revision).await?,
+                ArchivePosition::Latest => self.resolve_latest(&query)?,
+                ArchivePosition::Time(at_ms) => Box::pin(self.resolve_time(&query, at_ms)).await?,
+            };
+            if !query.is_named {
+                self.notes.extend(self.catalog.rival_notes(&query.history));
+                self.notes.extend(
+                    self.catalog.rollback_note(&query.history).filter(|_| point.timeline == query.history.head),
+                );
+            }
+            Ok(point)
+        })
     }
 
     /// Returns the timelines of `history` on which `revision` can be restored.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
 use quorate_base::error::{AppError, ErrorCode};
@@ -143,45 +144,49 @@ impl ArchiveReader {
     }
 
     /// Like [`Self::replay`], but tells `progress` whether the files are still being downloaded.
-    pub(crate) async fn replay_in_steps(
-        &mut self,
-        point: &ArchivePoint,
-        shown: &str,
-        options: &ReplayOptions,
-        progress: &mut StepProgress<'_>,
-    ) -> Result<ReplayedSnapshot, AppError> {
-        let mut key_missing = None;
-        for _ in 0..MAX_ATTEMPTS {
-            // Without a damaged base, the segments after the base before it are needed too.
-            self.catalog.list_around(point).await?;
-            let Some(base) = choose_base(self.index(), point).cloned() else {
-                return Err(key_missing.unwrap_or_else(|| self.unreachable(shown, point)));
-            };
-            match self.attempt(&base, point, options, progress).await {
-                Ok((mut replayed, unsigned)) => {
-                    self.add_signature_note(unsigned);
-                    replayed.notes.extend(self.notes());
-                    return Ok(replayed);
+    pub(crate) fn replay_in_steps<'a>(
+        &'a mut self,
+        point: &'a ArchivePoint,
+        shown: &'a str,
+        options: &'a ReplayOptions,
+        progress: &'a mut StepProgress<'a>,
+    ) -> BoxFuture<'a, Result<ReplayedSnapshot, AppError>> {
+        Box::pin(async move {
+            let mut key_missing = None;
+            for _ in 0..MAX_ATTEMPTS {
+                // Without a damaged base, the segments after the base before it are needed too.
+                self.catalog.list_around(point).await?;
+                let Some(base) = choose_base(self.index(), point).cloned() else {
+                    return Err(key_missing.unwrap_or_else(|| self.unreachable(shown, point)));
+                };
+                match self.attempt(&base, point, options, progress).await {
+                    Ok((mut replayed, unsigned)) => {
+                        self.add_signature_note(unsigned);
+                        replayed.notes.extend(self.notes());
+                        return Ok(replayed);
+                    }
+                    Err(AttemptError::Base(failure)) => self.discard_base(&base, failure.to_report().message),
+                    Err(AttemptError::BaseKeyMissing(failure)) => {
+                        key_missing.get_or_insert(failure);
+                        let is_closed = |one: &BaseSnapshot| {
+                            self.manifest_of(one).is_some_and(|one| !self.catalog.keys.might_open(one))
+                        };
+                        let bases =
+                            self.catalog.facts.index.bases.iter().filter(|other| **other != base && !is_closed(other));
+                        self.catalog.facts.index.bases = bases.cloned().collect();
+                    }
+                    Err(AttemptError::Segment(segment, SegmentOpenError::Unusable(why))) => {
+                        self.discard(&segment, &why)?;
+                    }
+                    Err(AttemptError::Segment(segment, SegmentOpenError::KeyMissing)) => {
+                        return Err(self.key_missing(&segment));
+                    }
+                    Err(AttemptError::Other(failure)) => return Err(failure),
                 }
-                Err(AttemptError::Base(failure)) => self.discard_base(&base, failure.to_report().message),
-                Err(AttemptError::BaseKeyMissing(failure)) => {
-                    key_missing.get_or_insert(failure);
-                    let is_closed = |one: &BaseSnapshot| {
-                        self.manifest_of(one).is_some_and(|one| !self.catalog.keys.might_open(one))
-                    };
-                    let bases =
-                        self.catalog.facts.index.bases.iter().filter(|other| **other != base && !is_closed(other));
-                    self.catalog.facts.index.bases = bases.cloned().collect();
-                }
-                Err(AttemptError::Segment(segment, SegmentOpenError::Unusable(why))) => self.discard(&segment, &why)?,
-                Err(AttemptError::Segment(segment, SegmentOpenError::KeyMissing)) => {
-                    return Err(self.key_missing(&segment));
-                }
-                Err(AttemptError::Other(failure)) => return Err(failure),
             }
-        }
-        let unusable = self.unusable_files().map(AppError::from);
-        Err(key_missing.or(unusable).unwrap_or_else(|| self.unreachable(shown, point)))
+            let unusable = self.unusable_files().map(AppError::from);
+            Err(key_missing.or(unusable).unwrap_or_else(|| self.unreachable(shown, point)))
+        })
     }
 
     /// Returns the path of `base`, and downloads it into `dir` if it is in the bucket.

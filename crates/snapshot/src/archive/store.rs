@@ -8,6 +8,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, PathContext as _, WriteError};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
@@ -193,13 +194,15 @@ pub(crate) struct SegmentPages {
 
 impl SegmentPages {
     /// Returns the next page, which may be empty, or `None` after the last page.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<StoredSegment>>, S3Error> {
-        let Some(page) = self.objects.next().await? else { return Ok(None) };
-        let segments = page.objects.into_iter().filter_map(|object| {
-            let name = SegmentName::parse(object.key.strip_prefix(&self.root)?)?;
-            Some(StoredSegment { name, size: object.size, is_local: false })
-        });
-        Ok(Some(segments.collect()))
+    pub(crate) fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<StoredSegment>>, S3Error>> {
+        Box::pin(async move {
+            let Some(page) = self.objects.next().await? else { return Ok(None) };
+            let segments = page.objects.into_iter().filter_map(|object| {
+                let name = SegmentName::parse(object.key.strip_prefix(&self.root)?)?;
+                Some(StoredSegment { name, size: object.size, is_local: false })
+            });
+            Ok(Some(segments.collect()))
+        })
     }
 }
 
@@ -280,21 +283,23 @@ impl BucketArchive {
     }
 
     /// Downloads a segment. Returns `None` if it no longer exists, or is larger than any segment.
-    pub async fn read(&self, segment: &StoredSegment) -> Result<Option<Vec<u8>>, S3Error> {
-        let (bucket, key) = (&self.0.bucket, self.key(&segment.name.path()));
-        if segment.size <= MAX_SINGLE_READ_BYTES {
-            return bucket.read(&key).await;
-        }
-        let object = match download::head(bucket, &key).await {
-            Ok(object) if object.size <= MAX_FILE_BYTES => object,
-            Err(error) if error.kind != S3ErrorKind::NoObject => return Err(error),
-            _ => return Ok(None),
-        };
-        let (mut stream, mut bytes) = (download::stream(bucket, &object).await?, Vec::new());
-        while let Some(chunk) = stream.next().await? {
-            bytes.extend_from_slice(&chunk);
-        }
-        Ok(Some(bytes))
+    pub fn read<'a>(&'a self, segment: &'a StoredSegment) -> BoxFuture<'a, Result<Option<Vec<u8>>, S3Error>> {
+        Box::pin(async move {
+            let (bucket, key) = (&self.0.bucket, self.key(&segment.name.path()));
+            if segment.size <= MAX_SINGLE_READ_BYTES {
+                return bucket.read(&key).await;
+            }
+            let object = match download::head(bucket, &key).await {
+                Ok(object) if object.size <= MAX_FILE_BYTES => object,
+                Err(error) if error.kind != S3ErrorKind::NoObject => return Err(error),
+                _ => return Ok(None),
+            };
+            let (mut stream, mut bytes) = (download::stream(bucket, &object).await?, Vec::new());
+            while let Some(chunk) = stream.next().await? {
+                bytes.extend_from_slice(&chunk);
+            }
+            Ok(Some(bytes))
+        })
     }
 
     /// Uploads a segment. The store checks it against its MD5.

@@ -71,7 +71,7 @@ pub(super) struct BucketFiles {
 pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing) -> Result<BucketFiles, AppError> {
     let (store, of_bases) = (&bucket.0, bucket.bases());
     let (objects, bases, records, timelines) = tokio::try_join!(
-        async { Ok::<_, AppError>(Box::pin(listing::list(&store.bucket, store.cache.as_deref())).await?) },
+        async { Ok::<_, AppError>(listing::list(&store.bucket, store.cache.as_deref()).await?) },
         Box::pin(of_bases.list()),
         async { Ok(records::read_bucket(store).await?) },
         async { Ok(bucket.timelines().await?) },

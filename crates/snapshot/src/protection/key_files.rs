@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_base::durable::{self, PRIVATE_DIR_MODE, PRIVATE_FILE_MODE};
 use quorate_base::error::AppError;
@@ -188,14 +189,16 @@ pub fn publish_in_dir(dir: &Path, keys: &BackupKeys) -> Result<(), AppError> {
 }
 
 /// Makes sure that the bucket has a key file for the current token, if it needs one.
-pub async fn publish_in_bucket(bucket: &Bucket) -> Result<(), AppError> {
-    let keys = blocking(BackupKeys::load).await?;
-    let Some(token) = token_to_publish(&keys).cloned() else { return Ok(()) };
-    let stored = Box::pin(read_bucket(bucket, &token)).await?;
-    if let Some((name, bytes)) = blocking(move || stored.missing_file(&token)).await?? {
-        bucket.write(&bucket.key(&format!("{KEYS_DIR}/{name}")), bytes, "application/octet-stream").await?;
-    }
-    Ok(())
+pub fn publish_in_bucket(bucket: &Bucket) -> BoxFuture<'_, Result<(), AppError>> {
+    Box::pin(async move {
+        let keys = blocking(BackupKeys::load).await?;
+        let Some(token) = token_to_publish(&keys).cloned() else { return Ok(()) };
+        let stored = Box::pin(read_bucket(bucket, &token)).await?;
+        if let Some((name, bytes)) = blocking(move || stored.missing_file(&token)).await?? {
+            bucket.write(&bucket.key(&format!("{KEYS_DIR}/{name}")), bytes, "application/octet-stream").await?;
+        }
+        Ok(())
+    })
 }
 
 /// Decides whether a failure to write the key file fails the backup that follows it. That is only the case if the token

@@ -77,9 +77,15 @@ impl SnapshotLocator {
         Ok(self.search(named, &mut SearchLog::new(self.notify)).await?.snapshot)
     }
 
-    pub(crate) async fn search(&self, named: &str, log: &mut SearchLog) -> Result<SearchMatch, AppError> {
-        // The future is large, and would otherwise be part of every caller's future.
-        Box::pin(self.locate_anywhere(named, log)).await
+    pub(crate) fn search<'a>(
+        &'a self,
+        named: &'a str,
+        log: &'a mut SearchLog,
+    ) -> BoxFuture<'a, Result<SearchMatch, AppError>> {
+        Box::pin(async move {
+            // The future is large, and would otherwise be part of every caller's future.
+            Box::pin(self.locate_anywhere(named, log)).await
+        })
     }
 
     /// Returns this server's snapshot directory.
@@ -89,21 +95,25 @@ impl SnapshotLocator {
     }
 
     /// Lists the stores that this locator searches.
-    pub async fn catalog(&self) -> Result<Catalog, AppError> {
-        let dirs = if self.s3.is_asked { Vec::new() } else { self.dirs.clone() };
-        let bucket = (self.s3.is_on || self.s3.is_asked).then(|| self.connect(None).boxed());
-        self.catalog_of(dirs, bucket).await
+    pub fn catalog(&self) -> BoxFuture<'_, Result<Catalog, AppError>> {
+        Box::pin(async move {
+            let dirs = if self.s3.is_asked { Vec::new() } else { self.dirs.clone() };
+            let bucket = (self.s3.is_on || self.s3.is_asked).then(|| self.connect(None).boxed());
+            self.catalog_of(dirs, bucket).await
+        })
     }
 
     /// Lists only the local directories.
-    pub async fn local_catalog(&self) -> Result<Catalog, AppError> {
-        self.catalog_of(self.dirs.clone(), None).await
+    pub fn local_catalog(&self) -> BoxFuture<'_, Result<Catalog, AppError>> {
+        Box::pin(async move { self.catalog_of(self.dirs.clone(), None).await })
     }
 
     /// Lists only `bucket`, and fails if that is impossible.
-    pub async fn bucket_catalog(&self, bucket: Bucket) -> Result<Catalog, AppError> {
-        let catalog = self.catalog_of(Vec::new(), Some(async { Ok(bucket) }.boxed())).await?;
-        catalog.require_all_stores().map(|()| catalog)
+    pub fn bucket_catalog(&self, bucket: Bucket) -> BoxFuture<'_, Result<Catalog, AppError>> {
+        Box::pin(async move {
+            let catalog = self.catalog_of(Vec::new(), Some(async { Ok(bucket) }.boxed())).await?;
+            catalog.require_all_stores().map(|()| catalog)
+        })
     }
 
     async fn catalog_of(

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, Context};
+use futures_util::future::BoxFuture;
 use quorate_base::durable::PRIVATE_DIR_MODE;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport};
 use quorate_base::job::{JobControl, blocking};
@@ -204,20 +205,22 @@ impl RemoteSnapshot {
     }
 
     /// Like [`Self::fetch`], but also downloads a snapshot that no key here opens.
-    pub async fn fetch_as_stored(
-        &self,
-        dir: &Path,
-        job: &JobControl,
-        progress: &mut (dyn FnMut(u64, u64) + Send),
-    ) -> Result<PathBuf, AppError> {
-        let fetched = self.download(dir, job, progress).await;
-        if fetched.as_ref().is_err_and(|failure| failure.code() == ErrorCode::S3ChecksumMismatch) {
-            tokio::select! {
-                () = Box::pin(self.record_corrupt(None)) => {}
-                () = job.cancelled() => {}
+    pub fn fetch_as_stored<'a>(
+        &'a self,
+        dir: &'a Path,
+        job: &'a JobControl,
+        progress: &'a mut (dyn FnMut(u64, u64) + Send),
+    ) -> BoxFuture<'a, Result<PathBuf, AppError>> {
+        Box::pin(async move {
+            let fetched = self.download(dir, job, progress).await;
+            if fetched.as_ref().is_err_and(|failure| failure.code() == ErrorCode::S3ChecksumMismatch) {
+                tokio::select! {
+                    () = Box::pin(self.record_corrupt(None)) => {}
+                    () = job.cancelled() => {}
+                }
             }
-        }
-        fetched
+            fetched
+        })
     }
 
     async fn download(

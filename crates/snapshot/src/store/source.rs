@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
 use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::job::blocking;
 
@@ -48,28 +49,32 @@ impl SnapshotSource {
         result
     }
 
-    async fn record_finding(&self, finding: String) {
-        match self {
-            Self::File { path, .. } => {
-                let path = path.clone();
-                let _ = blocking(move || verification_record::record_finding(&path, finding)).await;
+    fn record_finding(&self, finding: String) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self {
+                Self::File { path, .. } => {
+                    let path = path.clone();
+                    let _ = blocking(move || verification_record::record_finding(&path, finding)).await;
+                }
+                Self::Download { object, .. } => Box::pin(object.record_corrupt(Some(finding))).await,
+                Self::Unlisted => {}
             }
-            Self::Download { object, .. } => Box::pin(object.record_corrupt(Some(finding))).await,
-            Self::Unlisted => {}
-        }
+        })
     }
 
     /// Verifies the snapshot, and records the result if it is corrupt.
-    pub async fn record_if_corrupt(&self) {
-        match self {
-            Self::File { path, snapshot_dir } => {
-                let (path, snapshot_dir) = (path.clone(), snapshot_dir.clone());
-                // The caller is about to report its own error, which matters more than a worker that panicked.
-                let _ = blocking(move || verification_record::record_if_corrupt(&path, &snapshot_dir)).await;
+    pub fn record_if_corrupt(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self {
+                Self::File { path, snapshot_dir } => {
+                    let (path, snapshot_dir) = (path.clone(), snapshot_dir.clone());
+                    // The caller is about to report its own error, which matters more than a worker that panicked.
+                    let _ = blocking(move || verification_record::record_if_corrupt(&path, &snapshot_dir)).await;
+                }
+                Self::Download { path, object } => Box::pin(object.record_if_download_is_corrupt(path)).await,
+                Self::Unlisted => {}
             }
-            Self::Download { path, object } => Box::pin(object.record_if_download_is_corrupt(path)).await,
-            Self::Unlisted => {}
-        }
+        })
     }
 }
 

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use quorate_base::datastore_endpoint::DatabaseEndpoint;
 use quorate_base::job::JobControl;
 use quorate_base::{clock, durable, faults};
@@ -62,14 +63,16 @@ pub struct KineReader {
 
 impl KineReader {
     /// Opens the source, which starts the quiet period.
-    pub async fn open(source: &KineSource) -> Result<Self, KineError> {
-        let place = source.to_string();
-        let mut backend = match source {
-            KineSource::File(path) => Backend::File(SqliteFile::open(path)?),
-            KineSource::Server(endpoint) => Backend::Server(DatabaseServer::connect(endpoint, &place).await?),
-        };
-        let mark_at_open = backend.write_mark().await?;
-        Ok(Self { backend, place, mark_at_open, opened_at: clock::monotonic(), damage: SourceDamage::default() })
+    pub fn open(source: &KineSource) -> BoxFuture<'_, Result<Self, KineError>> {
+        Box::pin(async move {
+            let place = source.to_string();
+            let mut backend = match source {
+                KineSource::File(path) => Backend::File(SqliteFile::open(path)?),
+                KineSource::Server(endpoint) => Backend::Server(DatabaseServer::connect(endpoint, &place).await?),
+            };
+            let mark_at_open = backend.write_mark().await?;
+            Ok(Self { backend, place, mark_at_open, opened_at: clock::monotonic(), damage: SourceDamage::default() })
+        })
     }
 
     /// Fails if another program has the source open, even if that program is idle.
@@ -156,15 +159,17 @@ impl KineReader {
 }
 
 /// Checks whether the database at `endpoint` exists and accepts a connection, without creating it.
-pub async fn database_exists(endpoint: &DatabaseEndpoint) -> bool {
-    DatabaseServer::connect(endpoint, &endpoint.database).await.is_ok()
+pub fn database_exists(endpoint: &DatabaseEndpoint) -> BoxFuture<'_, bool> {
+    Box::pin(async move { DatabaseServer::connect(endpoint, &endpoint.database).await.is_ok() })
 }
 
 /// Checks whether the database at `endpoint` has a table named `kine`, without creating anything. Returns false if the
 /// database cannot be read.
-pub async fn has_kine_table(endpoint: &DatabaseEndpoint) -> bool {
-    match DatabaseServer::connect(endpoint, &endpoint.database).await {
-        Ok(mut server) => server.last_id().await.is_ok(),
-        Err(_) => false,
-    }
+pub fn has_kine_table(endpoint: &DatabaseEndpoint) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        match DatabaseServer::connect(endpoint, &endpoint.database).await {
+            Ok(mut server) => server.last_id().await.is_ok(),
+            Err(_) => false,
+        }
+    })
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE};
 use quorate_base::durable;
 use quorate_base::durable::WriteError;
@@ -141,38 +141,42 @@ pub async fn check_single_primary(database: &dyn SharedDatabase) -> DatabaseResu
 ///
 /// # Errors
 /// [`DatabaseError::WentBack`] if an operator must choose between the copy and the database. The copy is unchanged.
-pub async fn ensure(database: &Arc<dyn SharedDatabase>, spec: CopySpec<'_>) -> Result<bool, CopyError> {
-    let (member, tables) = (spec.member, &mut *database.clone().tables());
-    check_single_primary(&**database).await?;
-    tables.prepare().await?;
-    let cluster = cluster_id(tables).await?;
-    let verdict = match (member.join(SQLITE_FILE).exists().then(|| read_history(member)), cluster) {
-        (None, None) => return Ok(false),
-        (None, Some(_)) => CopyVerdict::Contained,
-        (Some(Err(error)), Some(_)) if error.is_damaged() => CopyVerdict::Damaged,
-        (Some(Err(error)), _) => return Err(error.into()),
-        (Some(Ok(copy)), None) => {
-            return Err(DatabaseError::WentBack { place: tables.place(), known: copy.position.seq, newest: 0 }.into());
-        }
-        (Some(Ok(copy)), Some(cluster)) => match check_continuity(tables, cluster, member, &copy).await? {
-            None | Some(CopyVerdict::Contained) if set_aside::is_marked_damaged(member) => CopyVerdict::Damaged,
-            None => return Ok(true),
-            Some(CopyVerdict::Contained) => CopyVerdict::Contained,
-            Some(verdict) => {
-                set_aside::record_served_revision(member, copy.version.revision)?;
-                verdict
+pub fn ensure<'a>(database: &'a Arc<dyn SharedDatabase>, spec: CopySpec<'a>) -> BoxFuture<'a, Result<bool, CopyError>> {
+    Box::pin(async move {
+        let (member, tables) = (spec.member, &mut *database.clone().tables());
+        check_single_primary(&**database).await?;
+        tables.prepare().await?;
+        let cluster = cluster_id(tables).await?;
+        let verdict = match (member.join(SQLITE_FILE).exists().then(|| read_history(member)), cluster) {
+            (None, None) => return Ok(false),
+            (None, Some(_)) => CopyVerdict::Contained,
+            (Some(Err(error)), Some(_)) if error.is_damaged() => CopyVerdict::Damaged,
+            (Some(Err(error)), _) => return Err(error.into()),
+            (Some(Ok(copy)), None) => {
+                return Err(
+                    DatabaseError::WentBack { place: tables.place(), known: copy.position.seq, newest: 0 }.into()
+                );
             }
-        },
-    };
-    mark_as_copy(member, database.datastore())?;
-    if verdict == CopyVerdict::Contained {
-        set_aside::discard(member)?;
-    } else {
-        set_aside::move_aside(member, database.datastore(), verdict)?;
-        log(LogLevel::Warn, "moved the local copy aside; fetching a new copy", &[]);
-    }
-    fetch(tables, cluster.unwrap_or_default(), spec).await?;
-    Ok(true)
+            (Some(Ok(copy)), Some(cluster)) => match check_continuity(tables, cluster, member, &copy).await? {
+                None | Some(CopyVerdict::Contained) if set_aside::is_marked_damaged(member) => CopyVerdict::Damaged,
+                None => return Ok(true),
+                Some(CopyVerdict::Contained) => CopyVerdict::Contained,
+                Some(verdict) => {
+                    set_aside::record_served_revision(member, copy.version.revision)?;
+                    verdict
+                }
+            },
+        };
+        mark_as_copy(member, database.datastore())?;
+        if verdict == CopyVerdict::Contained {
+            set_aside::discard(member)?;
+        } else {
+            set_aside::move_aside(member, database.datastore(), verdict)?;
+            log(LogLevel::Warn, "moved the local copy aside; fetching a new copy", &[]);
+        }
+        fetch(tables, cluster.unwrap_or_default(), spec).await?;
+        Ok(true)
+    })
 }
 
 /// Returns `None` if the journal continues from the copy. Otherwise, returns what discarding the copy would lose.

@@ -14,6 +14,7 @@ use axum::extract::{FromRequest, OptionalFromRequest, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Bytes};
 use quorate_api::StreamEvent;
@@ -113,7 +114,8 @@ where
     let (sender, channel) = body_channel(16);
     let (progress, seen) = watch::channel(ProgressUpdate::default());
     let (receives, gone) = oneshot::channel();
-    tokio::spawn(forward_events(stopping, on_disconnect, work(Arc::new(progress)), seen, sender, gone));
+    let work = work(Arc::new(progress)).map(|done| done.map(|result| encode_line(&StreamEvent::Done(result))));
+    tokio::spawn(forward_events(stopping.boxed(), on_disconnect, work.boxed(), seen, sender, gone));
     // The response body holds both channel ends until it is dropped. `sending` makes the launcher wait for the last
     // line before it exits, which matters if this request caused the shutdown. Dropping `receives` signals that the
     // client has disconnected.
@@ -124,10 +126,11 @@ where
     Reply::new(Body::new(answer))
 }
 
-async fn forward_events<T: Serialize>(
-    stopping: impl Future<Output = Option<fn() -> AppError>>,
+/// `work` returns the encoded last line, so that this function is compiled once for all routes.
+async fn forward_events(
+    stopping: BoxFuture<'static, Option<fn() -> AppError>>,
     on_disconnect: &'static str,
-    work: impl Future<Output = Result<T, AppError>>,
+    work: BoxFuture<'static, Result<Bytes, AppError>>,
     mut seen: watch::Receiver<ProgressUpdate>,
     sender: BodySender,
     mut gone: oneshot::Receiver<()>,
@@ -144,17 +147,17 @@ async fn forward_events<T: Serialize>(
                 _ = news.tick() => {
                     let ProgressUpdate { what, done, all } = seen.borrow_and_update().clone();
                     // Ignore errors, because the `gone` branch above detects a disconnect.
-                    let _ = sender.send(Ok(encode_line(&StreamEvent::<T>::Progress(what, done, all)))).await;
+                    let _ = sender.send(Ok(encode_line(&StreamEvent::<()>::Progress(what, done, all)))).await;
                 }
             }
         }
     };
     let last = match done {
-        Some(Ok(result)) => StreamEvent::Done(result),
-        Some(Err(failure)) => StreamEvent::Failed(failure.to_report()),
+        Some(Ok(line)) => line,
+        Some(Err(failure)) => encode_line(&StreamEvent::<()>::Failed(failure.to_report())),
         None => return tracing::info!("client disconnected; {on_disconnect}"),
     };
-    let _ = sender.send(Ok(encode_line(&last))).await;
+    let _ = sender.send(Ok(last)).await;
 }
 
 /// Waits until the server stops, and returns the constructor of the error to send. Returns `None` immediately if there

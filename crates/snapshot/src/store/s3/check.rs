@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::{BucketVersioningStatus, CompletedMultipartUpload, CompletedPart};
+use futures_util::future::BoxFuture;
 use quorate_base::clock;
 use quorate_config::s3::S3Encryption;
 use tokio::net::lookup_host;
@@ -79,38 +80,41 @@ struct BucketCheck<'b> {
 
 /// Runs all steps against `bucket` and returns their results. It stops early if a failure means that no later step
 /// could succeed.
-pub async fn check(bucket: &Bucket) -> Vec<CheckStep> {
-    let mut check = BucketCheck { bucket, steps: Vec::new() };
-    // Use a random key, because other checks may be running at the same time.
-    let random = u64::from_le_bytes(quorate_base::random::random_bytes::<8>().unwrap_or_default());
-    let (now, prefix) = (clock::unix_seconds(clock::now()), bucket.target().prefix());
-    let key = format!("{prefix}{TEST_OBJECT_PREFIX}{now}-{random:016x}");
-    let _ = check.run(&key).await;
-    let written = [key.clone(), format!("{key}-parts")];
-    let is_written = check.steps.iter().any(|step| step.name == "put" && step.verdict == StepResult::Good);
-    if is_written {
-        match bucket.delete(&written).await {
-            Ok(refused) if refused.is_empty() => check.record_success("delete", "deleted the test objects"),
-            Ok(refused) => {
-                for (key, error) in refused {
-                    let what = format!("cannot delete {}: {}", bucket.url(&key), error.why());
-                    let verdict = if error.kind == S3ErrorKind::Locked { StepResult::Note } else { StepResult::Bad };
-                    check.record_step(
-                        "delete",
-                        what,
-                        verdict,
-                        Some(
-                            "grant s3:DeleteObject, which retention needs. If the bucket has an object lock, \
-                             snapshots cannot be deleted until the lock expires"
-                                .into(),
-                        ),
-                    );
+pub fn check(bucket: &Bucket) -> BoxFuture<'_, Vec<CheckStep>> {
+    Box::pin(async move {
+        let mut check = BucketCheck { bucket, steps: Vec::new() };
+        // Use a random key, because other checks may be running at the same time.
+        let random = u64::from_le_bytes(quorate_base::random::random_bytes::<8>().unwrap_or_default());
+        let (now, prefix) = (clock::unix_seconds(clock::now()), bucket.target().prefix());
+        let key = format!("{prefix}{TEST_OBJECT_PREFIX}{now}-{random:016x}");
+        let _ = check.run(&key).await;
+        let written = [key.clone(), format!("{key}-parts")];
+        let is_written = check.steps.iter().any(|step| step.name == "put" && step.verdict == StepResult::Good);
+        if is_written {
+            match bucket.delete(&written).await {
+                Ok(refused) if refused.is_empty() => check.record_success("delete", "deleted the test objects"),
+                Ok(refused) => {
+                    for (key, error) in refused {
+                        let what = format!("cannot delete {}: {}", bucket.url(&key), error.why());
+                        let verdict =
+                            if error.kind == S3ErrorKind::Locked { StepResult::Note } else { StepResult::Bad };
+                        check.record_step(
+                            "delete",
+                            what,
+                            verdict,
+                            Some(
+                                "grant s3:DeleteObject, which retention needs. If the bucket has an object lock, \
+                                 snapshots cannot be deleted until the lock expires"
+                                    .into(),
+                            ),
+                        );
+                    }
                 }
+                Err(error) => check.record_failure("delete", &error),
             }
-            Err(error) => check.record_failure("delete", &error),
         }
-    }
-    check.steps
+        check.steps
+    })
 }
 
 impl BucketCheck<'_> {

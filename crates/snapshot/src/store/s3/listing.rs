@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use quorate_base::clock;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -59,60 +60,62 @@ pub struct BucketSnapshot {
 }
 
 /// Returns all snapshots in the bucket's folder, oldest first. `cache` is the path of the local cache file.
-pub async fn list(bucket: &Bucket, cache: Option<&Path>) -> Result<Vec<BucketSnapshot>, S3Error> {
-    let prefix = bucket.target().prefix();
-    let metadata = format!("{prefix}{METADATA_PREFIX}");
-    let (objects, metadata_objects) = tokio::try_join!(bucket.list(&prefix, true), bucket.list(&metadata, true))?;
-    let mut cache = MetadataCache::open(cache);
-    let metadata_objects: HashMap<&str, &ListedObject> =
-        metadata_objects.iter().filter_map(|object| Some((object.key.strip_prefix(&metadata)?, object))).collect();
-    let named: Vec<(&str, &ListedObject)> = objects
-        .iter()
-        .filter_map(|object| Some((object.key.strip_prefix(&prefix)?, object)))
-        .filter(|(name, _)| !name.is_empty() && !name.starts_with('.'))
-        .collect();
-    let manifest_object = |name: &str| metadata_objects.get(format!("{name}.json").as_str()).copied();
-    let wanted = named
-        .iter()
-        .filter_map(|(name, _)| manifest_object(name))
-        .chain(metadata_objects.get(index::INDEX_NAME).copied());
-    let missing: Vec<ListedObject> =
-        wanted.filter(|object| cache.get(&object.key, &object.version()).is_none()).cloned().collect();
-    let mut unread = HashSet::new();
-    for (object, value) in read_all(bucket, missing).await? {
-        match value {
-            Some(value) => cache.put(object.key.clone(), object.version(), value),
-            // Do not cache the failure, because the object may be readable next time.
-            None => drop(unread.insert(object.key)),
+pub fn list<'a>(bucket: &'a Bucket, cache: Option<&'a Path>) -> BoxFuture<'a, Result<Vec<BucketSnapshot>, S3Error>> {
+    Box::pin(async move {
+        let prefix = bucket.target().prefix();
+        let metadata = format!("{prefix}{METADATA_PREFIX}");
+        let (objects, metadata_objects) = tokio::try_join!(bucket.list(&prefix, true), bucket.list(&metadata, true))?;
+        let mut cache = MetadataCache::open(cache);
+        let metadata_objects: HashMap<&str, &ListedObject> =
+            metadata_objects.iter().filter_map(|object| Some((object.key.strip_prefix(&metadata)?, object))).collect();
+        let named: Vec<(&str, &ListedObject)> = objects
+            .iter()
+            .filter_map(|object| Some((object.key.strip_prefix(&prefix)?, object)))
+            .filter(|(name, _)| !name.is_empty() && !name.starts_with('.'))
+            .collect();
+        let manifest_object = |name: &str| metadata_objects.get(format!("{name}.json").as_str()).copied();
+        let wanted = named
+            .iter()
+            .filter_map(|(name, _)| manifest_object(name))
+            .chain(metadata_objects.get(index::INDEX_NAME).copied());
+        let missing: Vec<ListedObject> =
+            wanted.filter(|object| cache.get(&object.key, &object.version()).is_none()).cloned().collect();
+        let mut unread = HashSet::new();
+        for (object, value) in read_all(bucket, missing).await? {
+            match value {
+                Some(value) => cache.put(object.key.clone(), object.version(), value),
+                // Do not cache the failure, because the object may be readable next time.
+                None => drop(unread.insert(object.key)),
+            }
         }
-    }
-    let known = |object: &ListedObject| {
-        let value = cache.get(&object.key, &object.version()).cloned();
-        value.or_else(|| unread.contains(&object.key).then_some(Value::Null))
-    };
-    let mut index = cache.index().clone();
-    let written =
-        metadata_objects.get(index::INDEX_NAME).and_then(|object| serde_json::from_value(known(object)?).ok());
-    index.merge(written.unwrap_or_default());
-    let names: HashSet<&str> = named.iter().map(|(name, _)| *name).collect();
-    index.drop_obsolete(|name| names.contains(name));
-    let mut all: Vec<BucketSnapshot> = named
-        .iter()
-        .map(|(name, object)| {
-            let manifest = manifest_object(name).and_then(known);
-            let is_held = metadata_objects.contains_key(format!("{name}{HELD_SUFFIX}").as_str());
-            build_entry(name, object, manifest, index.result_for_version(name, &object.version()), is_held)
-        })
-        .collect();
-    all.sort_by(|left, right| {
-        (left.listed.created, &left.listed.name).cmp(&(right.listed.created, &right.listed.name))
-    });
-    cache.set_index(index);
-    cache.retain(&metadata_objects.values().map(|object| object.key.as_str()).collect::<HashSet<_>>());
-    cache.save();
-    key_files::learn_from_bucket_for(bucket, all.iter().filter_map(|one| one.listed.manifest.as_ref()).collect())
-        .await?;
-    Ok(all)
+        let known = |object: &ListedObject| {
+            let value = cache.get(&object.key, &object.version()).cloned();
+            value.or_else(|| unread.contains(&object.key).then_some(Value::Null))
+        };
+        let mut index = cache.index().clone();
+        let written =
+            metadata_objects.get(index::INDEX_NAME).and_then(|object| serde_json::from_value(known(object)?).ok());
+        index.merge(written.unwrap_or_default());
+        let names: HashSet<&str> = named.iter().map(|(name, _)| *name).collect();
+        index.drop_obsolete(|name| names.contains(name));
+        let mut all: Vec<BucketSnapshot> = named
+            .iter()
+            .map(|(name, object)| {
+                let manifest = manifest_object(name).and_then(known);
+                let is_held = metadata_objects.contains_key(format!("{name}{HELD_SUFFIX}").as_str());
+                build_entry(name, object, manifest, index.result_for_version(name, &object.version()), is_held)
+            })
+            .collect();
+        all.sort_by(|left, right| {
+            (left.listed.created, &left.listed.name).cmp(&(right.listed.created, &right.listed.name))
+        });
+        cache.set_index(index);
+        cache.retain(&metadata_objects.values().map(|object| object.key.as_str()).collect::<HashSet<_>>());
+        cache.save();
+        key_files::learn_from_bucket_for(bucket, all.iter().filter_map(|one| one.listed.manifest.as_ref()).collect())
+            .await?;
+        Ok(all)
+    })
 }
 
 /// Reads the JSON objects directly in the bucket's folder that `is_wanted` accepts. `cache` is the path of the local

@@ -24,6 +24,7 @@ use aws_smithy_types::base64;
 use aws_smithy_types::retry::RetryConfig;
 use aws_smithy_types::timeout::TimeoutConfig;
 use crc_fast::{CrcAlgorithm, Digest as Crc};
+use futures_util::future::BoxFuture;
 use hyper::body::Bytes;
 use md5::{Digest as _, Md5};
 use quorate_base::checksum;
@@ -337,48 +338,51 @@ async fn put_multipart(
     completed
 }
 
-async fn send_parts(
-    bucket: &Bucket,
-    sending: &UploadRequest,
+fn send_parts<'a>(
+    bucket: &'a Bucket,
+    sending: &'a UploadRequest,
     parts: MultipartLayout,
-    id: &str,
-    done: &Arc<AtomicU64>,
-) -> Result<(UploadChecksums, Vec<CompletedPart>), S3Error> {
-    let (parts, receiver, reader) = spawn_reader(bucket, sending, parts);
-    let receiver = Arc::new(Mutex::new(receiver));
-    let mut senders = JoinSet::new();
-    for _ in 0..parts.concurrency {
-        let (bucket, receiver, done) = (bucket.clone(), receiver.clone(), done.clone());
-        let (key, id) = (sending.key.clone(), id.to_owned());
-        senders.spawn(async move {
-            let mut sent = Vec::new();
-            loop {
-                let Some(part) = receiver.lock().await.recv().await else { return Ok(sent) };
-                let length = part.bytes.len() as u64;
-                let answer = send_with_retries(&bucket, "upload a part of", &key, &part.bytes, |body| {
-                    let request = bucket.client.upload_part().bucket(&bucket.target.bucket).key(&key).upload_id(&id);
-                    let request = request.part_number(part.number).content_md5(part.md5.clone());
-                    let request = with_customer_key!(request, &bucket.target).body(body);
-                    request
-                        .customize()
-                        .disable_payload_signing()
-                        .config_override(without_timeout(bucket.target.timeout))
-                        .send()
-                });
-                let answer = answer.await?;
-                done.fetch_add(length, Ordering::Relaxed);
-                let completed = CompletedPart::builder().part_number(part.number).set_e_tag(answer.e_tag);
-                sent.push(completed.build());
-            }
-        });
-    }
-    let mut completed = Vec::new();
-    while let Some(sent) = senders.join_next().await {
-        completed.extend(sent.unwrap_or_else(|_| Err(worker_panicked(bucket, sending)))?);
-    }
-    let sums = finish_reading(bucket, sending, reader).await?;
-    completed.sort_by_key(CompletedPart::part_number);
-    Ok((sums, completed))
+    id: &'a str,
+    done: &'a Arc<AtomicU64>,
+) -> BoxFuture<'a, Result<(UploadChecksums, Vec<CompletedPart>), S3Error>> {
+    Box::pin(async move {
+        let (parts, receiver, reader) = spawn_reader(bucket, sending, parts);
+        let receiver = Arc::new(Mutex::new(receiver));
+        let mut senders = JoinSet::new();
+        for _ in 0..parts.concurrency {
+            let (bucket, receiver, done) = (bucket.clone(), receiver.clone(), done.clone());
+            let (key, id) = (sending.key.clone(), id.to_owned());
+            senders.spawn(async move {
+                let mut sent = Vec::new();
+                loop {
+                    let Some(part) = receiver.lock().await.recv().await else { return Ok(sent) };
+                    let length = part.bytes.len() as u64;
+                    let answer = send_with_retries(&bucket, "upload a part of", &key, &part.bytes, |body| {
+                        let request =
+                            bucket.client.upload_part().bucket(&bucket.target.bucket).key(&key).upload_id(&id);
+                        let request = request.part_number(part.number).content_md5(part.md5.clone());
+                        let request = with_customer_key!(request, &bucket.target).body(body);
+                        request
+                            .customize()
+                            .disable_payload_signing()
+                            .config_override(without_timeout(bucket.target.timeout))
+                            .send()
+                    });
+                    let answer = answer.await?;
+                    done.fetch_add(length, Ordering::Relaxed);
+                    let completed = CompletedPart::builder().part_number(part.number).set_e_tag(answer.e_tag);
+                    sent.push(completed.build());
+                }
+            });
+        }
+        let mut completed = Vec::new();
+        while let Some(sent) = senders.join_next().await {
+            completed.extend(sent.unwrap_or_else(|_| Err(worker_panicked(bucket, sending)))?);
+        }
+        let sums = finish_reading(bucket, sending, reader).await?;
+        completed.sort_by_key(CompletedPart::part_number);
+        Ok((sums, completed))
+    })
 }
 
 async fn complete_multipart(
