@@ -186,7 +186,9 @@ fn plain_learner(cluster: &Cluster, flags: &str) -> Duration {
     std::thread::sleep(SETTLED);
     let url = format!("https://{}:{}", node.host.address, node.ports.peer());
     let begun = Instant::now();
-    let added = cluster[0].etcdctl(&["member", "add", "plain", "--learner", &format!("--peer-urls={url}")]);
+    let added =
+        measure::plain_etcdctl(&cluster[0], &["member", "add", "plain", "--learner", &format!("--peer-urls={url}")]);
+    let added = added.succeeds();
     let initial = added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap().trim_matches('"');
     let initial = format!("--initial-cluster={initial}");
     let mut etcd = plain_etcd(node, flags, &["--name=plain", "--initial-cluster-state=existing", &initial]);
@@ -198,7 +200,7 @@ fn plain_learner(cluster: &Cluster, flags: &str) -> Duration {
     let id = learners().unwrap().remove(0);
     eventually("the learner to be promoted", || {
         // The leader's launcher may already have promoted it.
-        let is_promoted = cluster[0].quorate(&["etcdctl", "--", "member", "promote", &id]).code == Some(0);
+        let is_promoted = measure::plain_etcdctl(&cluster[0], &["member", "promote", &id]).code == Some(0);
         (is_promoted || learners().is_some_and(|learners| !learners.contains(&id))).then_some(())
     });
     eventually("it to accept a write", || node.access().put("x"));

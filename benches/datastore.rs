@@ -194,7 +194,7 @@ fn snapshots(etcd: &Etcd) {
     };
     let with_etcdctl = |node: &Node| {
         let (path, begun) = (node.dir.path().join("snapshot.db"), Instant::now());
-        node.etcdctl(&["snapshot", "save", path.to_str().unwrap()]);
+        measure::plain_etcdctl(node, &["snapshot", "save", path.to_str().unwrap()]).succeeds();
         let took = begun.elapsed();
         std::fs::remove_file(path).unwrap();
         took

@@ -110,6 +110,17 @@ pub fn plain_etcd(node: &Node, flags: &str, more: &[&str]) -> Child {
         .unwrap()
 }
 
+/// Runs etcdctl against a server. `quorate etcdctl` would add the time that it takes to check the embedded program.
+pub fn plain_etcdctl(node: &Node, args: &[&str]) -> Ran {
+    let access = node.access();
+    let mut command = Command::new(default_etcd().dir.join("etcdctl"));
+    for (flag, file) in [("--cacert", "server-ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {
+        command.arg(flag).arg(access.tls.join(file));
+    }
+    command.arg(node.own_endpoint()).args(args).stdin(Stdio::null());
+    access.inside(|| Ran::of(&command.output().unwrap()))
+}
+
 /// Sends SIGTERM to etcd and waits for it to exit.
 pub fn end(etcd: &mut Child) {
     let pid = nix::unistd::Pid::from_raw(etcd.id().cast_signed());

@@ -148,7 +148,7 @@ fn save(node: &Node, args: &[&str]) -> Saved {
 fn etcdctl_save(node: &Node, path: &Path) -> Duration {
     let _ = fs::remove_file(path);
     let begun = Instant::now();
-    node.etcdctl(&["snapshot", "save", path.to_str().unwrap()]);
+    measure::plain_etcdctl(node, &["snapshot", "save", path.to_str().unwrap()]).succeeds();
     begun.elapsed()
 }
 
