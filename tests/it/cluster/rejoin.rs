@@ -4,13 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use quorate_base::error::ErrorCode;
 
 use super::disasters::{commands, run};
 use super::join::wait_for_voters;
-use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, copy_dir, delete_dir, eventually, is_running};
+use crate::kit::{Cluster, Etcd, FaultHold, Mount, Node, TOKEN, copy_dir, delete_dir, eventually, is_running};
 
-/// The value of a key, as the etcd of this server has it.
 /// Step 4 of RKE2's page: also the server that began the cluster, which has no `server` in its configuration.
 #[test]
 fn a_server_without_its_database_is_a_voter_again_when_it_is_started() {
@@ -153,6 +153,48 @@ fn an_old_copy_that_no_server_knows_of_is_replaced_when_etcd_ends_on_it() {
     old_copy_is_replaced("600000");
 }
 
+/// A server compared the WAL from before a survey with the progress that the other servers reported afterwards. It took
+/// its data for an old copy, and restarted.
+#[test]
+fn member_that_catches_up_during_a_survey_keeps_running() {
+    let hold = FaultHold::new();
+    hold.release();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_VIEW_MS", "200"));
+    cluster[2].env.push(("FAILPOINTS".into(), hold.at("survey::wal_read")));
+    cluster.start_in_order();
+    let hold_next_survey = || {
+        cluster[2].signal_child(Signal::SIGSTOP);
+        eventually("the loss of the quorum", || (!cluster[2].is_serving()).then_some(()));
+        hold.engage();
+        hold.wait_reached();
+        cluster[2].signal_child(Signal::SIGCONT);
+        eventually("the quorum", || cluster[2].is_serving().then_some(()));
+    };
+    hold_next_survey();
+    crate::archive::put(&cluster[2], "key", "1");
+    wait_until_progress_is_known(&cluster);
+    hold.release();
+    // The next survey only begins if the first survey has ended.
+    hold_next_survey();
+    assert!(!cluster[2].has_event("starting-again"));
+    hold.release();
+    cluster.stop();
+}
+
+/// Waits until the first server has seen how many entries the third server has applied.
+fn wait_until_progress_is_known(cluster: &Cluster) {
+    let member = cluster[2].status_json()["member"].clone();
+    let id = member["id"].clone();
+    eventually("the others to have seen it", || {
+        let list = cluster[0].quorate(&["member", "list", "-o", "json"]);
+        let list: serde_json::Value = serde_json::from_str(&list.out).ok()?;
+        let seen = list["items"].as_array()?.iter().find(|item| item["id"] == id)?.clone();
+        (seen["revision"].as_i64() >= member["revision"].as_i64()).then_some(())
+    });
+    // They look every 200 ms; what they remember is shown nowhere.
+    std::thread::sleep(Duration::from_secs(1));
+}
+
 /// `view_ms`: how often the others look.
 fn old_copy_is_replaced(view_ms: &str) {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_VIEW_MS", view_ms));
@@ -164,17 +206,9 @@ fn old_copy_is_replaced(view_ms: &str) {
     for number in 0..20 {
         cluster[2].put(&format!("key{number}"), "1");
     }
-    let member = cluster[2].status_json()["member"].clone();
-    let id = member["id"].clone();
+    let id = cluster[2].member_id();
     if view_ms == "200" {
-        eventually("the others to have seen it", || {
-            let list = cluster[0].quorate(&["member", "list", "-o", "json"]);
-            let list: serde_json::Value = serde_json::from_str(&list.out).ok()?;
-            let seen = list["items"].as_array()?.iter().find(|item| item["id"] == id)?.clone();
-            (seen["revision"].as_i64() >= member["revision"].as_i64()).then_some(())
-        });
-        // They look every 200 ms; what they remember is shown nowhere.
-        std::thread::sleep(Duration::from_secs(1));
+        wait_until_progress_is_known(&cluster);
     }
     cluster[2].stop();
     delete_dir(&etcd);

@@ -21,7 +21,7 @@ use quorate_etcd::cluster::record_file;
 use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
 use quorate_plan::membership::ListedMember;
 use quorate_plan::rejoin;
-use quorate_plan::rejoin::{DivergedCluster, RejoinDecision, SurveyRequest};
+use quorate_plan::rejoin::{DivergedCluster, LocalMemberState, RejoinDecision, SurveyRequest};
 use quorate_recovery::survey;
 use quorate_recovery::survey::ClusterSurvey;
 use tokio::sync::watch;
@@ -304,6 +304,9 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
     }
     // The end of the WAL is only compared if there is no quorum.
     let Ok(own) = survey::own_member(data, &record, !has_quorum).await else { return IncarnationState::Present };
+    if !has_quorum && faults::point("survey::wal_read").is_err() {
+        return IncarnationState::Present;
+    }
     let mut survey = ClusterSurvey::default();
     survey.query(data, &servers, &former, &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let answers = survey.answers();
@@ -319,7 +322,13 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
     // On a shared database, a restart would not ask the other servers, and the engine itself switches to newer data.
     let is_shared = service.context.binary.datastore.is_shared();
     if !has_quorum && !is_shared && rejoin::decide(&own, &answers) != RejoinDecision::Start {
-        return IncarnationState::Outdated;
+        // etcd may have caught up during the survey. The other servers have then seen it apply entries that its WAL
+        // lacked before, which must not make the data look like an old copy. The commit index stays as it was, because
+        // it must not be newer than the answers.
+        let Ok(now) = survey::own_member(data, &record, true).await else { return IncarnationState::Present };
+        if rejoin::decide(&LocalMemberState { last_entry: now.last_entry, ..own }, &answers) != RejoinDecision::Start {
+            return IncarnationState::Outdated;
+        }
     }
     if other.nodes.is_empty() { IncarnationState::Present } else { IncarnationState::OtherServes(other) }
 }
