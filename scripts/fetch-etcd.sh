@@ -3,13 +3,15 @@
 #
 #   fetch-etcd.sh any DIR      any supported version, from the first source that has one
 #   fetch-etcd.sh 3.5 DIR      a release of that minor version
+#   fetch-etcd.sh 3.5.36 DIR   exactly that release
 #
 # The script tries these sources in order:
 #
 #   1. etcd's release archive, if QUORATE_ETCD_RELEASE=v3.x.y is set. It is verified against the published checksums.
 #   2. PATH.
-#   3. This machine's packages and, on Debian only, other Debian suites from this machine's mirror.
-#   4. A build from etcd's Go modules, which requires Go.
+#   3. This machine's packages. For `any`, only etcd 3.5 will do.
+#   4. A build from etcd's Go modules. The versions in packaging/etcd.lock, including the version for `any`, bring their
+#      own Go toolchain. Other versions need an installed Go, except for 3.4, which is downloaded.
 #
 # Releases do not use this script, because packaging/build-etcd.sh builds exactly their pinned versions. With `any`,
 # the script warns if the version that it found is older than those.
@@ -18,20 +20,20 @@
 # shellcheck disable=SC2317 # the functions are called through done_with
 set -eu
 
-wanted=${1:?"usage: fetch-etcd.sh any|3.4|3.5|3.6|3.7 DIR"}
-dir=${2:?"usage: fetch-etcd.sh any|3.4|3.5|3.6|3.7 DIR"}
+wanted=${1:?"usage: fetch-etcd.sh any|VERSION DIR"}
+dir=${2:?"usage: fetch-etcd.sh any|VERSION DIR"}
+asked=$wanted
+packaging=$(dirname "$0")/../packaging
 
 say() { printf 'fetch-etcd: %s\n' "$*" >&2; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
-minor_of() { # BINARY
-    "$1" --version 2>/dev/null | sed -n 's/^etcd Version: \([0-9]*\.[0-9]*\)\..*/\1/p'
-}
+version_of() { "$1" --version 2>/dev/null | sed -n 's/^etcd Version: //p'; }
+pinned_versions() { sed -n 's#^go.etcd.io/etcd/server/v3 v\([0-9.]*\) .*#\1#p' "$packaging/etcd.lock" | sort -V; }
 
 suits() { # BINARY
-    minor=$(minor_of "$1")
-    case "$minor" in
-        3.4 | 3.5 | 3.6 | 3.7) [ "$wanted" = any ] || [ "$wanted" = "$minor" ] ;;
+    case $wanted:$(version_of "$1"). in
+        any:3.[4-7].* | *:"$wanted".*) true ;;
         *) false ;;
     esac
 }
@@ -49,11 +51,10 @@ take() { # ETCD ETCDCTL SOURCE
 }
 
 succeed() {
-    found=$("$dir/etcd" --version | sed -n 's/^etcd Version: //p')
+    found=$(version_of "$dir/etcd")
     # Compare with the pinned release of the same or the next minor version, if there is one.
-    pinned=$(sed -n 's#^go.etcd.io/etcd/server/v3 v\([0-9.]*\) .*#\1#p' "$(dirname "$0")/../packaging/etcd.lock" | sort -V |
-        awk -F . -v minor="$(echo "$found" | cut -d . -f 2)" '$2 >= minor { print; exit }')
-    if [ "$wanted" = any ] && [ -n "$pinned" ] && [ "$(printf '%s\n' "$found" "$pinned" | sort -V | tail -n 1)" != "$found" ]; then
+    pinned=$(pinned_versions | awk -F . -v minor="$(echo "$found" | cut -d . -f 2)" '$2 >= minor { print; exit }')
+    if [ "$asked" = any ] && [ -n "$pinned" ] && [ "$(printf '%s\n' "$found" "$pinned" | sort -V | tail -n 1)" != "$found" ]; then
         say "WARNING: etcd $found is older than $pinned and may lack security fixes. For production, use make build."
     fi
     exit 0
@@ -70,39 +71,13 @@ from_path() {
     has etcd && has etcdctl && take "$(command -v etcd)" "$(command -v etcdctl)" PATH
 }
 
-# Downloads and unpacks the two packages with whatever apt options are given.
-from_packages() { # SOURCE APT-OPTION...
-    whence=$1
-    shift
-    rm -rf "$work/deb" && mkdir -p "$work/deb"
-    (cd "$work/deb" && apt-get "$@" download etcd-server etcd-client) >/dev/null 2>&1 || return 1
+from_packages() {
+    has apt-get && has dpkg && mkdir "$work/deb" || return 1
+    (cd "$work/deb" && apt-get download etcd-server etcd-client) >/dev/null 2>&1 || return 1
     for package in "$work"/deb/*.deb; do
         dpkg -x "$package" "$work/deb/x"
     done
-    take "$work/deb/x/usr/bin/etcd" "$work/deb/x/usr/bin/etcdctl" "$whence"
-}
-
-from_this_distribution() {
-    has apt-get && has dpkg && from_packages "this machine's packages"
-}
-
-# Downloads from another Debian suite. apt keeps its state in a temporary directory, so the system's apt is unaffected.
-from_suite() { # SUITE
-    has apt-get && has dpkg || return 1
-    [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || return 1
-    # shellcheck disable=SC2016 # apt expands it
-    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 2>/dev/null | grep -E '/debian/?$' | head -n 1)
-    [ -n "$mirror" ] || return 1
-    apt=$work/apt-$1
-    mkdir -p "$apt/lists/partial" "$apt/cache/archives/partial"
-    printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s main\n' "$mirror" "$1" >"$apt/sources.list"
-    set -- "$1" -o "Dir::State::lists=$apt/lists" -o "Dir::Cache=$apt/cache" -o "Dir::Etc::sourcelist=$apt/sources.list" \
-        -o Dir::Etc::sourceparts=/dev/null -o Acquire::Languages=none -o Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false \
-        -o Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false -o APT::Sandbox::User=root -o Debug::NoLocking=1
-    suite=$1
-    shift
-    apt-get "$@" update >/dev/null 2>&1 || return 1
-    from_packages "Debian $suite" "$@"
+    take "$work/deb/x/usr/bin/etcd" "$work/deb/x/usr/bin/etcdctl" "this machine's packages"
 }
 
 from_modules() { # VERSION
@@ -124,9 +99,9 @@ from_modules() { # VERSION
 
 # Tries the three latest patch releases, newest first, because a download can fail and a proxy may list a version
 # before it has all of that version's modules.
-from_go() { # MINOR
+from_go() { # VERSION
     has go || return 1
-    versions=$(cd "$work" && go list -m -versions go.etcd.io/etcd/server/v3 | tr ' ' '\n' | grep -E "^v$1\.[0-9]+\$" | sort -rV | head -n 3)
+    versions=$(cd "$work" && go list -m -versions go.etcd.io/etcd/server/v3 | tr ' ' '\n' | grep -E "^v$1(\.[0-9]+)?\$" | sort -rV | head -n 3)
     for version in $versions; do
         from_modules "$version" && return 0
     done
@@ -156,21 +131,16 @@ done_with() { "$@" && succeed; return 0; }
 
 [ -z "${QUORATE_ETCD_RELEASE:-}" ] || done_with from_release "$QUORATE_ETCD_RELEASE"
 done_with from_path
-case $wanted in
-    # Try the newest suites first, because this machine's own package may be old.
-    any | 3.5)
-        done_with from_suite forky
-        done_with from_suite trixie
-        done_with from_this_distribution
-        ;;
-    3.4)
-        done_with from_this_distribution
-        done_with from_suite bookworm
-        ;;
-esac
-case $wanted in
-    any) done_with from_go 3.6 ;;
-    *) done_with from_go "$wanted" ;;
-esac
+# The oldest pinned version can also open the data that an earlier `make run` has written with etcd 3.4 or 3.5.
+[ "$wanted" != any ] || wanted=$(pinned_versions | head -n 1 | cut -d . -f 1,2)
+done_with from_packages
+if pinned_versions | cut -d . -f 1,2 | grep -qxF "$wanted"; then
+    done_with "$packaging/build-etcd.sh" "$wanted" "$dir"
+elif [ "$wanted" = 3.4 ]; then
+    # etcd 3.4 has no Go module for its server. This is the release that Debian 12 packages.
+    done_with from_release v3.4.23
+else
+    done_with from_go "$wanted"
+fi
 say "etcd $wanted is not available on this machine; install it, or set QUORATE_ETCD_RELEASE=v3.x.y to download a release"
 exit 3

@@ -96,15 +96,15 @@ fn install(executable: &Path, installed: &Path) {
 fn released_cluster_keeps_its_etcd_until_it_is_upgraded() {
     let Some(current) = embedded_executable() else { return };
     let released = kit::target().join("released/892be88e/quorate");
-    let Some(packaged) = Etcd::packaged().filter(|etcd| etcd.version().starts_with("3.5.") && released.exists()) else {
+    let Some(outdated) = Etcd::outdated().filter(|_| released.exists()) else {
         return kit::skip("the released executable or its etcd is missing (make soak builds them)");
     };
     let dir = tempfile::tempdir().unwrap();
     let installed = dir.path().join("quorate");
     install(&released, &installed);
     let mut embed = std::process::Command::new("packaging/embed.sh");
-    assert!(embed.arg(&installed).arg(packaged.binary().parent().unwrap()).status().unwrap().success());
-    let mut cluster = Cluster::founding(&packaged, 3).with(|node| with_embedded(node, &installed));
+    assert!(embed.arg(&installed).arg(outdated.binary().parent().unwrap()).status().unwrap().success());
+    let mut cluster = Cluster::founding(&outdated, 3).with(|node| with_embedded(node, &installed));
     cluster.start_ready();
     assert_all_run(&cluster, "3.5");
     let writer = Writer::start(cluster.all(Node::access), 57).at_full_rate();

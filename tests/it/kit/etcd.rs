@@ -23,10 +23,9 @@ impl Etcd {
         None
     }
 
-    /// Returns the etcd that `make run` embeds. It usually comes from Debian, and is older than the pinned release.
-    pub fn packaged() -> Option<Self> {
-        let dir = target().join("etcd/any");
-        dir.join("etcd").exists().then_some(Self { minor: "any", dir })
+    /// Returns a release of etcd 3.5 that is older than the pinned release, and has known security flaws.
+    pub fn outdated() -> Option<Self> {
+        Self::find("outdated").map(|etcd| Self { minor: "3.5", ..etcd })
     }
 
     /// Returns the default etcd, for tests that do not depend on the version.
