@@ -65,7 +65,7 @@ fn bucket_without_the_archive_gets_a_snapshot_whenever_it_has_none() {
     node.wait_resolved(ErrorCode::BackupsAtRisk);
     node.kill_launcher();
     let mut copy = restored(&store);
-    assert_eq!(copy.get("key"), "second");
+    assert_eq!(copy.etcdctl(&["get", "key", "--print-value-only"]), "second\n");
     copy.stop();
 }
 

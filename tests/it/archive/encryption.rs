@@ -95,7 +95,7 @@ fn the_newest_token_and_the_bucket_restore_a_moment_across_a_rotation() {
     get(&machine, "@latest", "key").fails(ErrorCode::SnapshotKeyMissing, &[]);
     machine.run_server_with(&["--cluster-reset", &format!("--to-revision={wanted}"), "--token", &new]).succeeds();
     machine.start_ready();
-    assert_eq!(machine.get("key"), "wanted");
+    assert_eq!(machine.etcdctl(&["get", "key", "--print-value-only"]), "wanted\n");
     assert_eq!(machine.etcdctl(&["get", SECRET_KEY, "--print-value-only"]).trim_end(), SECRET_VALUE);
     assert_eq!(fs::read(machine.access().tls.join("server-ca.crt")).unwrap(), ca);
     machine.stop();

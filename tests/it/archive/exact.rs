@@ -188,7 +188,7 @@ fn a_deletion_is_found_and_undone() {
     let found = json(&node, &["changes", "--deleted", "--prefix=/prod/"]);
     assert_eq!(found["changes"].as_array().unwrap().len(), 1);
     node.type_hint(found["undo"].as_str().unwrap().trim_end_matches(" --dry-run"))[0].succeeds();
-    assert_eq!(node.get("/prod/it's/a"), "new");
+    assert_eq!(node.etcdctl(&["get", "/prod/it's/a", "--print-value-only"]), "new\n");
     let metrics = node.http_get("/metrics").unwrap().1;
     assert!(metrics.contains("quorate_archive_gaps{place=\"local\"} 0"), "{metrics}");
     assert!(node.quorate(&["status"]).succeeds().contains("restorable from"));

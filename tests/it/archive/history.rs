@@ -27,7 +27,7 @@ fn restore(node: &Node, name: &str) -> Ran {
 }
 
 fn live_value(node: &Node, key: &str) -> String {
-    node.get(key)
+    node.etcdctl(&["get", key, "--print-value-only"]).trim_end().to_owned()
 }
 
 fn timeline(node: &Node) -> String {

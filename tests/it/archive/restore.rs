@@ -7,7 +7,7 @@ use crate::kit::kubernetes::ControlPlane;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn live(node: &Node, key: &str) -> String {
-    node.get(key)
+    node.etcdctl(&["get", key, "--print-value-only"]).trim_end().to_owned()
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn a_disk_that_is_slow() {
     let Some(traced) = node.start_traced("fdatasync", "delay_enter=200000") else { return };
     let Some(prometheus) = Prometheus::start(&[&node], true) else { return traced.stop(&node) };
     eventually("QuorateDiskSlow", || {
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         prometheus.firing().iter().any(|(name, _)| name == "QuorateDiskSlow warning").then_some(())
     });
     assert!(http_get(node.ports.metrics(), "/metrics").1.contains("quorate_etcd_wal_fsync_p99_seconds"));

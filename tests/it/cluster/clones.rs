@@ -19,7 +19,7 @@ pub(super) fn without_server(node: &mut Node) {
 fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster[0].start_ready();
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     let (original, pid) = (cluster[0].member_id(), cluster[0].child_pid());
     let url = format!("https://{}:{}", cluster[0].host.address, cluster[0].ports.client());
     eventually("the record of the cluster", || {
@@ -36,14 +36,14 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     // Which works as it is printed.
     cluster[2].run_server_with(&["--cluster-reset"]).succeeds();
     cluster[2].start_ready();
-    assert_eq!(cluster[2].get("a"), "1");
+    assert_eq!(cluster[2].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster[2].stop();
     // It could not join under the name of the original.
     cluster[1].args.push("--node-name=node1".into());
     cluster[1].run_server().fails(ErrorCode::MemberCloned, &["node1", &url, "node-name"]);
     // Also if its database was copied later than its log: that was taken for damaged data of the original.
     let database = |node: &Node| node.etcd_dir().join("member/snap/db");
-    cluster[0].put("later", "1");
+    cluster[0].etcdctl(&["put", "later", "1"]);
     cluster[0].etcdctl(&["defrag"]);
     std::fs::copy(database(&cluster[0]), database(&cluster[1])).unwrap();
     cluster[1].run_server().fails(ErrorCode::MemberCloned, &["node1", &url, "node-name"]);
@@ -52,7 +52,7 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
     cluster[1].wait_event("data-retired", &["node1", &url]);
     eventually("two voters", || (cluster[0].sees_voters(2) && cluster[1].sees_voters(2)).then_some(()));
     assert_ne!(cluster[1].member_id(), original);
-    assert_eq!(cluster[1].get("a"), "1");
+    assert_eq!(cluster[1].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     assert_eq!((cluster[0].member_id(), cluster[0].child_pid()), (original, pid));
     cluster.stop();
 }
@@ -165,7 +165,7 @@ fn an_original_that_starts_together_with_its_clone_goes_on() {
 fn the_files_of_another_member_are_refused_before_an_etcd_starts() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     let (original, own) = (cluster[0].member_id(), cluster[2].member_id());
     eventually("the record of a voter", || {
         let record = std::fs::read_to_string(cluster[2].server_dir().join("cluster.json")).ok()?;
@@ -189,7 +189,7 @@ fn the_files_of_another_member_are_refused_before_an_etcd_starts() {
     assert!(examined.code == Some(1) && examined.out.contains("member.copied"), "{examined:?}");
     let next = refusal.split_once("next: ").unwrap().1.split_once(". Only if").unwrap().0;
     cluster[2].type_hint(next)[0].succeeds();
-    assert_eq!(cluster[2].get("a"), "1");
+    assert_eq!(cluster[2].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     assert!(!cluster[2].log_since_start().contains("member remove node3"), "it does not wait for itself");
     cluster.stop();
 }

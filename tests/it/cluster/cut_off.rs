@@ -62,13 +62,13 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
         assert!(said.contains("node2 and node3 did not respond") && said.contains("--undo-reset"), "{said}");
     }
     cluster[0].start_ready();
-    cluster[0].put("alone", "1");
+    cluster[0].etcdctl(&["put", "alone", "1"]);
     let reset = record(&cluster[0])["lives"].as_array().unwrap().last().unwrap()["ended"].as_u64().unwrap()
         - AHEAD.unsigned_abs();
     eventually("some seconds after the reset", || (now() > reset + 3).then_some(()));
     // All servers of the majority lose power right after a write, before any of them has recorded its quorum, and the
     // network is back.
-    cluster[1].put("late", "x");
+    cluster[1].etcdctl(&["put", "late", "x"]);
     for number in [1, 2] {
         cluster[number].kill_launcher();
         eventually("its etcd to end", || (!cluster[number].child_pid().is_some_and(is_running)).then_some(()));
@@ -85,7 +85,7 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
     }
     // Neither clients nor the list of members take the reset server for one of this cluster.
     for _ in 0..6 {
-        assert_eq!(cluster[1].get("late"), "x");
+        assert_eq!(cluster[1].etcdctl(&["get", "late", "--print-value-only"]), "x\n");
     }
     let own = cluster[0].host.address.to_string();
     assert!(!cluster[1].status_json()["client_urls"].to_string().contains(&own));
@@ -104,7 +104,7 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
     assert!(undone.contains("node2 and node3 are still serving") && !undone.contains("--cluster-reset"), "{undone}");
     run(&mut cluster, &commands[2..]);
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_eq!(cluster[0].get("late"), "x");
+    assert_eq!(cluster[0].etcdctl(&["get", "late", "--print-value-only"]), "x\n");
     // What only the reset server had acknowledged is kept, and named.
     let old = cluster[0].status_json()["old_data"].as_array().cloned().unwrap();
     let undone = old.iter().find(|old| old["reason"] == "undo").unwrap();

@@ -91,7 +91,7 @@ fn started_with(change: impl Fn(Node) -> Node) -> Cluster {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(change);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster
 }
 
@@ -125,7 +125,7 @@ fn the_quorum_is_lost() {
 fn wrong_data_was_written() {
     let mut cluster = started("");
     cluster[0].quorate(&["etcd-snapshot", "save", "--name", "before-upgrade"]).succeeds();
-    cluster[1].put("a", "wrong");
+    cluster[1].etcdctl(&["put", "a", "wrong"]);
     follow(&mut cluster, "Wrong data was written");
     has_the_data(&mut cluster);
 }
@@ -134,7 +134,7 @@ fn wrong_data_was_written() {
 fn a_restore_of_all_servers_was_a_mistake() {
     let mut cluster = started("");
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "too-old"]).succeeds();
-    cluster[0].put("b", "2");
+    cluster[0].etcdctl(&["put", "b", "2"]);
     cluster[2].quorate(&["etcd", "snapshot-restore", "--name", "too-old", "--yes"]).succeeds();
     assert_eq!(cluster[1].etcdctl(&["get", "b", "--print-value-only"]), "");
     follow(&mut cluster, "Undo a restore of all servers");
@@ -146,7 +146,7 @@ fn a_restore_of_all_servers_was_a_mistake() {
 fn a_reset_was_a_mistake() {
     let mut cluster = started("");
     cluster[0].quorate(&["etcd-snapshot", "save", "--name", "too-old"]).succeeds();
-    cluster[0].put("b", "2");
+    cluster[0].etcdctl(&["put", "b", "2"]);
     cluster[0].quorate(&["etcd", "snapshot-restore", "--name", "too-old", "--yes"]).succeeds();
     assert_eq!(cluster[1].etcdctl(&["get", "b", "--print-value-only"]), "");
     // While the others have a quorum they would give this server the restored data again.

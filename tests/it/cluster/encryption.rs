@@ -51,10 +51,10 @@ fn in_token_mode(config: &str) -> Cluster {
 fn a_snapshot_under_a_former_token_is_restored_by_servers_that_never_had_it() {
     let mut cluster = in_token_mode("");
     cluster[0].start_ready();
-    cluster[0].put("a", "old");
+    cluster[0].etcdctl(&["put", "a", "old"]);
     let old = save(&cluster[0], &["--name", "old"]);
     rotate_and_join(&mut cluster);
-    cluster[0].put("a", "new");
+    cluster[0].etcdctl(&["put", "a", "new"]);
 
     // The coordinator has neither the snapshot nor its key.
     restore(&cluster[1], &["--name", "old"]).succeeds();
@@ -80,7 +80,7 @@ fn the_former_key_comes_from_the_bucket_and_an_unsigned_snapshot_never_wins() {
     let store = Store::start();
     let mut cluster = in_token_mode(&store.config());
     cluster[0].start_ready();
-    cluster[0].put("a", "signed");
+    cluster[0].etcdctl(&["put", "a", "signed"]);
     let signed = save(&cluster[0], &["--name", "daily"]);
     fs::remove_file(path_of(&signed)).unwrap();
     rotate_and_join(&mut cluster);
@@ -90,7 +90,7 @@ fn the_former_key_comes_from_the_bucket_and_an_unsigned_snapshot_never_wins() {
     fs::write(cluster[0].config_path(), "").unwrap();
     cluster[0].start_ready();
     wait_for_all(&cluster);
-    cluster[0].put("a", "unsigned");
+    cluster[0].etcdctl(&["put", "a", "unsigned"]);
     let unsigned = save(&cluster[0], &["--name", "daily"]);
     let name = unsigned["name"].as_str().unwrap();
     remove_signature(&path_of(&unsigned));
@@ -115,11 +115,11 @@ fn a_private_key_restores_all_servers_without_reaching_them() {
         Cluster::joining(&Etcd::usual(), 2).with(|node| node.config(&config).env("QUORATE_TEST_TAKEOVER_MS", "3000"));
     cluster.start_in_order();
     wait_for_all(&cluster);
-    cluster[0].put("a", "in-s3");
+    cluster[0].etcdctl(&["put", "a", "in-s3"]);
     fs::remove_file(path_of(&save(&cluster[0], &["--name", "in-s3"]))).unwrap();
-    cluster[0].put("a", "on-node2");
+    cluster[0].etcdctl(&["put", "a", "on-node2"]);
     let path = path_of(&save(&cluster[1], &["--name", "on-node2", "--s3=false"]));
-    cluster[0].put("a", "later");
+    cluster[0].etcdctl(&["put", "a", "later"]);
 
     let wrong = OperatorKey::generate();
     for (node, name) in [(0, "in-s3"), (0, "on-node2"), (1, "on-node2")] {
@@ -177,14 +177,14 @@ fn a_moment_that_the_server_cannot_open_is_exported_first() {
     let key = OperatorKey::generate();
     let mut node = Node::new(&Etcd::usual()).config(&(key.config() + "etcd-archive: true\n"));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     eventually("a base", || node.status_json()["archive"]["local"]["revision"].as_i64().filter(|at| *at > 0));
     restore(&node, &["--name", "@latest", "--identity", &key.identity])
         .fails(ErrorCode::SnapshotKeyMissing, &["etcd-snapshot export", "@latest"]);
     let file = node.config_path().with_file_name("moment.db").display().to_string();
     node.quorate(&["etcd-snapshot", "export", "@latest", &file, "--identity", &key.identity]).succeeds();
-    node.put("a", "2");
+    node.etcdctl(&["put", "a", "2"]);
     restore(&node, &["--name", &file]).succeeds();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }

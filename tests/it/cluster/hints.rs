@@ -25,7 +25,7 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_VIEW_MS", "60000"));
     cluster.start_in_order();
     eventually("a healthy cluster", || (cluster[0].status().code == Some(0)).then_some(()));
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     for number in [1, 2] {
         let etcd = cluster[number].child_pid().unwrap();
         cluster[number].kill_launcher();
@@ -45,7 +45,7 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
     // Without a terminal, the command shows its plan and names the flags that confirm it.
     cluster[0].type_hint(line)[0].fails(ErrorCode::Usage, &["--yes --exclude node2 --exclude node3"]);
     cluster[0].type_hint(&format!("{line} --yes --exclude node2 --exclude node3"))[0].succeeds();
-    assert_eq!(cluster[0].get("a"), "1");
+    assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster[1].start();
     eventually("the first server to join", || {
         let status = cluster[0].status_json();
@@ -72,7 +72,7 @@ fn each_way_out_of_a_conflict_keeps_the_data_that_it_names() {
         cluster[0].start_ready();
         let hints = cluster.all(|node| node.hint(ErrorCode::ClusterConflict, "choose"));
         for side in [reset, majority] {
-            cluster[side[0]].put(&round, &format!("{side:?}"));
+            cluster[side[0]].etcdctl(&["put", &round, &format!("{side:?}")]);
         }
         let ways = |number: usize| hints[number].split_once(". To keep this side's data").unwrap();
         for &number in if stays == reset { majority } else { reset } {
@@ -96,7 +96,7 @@ fn each_way_out_of_a_conflict_keeps_the_data_that_it_names() {
 fn a_first_server_that_has_begun_another_cluster_returns() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster[0].stop();
     delete_dir(&cluster[0].data_dir);
     cluster[0].start_ready();
@@ -108,7 +108,7 @@ fn a_first_server_that_has_begun_another_cluster_returns() {
     cluster[0].type_from_other(&commands);
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     cluster[1].wait_resolved(ErrorCode::MemberUnreachable);
-    assert_eq!(cluster[0].get("a"), "1");
+    assert_eq!(cluster[0].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster.stop();
 }
 

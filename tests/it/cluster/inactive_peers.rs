@@ -53,7 +53,7 @@ mod cases {
         cluster[2].stop();
         let held = hold_raft_message(&cluster[2]);
         cluster[2].start_ready();
-        cluster[2].put("key", "value");
+        cluster[2].etcdctl(&["put", "key", "value"]);
         let senders = &cluster.nodes()[..2];
         let disconnects = |node| peer_metric(node, "etcd_network_disconnected_peers_total", &id);
         let before: Vec<_> = senders

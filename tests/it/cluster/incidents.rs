@@ -82,7 +82,7 @@ fn cause_election(cluster: &Cluster, cause: &str) -> (String, Value) {
 #[test]
 fn elections_are_explained_and_reported_without_private_data() {
     let Some(mut cluster) = start() else { return };
-    cluster[0].put("/PRIVATE-KEY", "PRIVATE-VALUE");
+    cluster[0].etcdctl(&["put", "/PRIVATE-KEY", "PRIVATE-VALUE"]);
     let healthy =
         eventually("a healthy status", || Some(cluster[0].quorate(&["status"])).filter(|ran| ran.code == Some(0)));
     assert!(healthy.out.lines().count() <= 24 && healthy.out.contains("can tolerate 1 failure"), "{}", healthy.out);

@@ -36,15 +36,15 @@ mod cases {
     pub fn a_second_server_joins_with_the_token_and_both_vote(etcd: &Etcd) {
         let mut cluster = Cluster::joining(etcd, 2);
         cluster[0].start_ready();
-        cluster[0].put("before", "1");
+        cluster[0].etcdctl(&["put", "before", "1"]);
         cluster[1].start_ready();
         for node in cluster.nodes() {
             wait_for_voters(node, 2);
-            assert_eq!(node.get("before"), "1");
+            assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
             assert_eq!(node.status_json()["member"]["members"], 2);
         }
-        cluster[1].put("after", "2");
-        assert_eq!(cluster[0].get("after"), "2");
+        cluster[1].etcdctl(&["put", "after", "2"]);
+        assert_eq!(cluster[0].etcdctl(&["get", "after", "--print-value-only"]), "2\n");
         cluster.stop();
     }
 }
@@ -63,7 +63,7 @@ fn a_join_that_is_interrupted_at_any_step_of_the_joiner_works_the_second_time() 
             assert_ne!(ran.code, Some(0), "{step}={fault}: {ran:?}");
             cluster[1].env = env;
             assert!(cluster[0].is_serving(), "{step}={fault}");
-            cluster[0].put("step", step);
+            cluster[0].etcdctl(&["put", "step", step]);
         }
     }
     join_and_wipe(&mut cluster);
@@ -109,7 +109,7 @@ fn join_and_wipe(cluster: &mut Cluster) {
 fn a_wiped_server_replaces_its_earlier_member() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     let id = cluster[2].member_id();
     // While it is down and its URL answers nothing, it is not replaced.
     cluster[2].stop();
@@ -122,7 +122,7 @@ fn a_wiped_server_replaces_its_earlier_member() {
     cluster[2].start_ready();
     wait_for_voters(&cluster[0], 3);
     assert_ne!(cluster[2].member_id(), id);
-    assert_eq!(cluster[2].get("a"), "1");
+    assert_eq!(cluster[2].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     cluster.stop();
 }
 
@@ -143,7 +143,7 @@ fn two_servers_that_join_at_once_are_queued() {
 fn a_cluster_that_was_stopped_starts_in_any_order() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     let id = cluster[0].status_json()["member"]["cluster_id"].clone();
     for order in [[2, 1, 0], [1, 0, 2]] {
         cluster.stop();
@@ -154,7 +154,7 @@ fn a_cluster_that_was_stopped_starts_in_any_order() {
         cluster[order[1]].wait_ready();
         cluster[order[2]].start_ready();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        assert_eq!(cluster[order[2]].get("a"), "1");
+        assert_eq!(cluster[order[2]].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         assert!(
             cluster.all(|node| node.status_json()["member"]["cluster_id"] == id).into_iter().all(|is_same| is_same)
         );
@@ -167,7 +167,7 @@ fn a_cluster_that_was_stopped_starts_in_any_order() {
 fn a_server_that_starts_without_a_quorum_knows_its_snapshots_and_their_schedule() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster[1].quorate(&["etcd-snapshot", "save"]).succeeds();
     cluster.stop();
     cluster[1].start();
@@ -337,7 +337,7 @@ fn after_a_reset_of_one_the_others_join_it() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster[0].start_ready();
     cluster[1].start_ready();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster.stop();
     cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
     cluster[0].start_ready();
@@ -347,7 +347,7 @@ fn after_a_reset_of_one_the_others_join_it() {
     }
     cluster[1].start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
-    assert_eq!(cluster[1].get("a"), "1");
+    assert_eq!(cluster[1].etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     let ids = cluster.all(|node| {
         eventually("a cluster id", || node.status_json()["member"]["cluster_id"].as_str().map(str::to_owned))
     });

@@ -63,7 +63,7 @@ fn nothing_is_removed_if_the_named_servers_have_no_quorum() {
     cluster.start_ready();
     wait_for_voters(&cluster[0], 3);
     cluster[2].stop();
-    cluster[0].put("has", "leader");
+    cluster[0].etcdctl(&["put", "has", "leader"]);
     cluster[0].quorate(&["member", "keep", "node3", "--yes"]).fails(ErrorCode::QuorumWouldBeLost, &["node2"]);
     assert!(cluster[0].sees_voters(3));
     // The stopped server goes first, because the two others could not spare a member before that.

@@ -153,7 +153,7 @@ mod cases {
     /// etcd ends with exit code 0 when its member is removed; that is no crash.
     pub fn a_member_is_removed_leaves_and_stays_out(etcd: &Etcd) {
         let (mut node, others) = cluster(etcd, &["second", "third"]);
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         lead(&node);
         node.quorate(&["member", "remove", "secon"]).fails(ErrorCode::MemberNotFound, &["secon", "second", "third"]);
         let id = items(&node).iter().find(|item| item["is_self"] == true).unwrap()["id"].as_str().unwrap().to_owned();
@@ -178,7 +178,7 @@ mod cases {
         // The snapshot before can begin a cluster of its own.
         node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest"]).succeeds();
         node.start_ready();
-        assert_eq!(node.get("a"), "1");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         assert_eq!(removal(&node), serde_json::Value::Null);
         node.stop();
     }
@@ -302,7 +302,7 @@ fn a_removed_server_returns_only_if_it_may() {
         cluster[number].start_ready();
         wait_for_voters(&cluster[0], number + 1);
     }
-    cluster[2].put("before", "1");
+    cluster[2].etcdctl(&["put", "before", "1"]);
     let removed = json(&cluster[0].quorate(&["member", "remove", "node3", "--yes", "-o", "json"]));
     assert_eq!((&removed["is_self"], &removed["done"]), (&false.into(), &true.into()));
     assert!(removed["snapshot"].as_str().unwrap().contains("-node1-"), "{removed}");
@@ -319,7 +319,7 @@ fn a_removed_server_returns_only_if_it_may() {
     cluster[2].start_ready();
     wait_for_voters(&cluster[1], 3);
     assert_eq!(cluster[2].retire().len(), 1);
-    assert_eq!(cluster[2].get("before"), "1");
+    assert_eq!(cluster[2].etcdctl(&["get", "before", "--print-value-only"]), "1\n");
     let members = items(&cluster[2]);
     assert!(members.iter().all(|item| item["id"] != id), "{members:?}");
 

@@ -41,7 +41,7 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
     let Some((mut cluster, dns)) = named_founders(3) else { return };
     cluster.start_ready();
     wait_for_voters(&cluster[0], 3);
-    cluster[0].put("key", "kept");
+    cluster[0].etcdctl(&["put", "key", "kept"]);
     let ids = cluster.all(Node::member_id);
 
     cluster.stop();
@@ -67,11 +67,11 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
     // A restore of all servers builds its member list from the names too.
     wait_until_healthy(&cluster);
     cluster[0].quorate(&["backup", "--name", "good"]).succeeds();
-    cluster[0].put("key", "wrong");
+    cluster[0].etcdctl(&["put", "key", "wrong"]);
     cluster[0].quorate(&["restore", "good", "--yes"]).succeeds();
     for node in cluster.nodes() {
         wait_for_host(node, &node.dns_name());
-        assert_eq!(node.get("key"), "kept");
+        assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]), "kept\n");
     }
     cluster.stop();
 }
@@ -83,7 +83,7 @@ fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
     cluster.nodes_mut().iter_mut().for_each(|node| node.take_clock(0));
     cluster.start_ready();
     wait_until_healthy(&cluster);
-    cluster[0].put("key", "kept");
+    cluster[0].etcdctl(&["put", "key", "kept"]);
     let ids = cluster.all(Node::member_id);
     let mut addresses = 11..;
     let mut move_all = |cluster: &mut Cluster| {
@@ -91,7 +91,7 @@ fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
         cluster.nodes_mut().iter_mut().zip(&mut addresses).for_each(|(node, last)| node.move_to(last));
         dns.update(cluster.nodes());
         cluster.start_ready();
-        cluster.all(|node| assert_eq!(node.get("key"), "kept"));
+        cluster.all(|node| assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]), "kept\n"));
     };
 
     cluster[0].quorate(&["certificate", "rotate-ca"]).succeeds();

@@ -33,7 +33,7 @@ fn each_operation_does_what_its_page_says() {
     });
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
     for heading in HEADINGS {
         // There is no package here; `install::disasters` has one.
@@ -55,7 +55,7 @@ fn each_operation_does_what_its_page_says() {
         }
         for node in cluster.nodes().iter().take(voters) {
             wait_for_voters(node, voters);
-            assert_eq!(node.get("a"), "1");
+            assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         }
         eventually("all members to serve", || {
             cluster.nodes()[..voters]

@@ -150,7 +150,7 @@ fn a_joiner_whose_peer_url_is_not_reached_changes_nothing() {
     cluster[1].args.extend(["--node-ip=10.88.0.9".to_owned(), format!("--bind-address={bind}")]);
     cluster[1].run_server().fails(ErrorCode::PeerUnreachable, &["10.88.0.9", "node1"]);
     assert_eq!(cluster[0].listed_members(), before);
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[1].args = args;
     cluster[1].start_ready();
     assert_eq!(cluster[0].listed_members().len(), 2);

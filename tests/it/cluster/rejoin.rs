@@ -11,20 +11,24 @@ use super::disasters::{commands, run};
 use super::join::wait_for_voters;
 use crate::kit::{Cluster, Etcd, FaultHold, Mount, Node, TOKEN, copy_dir, delete_dir, eventually, is_running};
 
+fn get(node: &Node, key: &str) -> String {
+    node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
+}
+
 /// Step 4 of RKE2's page: also the server that began the cluster, which has no `server` in its configuration.
 #[test]
 fn a_server_without_its_database_is_a_voter_again_when_it_is_started() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     for number in [2, 0] {
-        cluster[1].put("last", &number.to_string());
+        cluster[1].etcdctl(&["put", "last", &number.to_string()]);
         let id = cluster[number].member_id();
         cluster[number].stop();
         delete_dir(cluster[number].server_dir().join("db"));
         cluster[number].start_ready();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
         assert_ne!(cluster[number].member_id(), id);
-        assert_eq!(cluster[number].get("last"), number.to_string());
+        assert_eq!(get(&cluster[number], "last"), number.to_string());
     }
     cluster.stop();
 }
@@ -45,7 +49,7 @@ fn one_cluster(cluster: &Cluster) -> String {
 fn after_a_reset_of_one_the_others_are_only_started() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     let before = one_cluster(&cluster);
     // If all stopped at once, a last leader change could leave node3 with the longest log, which blocks the reset.
     for number in [2, 1, 0] {
@@ -56,7 +60,7 @@ fn after_a_reset_of_one_the_others_are_only_started() {
     eventually("its etcd to run", || cluster[2].child_pid().filter(|pid| is_running(*pid)));
     cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
     cluster[0].start_ready();
-    cluster[0].put("b", "2");
+    cluster[0].etcdctl(&["put", "b", "2"]);
     // The etcd there waits for a quorum that does not exist any more.
     cluster[2].wait_event("starting-again", &[]);
     cluster[2].wait_ready();
@@ -64,7 +68,7 @@ fn after_a_reset_of_one_the_others_are_only_started() {
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     assert_ne!(one_cluster(&cluster), before);
     for node in &cluster.nodes()[1..] {
-        assert_eq!((node.get("a"), node.get("b")), ("1".into(), "2".into()));
+        assert_eq!((get(node, "a"), get(node, "b")), ("1".into(), "2".into()));
         assert_eq!(node.retire().len(), 1, "the old data is kept");
         assert!(!node.has_event("writes-kept"), "the reset server had all of it");
     }
@@ -76,16 +80,16 @@ fn after_a_reset_of_one_the_others_are_only_started() {
 fn after_a_restore_of_one_the_others_join_it_with_its_data() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd-snapshot", "save", "--name=good"]).succeeds();
-    cluster[0].put("a", "wrong");
+    cluster[0].etcdctl(&["put", "a", "wrong"]);
     for round in 1..=2 {
         cluster.stop();
         cluster[0].run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=good"]).succeeds();
         cluster.start_in_order();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        assert_eq!(cluster.all(|node| node.get("a")), ["1", "1", "1"], "round {round}");
-        cluster[1].put("a", "wrong again");
+        assert_eq!(cluster.all(|node| get(node, "a")), ["1", "1", "1"], "round {round}");
+        cluster[1].etcdctl(&["put", "a", "wrong again"]);
     }
     one_cluster(&cluster);
     cluster.stop();
@@ -96,7 +100,7 @@ fn after_a_restore_of_one_the_others_join_it_with_its_data() {
 fn servers_that_were_reset_separately_are_a_conflict() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster.stop();
     for number in [0, 1] {
         cluster[number].run_server_with(&["--cluster-reset"]).succeeds();
@@ -117,7 +121,7 @@ fn servers_that_were_reset_separately_are_a_conflict() {
 fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster[0].wait_event("bootstrap-stored", &[]);
     let dir = tempfile::tempdir().unwrap();
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
@@ -126,7 +130,7 @@ fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
     // The file alone: what is known of it stays behind.
     let copy = dir.path().join("copy.db");
     fs::copy(saved, &copy).unwrap();
-    cluster[1].put("late", "1");
+    cluster[1].etcdctl(&["put", "late", "1"]);
     cluster.stop();
     delete_dir(cluster[0].server_dir());
     let path = format!("--cluster-reset-restore-path={}", copy.display());
@@ -136,7 +140,7 @@ fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
         cluster[number].start_ready();
     }
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_eq!([cluster[2].get("a"), cluster[2].get("late")], ["1", ""].map(str::to_owned));
+    assert_eq!([get(&cluster[2], "a"), get(&cluster[2], "late")], ["1", ""].map(str::to_owned));
     cluster.stop();
 }
 
@@ -204,7 +208,7 @@ fn old_copy_is_replaced(view_ms: &str) {
     copy_dir(&etcd, &copy);
     cluster[2].start_ready();
     for number in 0..20 {
-        cluster[2].put(&format!("key{number}"), "1");
+        cluster[2].etcdctl(&["put", &format!("key{number}"), "1"]);
     }
     let id = cluster[2].member_id();
     if view_ms == "200" {
@@ -217,7 +221,7 @@ fn old_copy_is_replaced(view_ms: &str) {
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     assert_ne!(cluster[2].member_id(), id);
     cluster[2].wait_event("data-retired", &[]);
-    assert_eq!(cluster[2].get("key19"), "1");
+    assert_eq!(get(&cluster[2], "key19"), "1");
     cluster.stop();
 }
 
@@ -227,7 +231,7 @@ fn old_copy_is_replaced(view_ms: &str) {
 fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[2].put("early", "1");
+    cluster[2].etcdctl(&["put", "early", "1"]);
     cluster.stop();
     let copies = [0, 1].map(|number| (cluster[number].server_dir(), cluster[number].dir.path().join("copy")));
     for (server, copy) in &copies {
@@ -235,7 +239,7 @@ fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
     }
     cluster.start_ready();
     for number in 0..30 {
-        cluster[0].put(&format!("late{number}"), "1");
+        cluster[0].etcdctl(&["put", &format!("late{number}"), "1"]);
     }
     cluster.stop();
     for (server, copy) in &copies {
@@ -248,12 +252,12 @@ fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
     for number in [0, 1] {
         cluster[number].wait_ready();
     }
-    cluster[0].put("new", "1");
+    cluster[0].etcdctl(&["put", "new", "1"]);
     cluster[2].start_ready();
     cluster[2].wait_event("writes-kept", &[]);
     wait_for_voters(&cluster[0], 3);
     for node in cluster.nodes() {
-        assert_eq!([node.get("early"), node.get("late29"), node.get("new")], ["1", "", "1"].map(str::to_owned));
+        assert_eq!([get(node, "early"), get(node, "late29"), get(node, "new")], ["1", "", "1"].map(str::to_owned));
     }
     eventually("the problem", || {
         let problems = cluster[2].status_json()["problems"].clone();
@@ -264,7 +268,7 @@ fn a_server_whose_cluster_went_back_in_time_keeps_what_only_it_has() {
     let old = cluster[2].retire();
     let back = cluster[2].quorate(&["etcd-snapshot", "copy-back", old[0].to_str().unwrap(), "--all", "-o", "json"]);
     back.succeeds();
-    assert_eq!([cluster[0].get("late29"), cluster[0].get("new")], ["1", "1"].map(str::to_owned));
+    assert_eq!([get(&cluster[0], "late29"), get(&cluster[0], "new")], ["1", "1"].map(str::to_owned));
     cluster.stop();
 }
 
@@ -274,14 +278,14 @@ fn writes_that_a_reset_left_behind_are_kept_and_named() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].stop();
-    cluster[1].put("late", "1");
+    cluster[1].etcdctl(&["put", "late", "1"]);
     cluster[1].stop();
     cluster[2].kill_launcher();
     eventually("its etcd to end", || (!cluster[2].child_pid().is_some_and(is_running)).then_some(()));
     // Without the write that the two others have acknowledged.
     cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
     cluster[0].start_ready();
-    assert_eq!(cluster[0].get("late"), "");
+    assert_eq!(get(&cluster[0], "late"), "");
     cluster[1].start_ready();
     cluster[1].wait_event("writes-kept", &[]);
     let old = cluster[1].retire();
@@ -289,7 +293,7 @@ fn writes_that_a_reset_left_behind_are_kept_and_named() {
     let status = cluster[1].status_json();
     assert!(status["old_data"][0]["missing"]["writes"].as_u64() == Some(1), "{status:#}");
     assert!(cluster[1].follow(ErrorCode::WritesNotInCluster, "copy-back").contains("+ late"));
-    assert_eq!(cluster[0].get("late"), "1");
+    assert_eq!(get(&cluster[0], "late"), "1");
     cluster[1].wait_resolved(ErrorCode::WritesNotInCluster);
     cluster[0].stop();
     cluster[1].stop();
@@ -301,7 +305,7 @@ fn writes_that_a_reset_left_behind_are_kept_and_named() {
 fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster.stop();
     delete_dir(cluster[1].server_dir().join("db"));
     cluster[0].start();
@@ -311,7 +315,7 @@ fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
     cluster[0].quorate(&["restore", "--yes", "--exclude=node2"]).succeeds();
     cluster[1].wait_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
-    assert_eq!(cluster[1].get("a"), "1");
+    assert_eq!(get(&cluster[1], "a"), "1");
     cluster.stop();
 }
 
@@ -320,12 +324,12 @@ fn of_two_servers_the_wiped_one_waits_for_a_reset_of_the_other() {
 fn a_server_is_not_reset_while_the_others_have_a_quorum() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "300"));
     cluster.start_in_order();
-    cluster[1].put("a", "1");
+    cluster[1].etcdctl(&["put", "a", "1"]);
     cluster[1].quorate(&["etcd-snapshot", "save", "--name=good"]).succeeds();
     let snapshot = fs::read_dir(cluster[1].server_dir().join("db/snapshots")).unwrap().flatten();
     let snapshot = snapshot.map(|entry| entry.path()).find(|path| path.is_file()).unwrap();
     cluster[0].stop();
-    cluster[2].put("b", "only here");
+    cluster[2].etcdctl(&["put", "b", "only here"]);
     let files = cluster[0].files_with_times();
     cluster[0].run_server_with(&["--cluster-reset"]).fails(ErrorCode::ClusterHasQuorum, &["node2", "--force"]);
     let restore = format!("--cluster-reset-restore-path={}", snapshot.display());
@@ -372,7 +376,7 @@ fn the_survivor_with_the_newest_data_is_reset_once() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[0].stop();
-    cluster[1].put("late", "1");
+    cluster[1].etcdctl(&["put", "late", "1"]);
     cluster[2].kill_launcher();
     // The second server is alone, without a quorum, and has more than the first.
     eventually("no quorum", || (!cluster[1].is_serving()).then_some(()));
@@ -385,7 +389,7 @@ fn the_survivor_with_the_newest_data_is_reset_once() {
     // A change of mind: the newer data after all.
     cluster[1].run_server_with(&["--cluster-reset", "--force"]).succeeds();
     cluster[1].start_ready();
-    assert_eq!(cluster[1].get("late"), "1");
+    assert_eq!(get(&cluster[1], "late"), "1");
     cluster[2].start_ready();
     wait_for_voters(&cluster[1], 2);
     cluster[0].run_server().fails(ErrorCode::ClusterConflict, &["node2"]);
@@ -415,13 +419,13 @@ fn damaged_data_is_replaced_by_that_of_the_others() {
         ("no log", Box::new(|node| delete_dir(node.etcd_dir().join("member/wal")))),
     ];
     for (what, harm) in &harms {
-        cluster[0].put("last", what);
+        cluster[0].etcdctl(&["put", "last", what]);
         cluster[2].stop();
         harm(&cluster[2]);
         cluster[2].start_ready();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
         cluster[2].wait_event("data-retired", &[]);
-        assert_eq!(cluster[2].get("last"), *what);
+        assert_eq!(get(&cluster[2], "last"), *what);
     }
     // Without a quorum of the others nothing is replaced.
     cluster.stop();
@@ -460,7 +464,7 @@ fn servers_that_start_together_do_not_wait_and_compare_their_data_afterwards() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     cluster.start_in_order();
     let value = "a value that is changed on the disk of one member";
-    cluster[0].put("a", value);
+    cluster[0].etcdctl(&["put", "a", value]);
     let id = cluster[2].member_id();
     cluster.stop();
     change_on_disk(&cluster[2], value);
@@ -469,7 +473,7 @@ fn servers_that_start_together_do_not_wait_and_compare_their_data_afterwards() {
     cluster[2].wait_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     assert_ne!(cluster[2].member_id(), id);
-    assert_eq!(cluster[2].get("a"), value);
+    assert_eq!(get(&cluster[2], "a"), value);
     cluster.stop();
 }
 
@@ -480,7 +484,7 @@ fn a_member_with_other_data_is_replaced_and_writes_go_on() {
         .with(|node| node.arg("--etcd-arg=experimental-corrupt-check-time=1s").env("QUORATE_TEST_LIVES_MS", "500"));
     cluster.start_in_order();
     let value = "a value that is changed on the disk of one member";
-    cluster[0].put("a", value);
+    cluster[0].etcdctl(&["put", "a", value]);
     let id = cluster[2].member_id();
     cluster[2].stop();
     change_on_disk(&cluster[2], value);
@@ -492,7 +496,7 @@ fn a_member_with_other_data_is_replaced_and_writes_go_on() {
     eventually("writes to be accepted again", || {
         (cluster[0].quorate(&["etcdctl", "--", "put", "b", "1"]).code == Some(0)).then_some(())
     });
-    assert_eq!(cluster[2].get("a"), value);
+    assert_eq!(get(&cluster[2], "a"), value);
     cluster.stop();
 }
 
@@ -508,7 +512,7 @@ fn a_lost_record_of_the_cluster_does_not_let_old_data_in() {
     cluster[1].start_ready();
     wait_for_voters(&cluster[0], 2);
     eventually("the lives of the cluster in etcd", || {
-        cluster[0].get("/quorate/cluster").contains("lives").then_some(())
+        get(&cluster[0], "/quorate/cluster").contains("lives").then_some(())
     });
     cluster[0].stop();
     cluster[1].stop();
@@ -540,7 +544,7 @@ fn a_return_that_is_interrupted_at_any_step_goes_on_at_the_next_start() {
         ["return::retired", "join::prove", "join::trust", "join::record", "join::start"].into_iter().enumerate()
     {
         for fault in ["return(eio)", "return(kill)"] {
-            cluster[1].put("last", step);
+            cluster[1].etcdctl(&["put", "last", step]);
             cluster.stop();
             cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
             cluster[0].start_ready();
@@ -552,7 +556,7 @@ fn a_return_that_is_interrupted_at_any_step_goes_on_at_the_next_start() {
             cluster[1].env = env;
             cluster[1].start_ready();
             cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
-            assert_eq!(cluster[1].get("last"), step, "round {round}, {fault}");
+            assert_eq!(get(&cluster[1], "last"), step, "round {round}, {fault}");
             assert!(cluster[1].retire().len() <= retired + 1, "{step}={fault}");
         }
     }
@@ -566,12 +570,12 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("before", "1");
+    cluster[0].etcdctl(&["put", "before", "1"]);
     cluster.stop();
     cluster[0].run_server_with(&["--cluster-reset"]).succeeds();
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("after", "1");
+    cluster[0].etcdctl(&["put", "after", "1"]);
     let shown = cluster[0].quorate(&["status", "-v"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(shown.contains("--undo-reset=etcd-old-") && shown.contains("&& quorate server"), "{shown}");
     cluster.stop();
@@ -625,7 +629,7 @@ fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
 fn a_server_without_configuration_that_gets_the_snapshot_of_a_cluster_listens_for_others() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     cluster.start_in_order();
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     let dir = cluster[0].dir.path().join("kept");
     cluster[0].quorate(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]).succeeds();
     let snapshot = fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path()).find(|path| path.is_file()).unwrap();

@@ -15,6 +15,10 @@ use crate::snapshot::save::{path_of, save};
 
 crate::matrix!(one_command_saves_on_every_server_and_one_restores_them_all: v3_6);
 
+fn get(node: &Node, key: &str) -> String {
+    node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
+}
+
 mod cases {
     use super::*;
 
@@ -23,7 +27,7 @@ mod cases {
         let mut cluster = Cluster::joining(etcd, 3);
         cluster.start_in_order();
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        cluster[0].put("a", "1");
+        cluster[0].etcdctl(&["put", "a", "1"]);
         let saved = cluster[1].quorate(&["etcd", "snapshot-save", "--name", "before", "-o", "json"]);
         let saved: serde_json::Value = serde_json::from_str(saved.succeeds()).unwrap();
         let nodes: Vec<_> =
@@ -32,7 +36,7 @@ mod cases {
         for node in cluster.nodes() {
             assert!(node.quorate(&["etcd-snapshot", "ls", "-o", "name"]).succeeds().contains("before-"));
         }
-        cluster[0].put("a", "wrong");
+        cluster[0].etcdctl(&["put", "a", "wrong"]);
         let id = cluster[2].status_json()["member"]["cluster_id"].clone();
 
         let plan = cluster[2].quorate(&["etcd", "snapshot-restore", "--name", "before", "--dry-run", "-o", "json"]);
@@ -40,7 +44,7 @@ mod cases {
         let roles: Vec<_> = plan["servers"].as_array().unwrap().iter().map(|server| server["role"].clone()).collect();
         assert_eq!((roles, &plan["operation"]), (vec!["restores".into(); 3], &().into()));
         assert!(plan["notes"].to_string().contains(&format!("bumped from {} to ", plan["revision"])), "{plan:#}");
-        assert_eq!(cluster[0].get("a"), "wrong");
+        assert_eq!(get(&cluster[0], "a"), "wrong");
 
         // From a server that has the snapshot; it need not lead.
         let tls = cluster[0].access().tls;
@@ -54,7 +58,7 @@ mod cases {
         println!("the longest time without an acknowledged write: {:?}", ledger.longest_gap);
         for node in cluster.nodes() {
             wait_for_voters(node, 3);
-            assert_eq!(node.get("a"), "1");
+            assert_eq!(get(node, "a"), "1");
             assert_ne!(node.status_json()["member"]["cluster_id"], id);
             assert_eq!(node.retire().len(), 1, "the previous data is kept");
         }
@@ -69,9 +73,9 @@ fn a_restore_of_all_servers_is_refused_or_undone_as_a_whole() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_TAKEOVER_MS", "3000"));
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "before"]).succeeds();
-    cluster[0].put("a", "2");
+    cluster[0].etcdctl(&["put", "a", "2"]);
     let id = |node: &Node| node.status_json()["member"]["cluster_id"].clone();
     let before = id(&cluster[0]);
     let restore =
@@ -88,19 +92,19 @@ fn a_restore_of_all_servers_is_refused_or_undone_as_a_whole() {
     cluster.all_mut(Node::wait_ready);
     for node in cluster.nodes() {
         wait_for_voters(node, 3);
-        assert_eq!((node.get("a"), id(node)), ("2".into(), before.clone()));
+        assert_eq!((get(node, "a"), id(node)), ("2".into(), before.clone()));
         assert!(node.retire().is_empty());
     }
     cluster[2].stop();
     restore(&cluster[0], &["before"]).fails(ErrorCode::ServerUnreachable, &["node3", "--exclude node3"]);
-    assert_eq!(cluster[0].get("a"), "2");
+    assert_eq!(get(&cluster[0], "a"), "2");
     // It comes back with a token that is not that of the cluster any more.
     assert!(cluster[0].quorate(&["token", "rotate"]).out.contains("Not reached: node3"));
     restore(&cluster[0], &["before", "--exclude", "node3"]).succeeds();
-    assert_eq!(cluster[1].get("a"), "1");
+    assert_eq!(get(&cluster[1], "a"), "1");
     cluster[2].start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_eq!(cluster[2].get("a"), "1");
+    assert_eq!(get(&cluster[2], "a"), "1");
     eventually("one cluster", || {
         let ids = cluster.all(id);
         ids.iter().all(|found| *found == ids[0] && *found != before).then_some(())
@@ -113,7 +117,7 @@ fn with_a_snapshot(takeover_ms: &str) -> Cluster {
     let mut cluster =
         Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_TAKEOVER_MS", takeover_ms));
     start_with_a_snapshot(&mut cluster, "1");
-    cluster[0].put("a", "2");
+    cluster[0].etcdctl(&["put", "a", "2"]);
     cluster
 }
 
@@ -121,7 +125,7 @@ fn with_a_snapshot(takeover_ms: &str) -> Cluster {
 fn start_with_a_snapshot(cluster: &mut Cluster, value: &str) {
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    cluster[0].put("a", value);
+    cluster[0].etcdctl(&["put", "a", value]);
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "before"]).succeeds();
 }
 
@@ -134,7 +138,7 @@ fn operation(node: &Node) -> Option<String> {
 
 fn has_everywhere(cluster: &Cluster, value: &str) {
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    assert_eq!(cluster.all(|node| node.get("a")), [value; 3]);
+    assert_eq!(cluster.all(|node| get(node, "a")), [value; 3]);
 }
 
 /// Each time from another server, and the newest data is that of any of them.
@@ -181,7 +185,7 @@ fn a_restore_of_all_servers_is_cancelled_in_time_and_finds_the_newest_snapshot()
     let restore = ["etcd", "snapshot-restore", "--name", "before", "--yes"];
     cluster[1].quorate(&restore).succeeds();
     has_everywhere(&cluster, "1");
-    cluster[1].put("a", "2");
+    cluster[1].etcdctl(&["put", "a", "2"]);
     let earlier = operation(&cluster[0]);
     // Hold the first server before it finishes preparing.
     let hold = FaultHold::new();
@@ -216,7 +220,7 @@ fn a_restore_of_all_servers_is_cancelled_in_time_and_finds_the_newest_snapshot()
     assert_eq!(cluster.all(|node| node.count_events("restore-trying")), tried);
 
     cluster[1].quorate(&["etcd-snapshot", "save", "--name", "before"]).succeeds();
-    cluster[0].put("a", "3");
+    cluster[0].etcdctl(&["put", "a", "3"]);
     // Too late: it goes on, and the way back is printed.
     let command = begin();
     cluster[0].wait_event("restore-trying", &[]);
@@ -224,7 +228,7 @@ fn a_restore_of_all_servers_is_cancelled_in_time_and_finds_the_newest_snapshot()
     let ended = command.wait_with_output().unwrap();
     let shown = String::from_utf8(ended.stderr).unwrap();
     assert!(!ended.status.success() && shown.contains("snapshot-restore --undo"), "{shown}");
-    eventually("the servers to have the newest snapshot", || (cluster[0].get("a") == "2").then_some(()));
+    eventually("the servers to have the newest snapshot", || (get(&cluster[0], "a") == "2").then_some(()));
     has_everywhere(&cluster, "2");
     cluster.stop();
 }
@@ -296,7 +300,7 @@ fn a_restore_of_all_servers_is_refused_with_the_name_of_the_server() {
     for number in [0, 1] {
         delete_dir(cluster[number].server_dir().join("db/snapshots"));
     }
-    cluster[0].put("a", "2");
+    cluster[0].etcdctl(&["put", "a", "2"]);
     cluster[0].quorate(&restore).succeeds();
     has_everywhere(&cluster, "1");
     cluster.stop();
@@ -311,7 +315,7 @@ fn a_server_without_room_keeps_a_restore_from_beginning() {
     cluster.nodes_mut()[1].data_dir = disk.path.join("data");
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "before"]).succeeds();
     let plan = ["etcd", "snapshot-restore", "--name", "before", "--dry-run", "-o", "json"];
     let shown: serde_json::Value = serde_json::from_str(cluster[0].quorate(&plan).succeeds()).unwrap();
@@ -345,7 +349,7 @@ fn new_servers_get_the_data_of_those_that_are_gone() {
     let store = Store::start();
     let mut old = Cluster::founding(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
     old.start_ready();
-    old[0].put("a", "1");
+    old[0].etcdctl(&["put", "a", "1"]);
     old[0].quorate(&["etcd", "snapshot-save", "--name", "last"]).succeeds();
     let listed = old[0].quorate(&["etcd-snapshot", "ls", "-o", "name"]);
     let name = listed.succeeds().lines().next().unwrap().to_owned();
@@ -370,7 +374,7 @@ const STEPS: [&str; 6] =
 /// All servers have the same data, and those of the snapshot if the command succeeded.
 fn ended_alike(cluster: &Cluster, status: ExitStatus, context: &str) {
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    let found = cluster.all(|node| node.get("a"));
+    let found = cluster.all(|node| get(node, "a"));
     println!("{context}: {status}, {found:?}");
     assert!(found.iter().all(|value| *value == found[0]), "{context}: {found:?}");
     assert!(!status.success() || found[0] == "restored", "{context}");
@@ -391,7 +395,7 @@ fn all_or_none<'a>(faulty: impl Fn(usize) -> &'a [usize], how: &str) {
             node.start_ready();
         }
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        cluster[0].put("a", "later");
+        cluster[0].etcdctl(&["put", "a", "later"]);
         let mut command = cluster[0].quorate_command(&["etcd", "snapshot-restore", "--name", "before", "--yes"]);
         let mut command = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let status = eventually(&format!("the restore to end after {step}: {how}"), || {
@@ -456,7 +460,7 @@ fn absent_at_each_step(absent: impl Fn(usize) -> (usize, Absence)) {
         node.start_ready();
         node.env.retain(|(name, _)| name != "FAILPOINTS");
         cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-        cluster[0].put("a", "later");
+        cluster[0].etcdctl(&["put", "a", "later"]);
         let mut command = cluster[0].quorate_command(&["etcd", "snapshot-restore", "--name", "before", "--yes"]);
         let mut command = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         eventually(&format!("the server to reach {context}"), || {
@@ -506,7 +510,7 @@ fn half_upgraded_cluster_is_told_to_keep_leases() {
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
     let restore = |node: &Node, args: &[&str]| node.quorate(&[&["etcd", "snapshot-restore", "--name"], args].concat());
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     save(&cluster[0], &["--name", "plain"]);
     cluster[0].etcdctl(&["lease", "grant", "600"]);
     save(&cluster[0], &["--name", "leased"]);

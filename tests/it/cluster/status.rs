@@ -151,7 +151,7 @@ fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
     let binary = cluster[2].etcd.as_ref().unwrap().display().to_string();
     fs::write(cluster[2].config_path(), format!("etcd-binary: {binary}\n")).unwrap();
     cluster[2].etcdctl(&["put", "from", "node3"]);
-    assert_eq!(cluster[0].get("from"), "node3");
+    assert_eq!(cluster[0].etcdctl(&["get", "from", "--print-value-only"]), "node3\n");
 
     // Without a quorum.
     cluster[1].kill_launcher();
@@ -196,7 +196,7 @@ fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_proble
         node.name = name.into();
         node.start_ready();
     };
-    cluster[0].put("a", "1");
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[0].quorate(&["etcd-snapshot", "save", "--name=one"]).succeeds();
     let restore = ["etcd", "snapshot-restore", "--name=one", "--dry-run"];
     rename(&mut cluster[2], "node1");

@@ -130,7 +130,7 @@ fn several_servers_put_one_record_back() {
     let mut cluster = three(&Etcd::usual());
     let (mut key, _) = one_record(&cluster[0], &[]);
     for _ in 0..10 {
-        cluster[0].delete(&key);
+        cluster[0].etcdctl(&["del", &key]);
         key = eventually("the record", || {
             let found = records(&cluster[1]);
             assert!(found.len() <= 1, "{found:?}");

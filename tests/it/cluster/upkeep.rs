@@ -37,7 +37,7 @@ fn leave_free_pages(node: &Node) {
     for number in 0..100 {
         node.access().put_value(&format!("filled/{number}"), &value).unwrap();
     }
-    node.delete_prefix("filled/");
+    node.etcdctl(&["del", "--prefix", "filled/"]);
     let answer: Value = serde_json::from_str(&node.etcdctl(&["get", "x", "-w", "json"])).unwrap();
     let revision = answer["header"]["revision"].as_u64().unwrap();
     node.etcdctl(&["compact", "--physical", &revision.to_string()]);
@@ -46,7 +46,7 @@ fn leave_free_pages(node: &Node) {
 /// Each member compacts when it has time.
 fn has_free_pages(node: &Node) -> bool {
     // etcd counts freed pages when it commits the next transaction.
-    node.put("next", "1");
+    node.etcdctl(&["put", "next", "1"]);
     node.status_json()["member"]["db_in_use"].as_u64().unwrap() < 1_000_000
 }
 
@@ -96,7 +96,7 @@ fn a_full_database_on_all_servers_is_freed_by_one_command() {
     cluster[0].quorate(&["member", "remove", "node3", "--yes"]).succeeds();
     cluster[1].quorate(&["space", "--free"]).succeeds();
     for node in &cluster.nodes()[..2] {
-        node.put("filled", "1");
+        node.etcdctl(&["put", "filled", "1"]);
         assert!(db_size(node) < 4 << 20);
         eventually("no alarm", || {
             let status: Value = serde_json::from_str(&node.status().out).ok()?;
@@ -206,7 +206,7 @@ fn two_voters_with_different_data_accept_no_writes_until_one_is_removed() {
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 2));
     let value = "a value that is changed on the disk of one member";
-    cluster[0].put("a", value);
+    cluster[0].etcdctl(&["put", "a", value]);
     cluster.stop();
     change_on_disk(&cluster[1], value);
     cluster.all_mut(Node::start);

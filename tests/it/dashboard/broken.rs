@@ -12,7 +12,7 @@ use crate::kit::s3::{ACCESS_KEY, BUCKET, Fault, SECRET_KEY, Store};
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn value(node: &Node) -> String {
-    node.get("a")
+    node.etcdctl(&["get", "a", "--print-value-only"]).trim().to_owned()
 }
 
 #[track_caller]
@@ -47,7 +47,7 @@ fn restore_works_with_a_server_down_and_without_quorum() {
         (cluster[0].quorate(&["etcd-snapshot", "save", "--wait"]).code == Some(0)).then_some(())
     });
     let snapshot = cluster[0].quorate(&["etcd-snapshot", "ls", "-o", "name"]).out.lines().next().unwrap().to_owned();
-    cluster[0].put("a", "2");
+    cluster[0].etcdctl(&["put", "a", "2"]);
     let pages = Pages::open(&cluster[0], &browser);
     let plan = format!("{}restore?name={snapshot}", pages.address);
 
@@ -107,7 +107,7 @@ fn restore_works_with_a_server_down_and_without_quorum() {
     confirm_restore(&browser);
     browser.assert_readable("no-quorum-restored");
     assert_eq!(value(&cluster[0]), "1");
-    cluster[0].put("a", "3");
+    cluster[0].etcdctl(&["put", "a", "3"]);
     // Together they are a quorum of the earlier cluster, and must still join the restored one.
     cluster.nodes_mut()[1..].iter_mut().for_each(Node::start);
     cluster.nodes_mut()[1..].iter_mut().for_each(Node::wait_ready);
@@ -210,9 +210,9 @@ fn shared_database_is_undone_from_any_server_and_its_outage_is_readable() {
     let Some(browser) = Browser::start() else { return };
     let Some(mut database) = Database::start(Kind::Postgres) else { return };
     let [mut node, mut other] = shared::start_two(&database);
-    other.put("a", "1");
+    other.etcdctl(&["put", "a", "1"]);
     other.quorate(&["etcd-snapshot", "save", "--wait"]).succeeds();
-    other.put("a", "2");
+    other.etcdctl(&["put", "a", "2"]);
     other.quorate(&["etcd", "snapshot-restore", "--name=latest", "--yes"]).succeeds();
     assert_eq!(value(&node), "1");
     // Only the other server has the previous data.

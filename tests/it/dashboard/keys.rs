@@ -185,7 +185,7 @@ fn history_shows_old_and_new_values_and_binary_keys_are_copied_exactly() {
         })
         .unwrap();
     put(&node, KEY, &config_map(b"replicas=0\x1b"));
-    node.delete_prefix("/odd/");
+    node.etcdctl(&["del", "--prefix", "/odd/"]);
     for number in 0..12 {
         put(&node, b"/db-host", format!("port: 5432\nhost: db{number}\u{202e}<img src=x>").as_bytes());
     }
@@ -234,7 +234,7 @@ fn snapshot_of_another_server_is_browsed_and_stays_readable_without_quorum() {
     cluster.start_in_order();
     put(&cluster[0], b"/a", b"1");
     let (own, theirs) = (save(&cluster[0], "own"), save(&cluster[1], "theirs"));
-    cluster[0].delete("/a");
+    cluster[0].etcdctl(&["del", "/a"]);
     let pages = Pages::open(&cluster[0], &browser);
     browser.wait("#cluster", &cluster[1].name);
     browser.open(&format!("{}keys?source={theirs}&prefix=/a", pages.address));

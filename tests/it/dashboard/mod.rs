@@ -230,7 +230,7 @@ fn a_snapshot_is_looked_into_compared_and_downloaded() {
     let first = save("first");
     node.access().put_value("/registry/pods/a", "2").unwrap();
     node.access().put_value("/registry/pods/new", "1").unwrap();
-    node.delete("/registry/pods/<b>gone</b>");
+    node.etcdctl(&["del", "/registry/pods/<b>gone</b>"]);
     let second = save("second");
     let pages = Pages::open(&node, &browser);
     browser.open(&format!("{}snapshot?name={first}", pages.address));

@@ -35,7 +35,7 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
     for key in ["/prod/a", "/prod/z<b>\u{1b}"] {
         node.access().put_value(key, "1").unwrap();
     }
-    node.delete_prefix("/prod/");
+    node.etcdctl(&["del", "--prefix", "/prod/"]);
     for number in 0..50 {
         node.access().put_value(&format!("/later/{number}"), "1").unwrap();
     }
@@ -217,9 +217,9 @@ fn a_deletion_leads_to_exactly_its_keys() {
     browser.wait("#keys", "hunter2");
     browser.assert_readable("keys-folders");
 
-    node.delete("/users/1");
-    node.delete("/users/10");
-    node.delete_prefix("/shop/");
+    node.etcdctl(&["del", "/users/1"]);
+    node.etcdctl(&["del", "/users/10"]);
+    node.etcdctl(&["del", "--prefix", "/shop/"]);
     browser.open(&format!("{}keys?prefix=/shop/", pages.address));
     browser.wait("#deletion", "60 keys were deleted here");
     browser.click("#deletion a");

@@ -15,7 +15,7 @@ fn changes_are_shown_as_waiting_and_the_local_archive_can_be_browsed() {
     start_archiving(&mut node);
     store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |_| true);
     let revision = put(&node, "/deleted", "value");
-    node.delete("/deleted");
+    node.etcdctl(&["del", "/deleted"]);
     flush(&node);
     eventually("the failure", || node.status_json()["archive"]["s3"]["last_failure"].as_str().map(drop));
     let pages = Pages::open(&node, &browser);

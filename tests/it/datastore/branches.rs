@@ -103,9 +103,9 @@ fn a_released_snapshot_with_a_single_child_branch_is_good_and_every_restore_repa
     assert!(is_repaired(&node.etcd_dir()));
     node.args.clear();
     node.start_ready();
-    node.delete("key");
+    node.etcdctl(&["del", "key"]);
     node.etcdctl(&["compact", &node.status_revision().to_string(), "--physical"]);
-    node.put("after", "1");
+    node.etcdctl(&["put", "after", "1"]);
     node.stop();
 }
 

@@ -22,7 +22,7 @@ fn range_stream_returns_what_range_returns() {
         node.access().ask(async |client| client.txn(Txn::new().and_then(puts)).await.ok()).unwrap();
     }
     let old = format!("--rev={}", node.status_revision() - 5);
-    node.delete_prefix("key/1");
+    node.etcdctl(&["del", "key/1", "--prefix"]);
     url.wait_served();
     let get = |args: &[&str]| {
         let mut etcdctl = Command::new(etcd.binary().with_file_name("etcdctl"));

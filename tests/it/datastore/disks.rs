@@ -49,11 +49,11 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
     eventually("a refused write", || access.put_value("large", &value).is_none().then_some(()));
     let codes = || node.status_json()["problems"].to_string();
     eventually("the problem", || codes().contains(ErrorCode::DiskFull.name()).then_some(()));
-    assert_eq!(node.get("before"), "1");
+    assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
     assert!(access.put_value("large", &value).is_none(), "the disk was no longer full during the read");
     fs::remove_file(&filler).unwrap();
     eventually("a write", || access.put_value("after", "2"));
-    assert_eq!(node.get("before"), "1");
+    assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
     eventually("no problem", || node.status_json()["healthy"].as_bool().filter(|healthy| *healthy));
     node.stop();
 }
@@ -70,9 +70,9 @@ fn space_is_freed_at_the_first_try() {
     let mut keys = (0..).map(|number| format!("k/{number}"));
     eventually("the quota to be reached", || access.put_value(&keys.next()?, &value).is_none().then_some(()));
     node.quorate(&["space", "--free"]).fails(ErrorCode::QuotaStillFull, &[]);
-    node.delete_prefix("k/");
+    node.etcdctl(&["del", "k/", "--prefix"]);
     node.quorate(&["space", "--free"]).succeeds();
-    node.put("small", "x");
+    node.etcdctl(&["put", "small", "x"]);
     node.stop();
 }
 
@@ -119,7 +119,7 @@ fn a_disk_that_became_read_only_is_said_and_loses_nothing() {
     child.inspect(|child| assert!(kit::eventually_gone(*child)));
     disk.restore_power();
     node.start_ready();
-    assert_eq!(node.get("before"), "1");
+    assert_eq!(node.etcdctl(&["get", "before", "--print-value-only"]), "1\n");
     eventually("a write", || access.put("after"));
     node.stop();
 }

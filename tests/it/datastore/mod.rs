@@ -148,7 +148,7 @@ fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
     for number in 0..40 {
         node.access().put_value(&format!("k/{}", number % 30), &"x".repeat(number * 100)).unwrap();
     }
-    node.delete("k/7");
+    node.etcdctl(&["del", "k/7"]);
     node.etcdctl(&["lease", "grant", "4000"]);
     node.etcdctl(&["compact", "20", "--physical"]);
     let (name, hash) = node.access().hash_kv().map(|hash| (save(&node), hash)).unwrap();
@@ -164,7 +164,7 @@ fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
             .succeeds();
         other.start_ready();
         assert_eq!(other.etcdctl(&["get", "k/", "--prefix", "--keys-only"]).split_whitespace().count(), 29);
-        other.put("there", minor);
+        other.etcdctl(&["put", "there", minor]);
         let back = save(&other);
         let back = other.server_dir().join("db/snapshots").join(&back).display().to_string();
         other.stop();
@@ -172,7 +172,7 @@ fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
             node.stop();
             restore(&node, &back);
             node.start_ready();
-            assert_eq!(node.get("there"), "3.6");
+            assert_eq!(node.etcdctl(&["get", "there", "--print-value-only"]), "3.6\n");
             assert_eq!(node.status_json()["datastore"], "sqlite");
         }
     }
@@ -184,7 +184,7 @@ fn snapshots_go_from_sqlite_to_each_etcd_and_back() {
 fn data_moves_between_sqlite_and_etcd_in_place() {
     let mut node = Node::new(&Etcd::usual()).arg(SQLITE);
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let lease = node.etcdctl(&["lease", "grant", "5000"]);
     let lease = lease.split_whitespace().nth(1).unwrap().to_owned();
     node.etcdctl(&["put", "leased", "x", &format!("--lease={lease}")]);
@@ -197,7 +197,7 @@ fn data_moves_between_sqlite_and_etcd_in_place() {
         assert!(member(&node).join(file).exists());
         node.start_ready();
         assert_eq!(node.status_json()["datastore"], to);
-        assert_eq!(node.get("a"), "1");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         assert!(node.etcdctl(&["lease", "timetolive", &lease, "--keys"]).contains("leased"));
         assert!(node.status_revision() >= before);
         node.stop();
@@ -244,7 +244,7 @@ fn a_restore_while_it_runs_can_be_undone_whatever_has_the_data() {
 fn an_interrupted_migration_changes_nothing_and_can_be_repeated() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     for (step, fault) in CONVERTING.iter().flat_map(|step| [(step, "return"), (step, "return(kill)")]) {
         node.env.push(("FAILPOINTS".into(), format!("restore::{step}={fault}")));
@@ -252,12 +252,12 @@ fn an_interrupted_migration_changes_nothing_and_can_be_repeated() {
         node.env.pop();
         node.start_ready();
         assert_eq!(node.status_json()["datastore"], "etcd");
-        assert_eq!(node.get("a"), "1");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         node.stop();
     }
     migrate(&node, "sqlite").succeeds();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 
@@ -350,9 +350,9 @@ fn a_full_database_refuses_writes_until_there_is_room() {
     eventually("the quota to be reached", || is_full(&node).then_some(()));
     let refused = node.quorate(&["etcdctl", "--", "put", "small", "x"]);
     assert!(refused.err.contains("etcdserver: mvcc: database space exceeded"), "{refused:?}");
-    node.delete("big");
+    node.etcdctl(&["del", "big"]);
     node.quorate(&["space", "--free"]).succeeds();
-    node.put("small", "x");
+    node.etcdctl(&["put", "small", "x"]);
     let size = fs::metadata(member(&node).join("state.db")).unwrap().len();
     assert!(size < 1 << 20, "{size}");
     node.stop();
@@ -363,7 +363,7 @@ fn a_full_database_refuses_writes_until_there_is_room() {
 fn a_file_deleted_in_use_is_reported_and_can_still_be_saved() {
     let mut node = node().env("QUORATE_TEST_STORAGE_MS", "100");
     node.start_ready();
-    node.put("precious", "1");
+    node.etcdctl(&["put", "precious", "1"]);
     fs::remove_file(member(&node).join("state.db")).unwrap();
     eventually("the problem to be seen", || {
         let problems = node.status_json()["problems"].to_string();
@@ -398,7 +398,7 @@ fn a_second_server_on_the_same_file_is_refused() {
     let second = Command::new(executable()).arg("etcd-over-sql").arg(data).args(urls).output().unwrap();
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(!second.status.success() && said.contains("another server is already using"), "{said}");
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
 }
 
@@ -560,7 +560,7 @@ fn a_cold_copy_and_the_token_start_on_another_machine() {
     fs::create_dir_all(second.server_dir()).unwrap();
     crate::kit::copy_dir(&first.server_dir().join("db"), &second.server_dir());
     second.start_ready();
-    assert_eq!(second.get("kept"), "1");
+    assert_eq!(second.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
     assert!(second.status_revision() >= before);
     second.stop();
 }

@@ -147,7 +147,7 @@ fn migration_between_shared_databases_keeps_the_writes_of_other_servers() {
     super::migrate(&one, "mysql").succeeds();
     one.start_ready();
     assert_eq!(one.status_json()["datastore"], "mysql");
-    assert_eq!(one.get("late"), "1");
+    assert_eq!(one.etcdctl(&["get", "late", "--print-value-only"]), "1\n");
     one.stop();
 }
 

@@ -90,7 +90,7 @@ fn writes_the_sql_fixtures() {
 }
 
 fn assert_has_the_data(node: &Node) {
-    let get = |key: &str| node.get(key);
+    let get = |key: &str| node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned();
     assert_eq!(["k/0", "k/29", "deleted", "last"].map(get), ["30", "59", "", "x"]);
     assert_eq!(node.etcdctl(&["get", "k/", "--prefix", "--keys-only"]).split_whitespace().count(), KEYS);
     let lease = node.etcdctl(&["lease", "timetolive", &format!("{LEASE:x}"), "--keys"]);

@@ -72,7 +72,7 @@ fn servers_share_a_database(kind: Kind) {
     nodes.iter_mut().for_each(Node::wait_ready);
     let [one, two] = &mut nodes;
     one.access().put_value("from", "one").unwrap();
-    assert_eq!(two.get("from"), "one");
+    assert_eq!(two.etcdctl(&["get", "from", "--print-value-only"]), "one\n");
 
     // An event is there within moments, and each once.
     let took = two.access().ask(async |client| {
@@ -128,7 +128,7 @@ fn servers_share_a_database(kind: Kind) {
     eventually("an image", || (database.execute("cluster", has_image) != "0").then_some(()));
     let mut third = server(&database, "n3", &options);
     third.start_ready();
-    assert_eq!(third.get("alone"), "1");
+    assert_eq!(third.etcdctl(&["get", "alone", "--print-value-only"]), "1\n");
     have_the_same(&third, one);
     // One that was away goes on, also if its entries are gone.
     for number in 0..60 {
@@ -211,7 +211,7 @@ fn a_restore_on_one_server_is_one_on_all_and_can_be_undone(kind: Kind) {
         record.matches("\"member_id\"").count() > 2
     };
     eventually("servers that know each other", || (knows_both(&one) && knows_both(&two)).then_some(()));
-    assert_eq!(two.get("kept"), "1");
+    assert_eq!(two.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
     let saved = super::save(&one);
     two.access().put_value("lost", "1").unwrap();
     let revision = two.status_revision();
@@ -280,7 +280,7 @@ fn a_restore_of_all_while_they_run_is_undone_with_every_write(kind: Kind) {
         listed.out.lines().find_map(|line| line.strip_prefix("\"Count\" : ")?.parse::<u32>().ok())
     };
     eventually("the restored data on both", || (count(one) == Some(0) && count(two) == Some(0)).then_some(()));
-    assert_eq!(two.get("kept"), "1");
+    assert_eq!(two.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
     have_the_same(one, two);
 
     restore(&["--undo"]).succeeds();
@@ -290,7 +290,7 @@ fn a_restore_of_all_while_they_run_is_undone_with_every_write(kind: Kind) {
         (found.0 > last && found.1 > last).then_some(())
     });
     eventually("a write", || two.access().put_value("after", "1"));
-    assert_eq!(one.get("after"), "1");
+    assert_eq!(one.etcdctl(&["get", "after", "--print-value-only"]), "1\n");
     nodes.iter_mut().for_each(Node::stop);
 }
 
@@ -304,7 +304,7 @@ fn a_database_that_wants_certificates_gets_them(kind: Kind) {
     let mut node = with(&lines);
     node.start_ready();
     node.access().put_value("through", "tls").unwrap();
-    assert_eq!(node.get("through"), "tls");
+    assert_eq!(node.etcdctl(&["get", "through", "--print-value-only"]), "tls\n");
     node.stop();
     // What answers there is not the database of this CA.
     let ca = node.dir.path().join("other.crt");
@@ -439,7 +439,7 @@ fn what_servers_do_in_turn_works_on_one_database() {
     }
     nodes[0].quorate(&["member", "remove", "n2", "--yes"]).fails(ErrorCode::DatastoreUnfit, &["systemctl stop"]);
     for node in &nodes {
-        assert_eq!(node.get("kept"), "1");
+        assert_eq!(node.etcdctl(&["get", "kept", "--print-value-only"]), "1\n");
     }
     nodes.iter_mut().for_each(Node::stop);
 }

@@ -16,7 +16,7 @@ impl World {
         for key in (0..KEYS).map(|number| format!("mistakes/deleted/{number}")) {
             put(node, &key, "outdated");
             put(node, &key, "last");
-            node.delete(&key);
+            node.etcdctl(&["del", &key]);
         }
         put(node, "mistakes/config", "bad");
     }

@@ -54,7 +54,7 @@ fn started(config: &str) -> Node {
     let mut node = Node::new(&Etcd::usual()).config(config).env("QUORATE_TOKEN", PASSWORD);
     node.start_ready();
     node.env.retain(|(name, _)| name != "QUORATE_TOKEN");
-    node.put(SECRET_KEY, SECRET_VALUE);
+    node.etcdctl(&["put", SECRET_KEY, SECRET_VALUE]);
     node
 }
 

@@ -13,7 +13,7 @@ use crate::s3::basic::restore;
 fn other_snapshot() -> Vec<u8> {
     let mut other = Node::new(&Etcd::usual());
     other.start_ready();
-    other.put(SECRET_KEY, "planted");
+    other.etcdctl(&["put", SECRET_KEY, "planted"]);
     let bytes = fs::read(snapshot_dir(&other).join(save(&other))).unwrap();
     other.stop();
     bytes
@@ -38,7 +38,7 @@ fn plant(dir: &Path, real: &str, name: &str, bytes: &[u8], later: u64, signature
 fn started_earlier(config: &str) -> Node {
     let mut node = Node::new(&Etcd::usual()).config(config).with_clock(-3600).arg(&format!("--token={PASSWORD}"));
     node.start_ready();
-    node.put(SECRET_KEY, SECRET_VALUE);
+    node.etcdctl(&["put", SECRET_KEY, SECRET_VALUE]);
     node
 }
 
@@ -132,7 +132,7 @@ fn a_leaked_token_cannot_sign_snapshots_after_its_rotation() {
     node.quorate(&["token", "rotate"]).succeeds();
     // The rotation saves a snapshot in the background, which must not be the newest.
     crate::kit::eventually("the snapshot after the rotation", || (!node.owes_rotation_snapshot()).then_some(()));
-    node.put("later", "1");
+    node.etcdctl(&["put", "later", "1"]);
     let new = save(&node);
     node.set_clock(0);
     let (dir, name) = (store.path("prod"), "on-demand-node-4000000000");

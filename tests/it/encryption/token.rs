@@ -58,7 +58,7 @@ fn the_newest_token_opens_every_snapshot_and_an_old_token_only_the_old_ones() {
     eventually("three voters", || cluster[0].sees_voters(3).then_some(()));
     let (mut names, mut passwords) = (Vec::new(), Vec::new());
     let mut save_generation = |node: &Node, generation: &str| {
-        node.put("generation", generation);
+        node.etcdctl(&["put", "generation", generation]);
         names.push(save(node));
         passwords.push(password_of(node));
     };
@@ -105,7 +105,7 @@ fn the_newest_token_opens_every_snapshot_and_an_old_token_only_the_old_ones() {
     // The newest token also recovers the CAs from the oldest snapshot.
     restore(&machine, &names[0], &[&format!("--token={}", passwords[2])]).succeeds();
     machine.start_ready();
-    assert_eq!(machine.get("generation"), "0");
+    assert_eq!(machine.etcdctl(&["get", "generation", "--print-value-only"]), "0\n");
     assert_eq!((server_ca(&machine), &password_of(&machine)), (ca, &passwords[2]));
 
     // This server never had the earlier tokens, but passes their keys on when it rotates.

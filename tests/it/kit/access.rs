@@ -61,18 +61,9 @@ impl Access {
 
     /// Runs `ask` on a new connection in the client's network namespace. Returns `None` if the connection fails.
     pub fn ask<T: Send>(&self, ask: impl AsyncFnOnce(&mut etcd_client::Client) -> Option<T> + Send) -> Option<T> {
-        self.ask_within(Duration::from_secs(2), ask)
-    }
-
-    /// Runs `ask` as [`Self::ask`] does, with `timeout` as the limit for each request.
-    pub fn ask_within<T: Send>(
-        &self,
-        timeout: Duration,
-        ask: impl AsyncFnOnce(&mut etcd_client::Client) -> Option<T> + Send,
-    ) -> Option<T> {
         let run = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(async { ask(&mut self.connect_for(timeout).await.ok()?).await })
+            runtime.block_on(async { ask(&mut self.connect().await.ok()?).await })
         };
         // The caller's thread may already be running a runtime.
         let ended = std::thread::scope(|scope| scope.spawn(|| self.inside(run)).join());

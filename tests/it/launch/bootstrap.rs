@@ -67,9 +67,9 @@ mod cases {
         let (second, _) = one_record(&node, &[&key]);
         // Others, garbage, and more than is read at a time.
         for number in 0..20 {
-            node.put(&format!("/quorate/bootstrap/{number:016x}"), &value);
+            node.etcdctl(&["put", &format!("/quorate/bootstrap/{number:016x}"), &value]);
         }
-        node.put("/quorate/bootstrap/x", "y");
+        node.etcdctl(&["put", "/quorate/bootstrap/x", "y"]);
         let (third, value) = one_record(&node, &[]);
         // A changed value is replaced.
         node.etcdctl(&["put", &third, &value.replacen("\"generation\":1", "\"generation\":9", 1)]);
@@ -116,7 +116,7 @@ fn own_keys_are_not_counted_as_users_keys() {
     let mut node = quick(&Etcd::usual());
     node.start_ready();
     one_record(&node, &[]);
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let saved: Value = serde_json::from_str(node.quorate(&["etcd-snapshot", "save", "-o", "json"]).succeeds()).unwrap();
     let listed: Value = serde_json::from_str(node.quorate(&["etcd-snapshot", "ls", "-o", "json"]).succeeds()).unwrap();
     assert_eq!(listed["items"][0]["keys"], 1, "{saved}");

@@ -230,7 +230,7 @@ fn a_signal_during_the_start_ends_it_cleanly() {
 fn a_killed_launcher_takes_its_child_along_and_the_next_one_starts_clean() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     for _ in 0..3 {
         node.kill_launcher();
         node.start();
@@ -241,7 +241,7 @@ fn a_killed_launcher_takes_its_child_along_and_the_next_one_starts_clean() {
             (node.status().code == Some(0)).then_some(())
         });
     }
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 

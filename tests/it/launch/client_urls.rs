@@ -88,7 +88,7 @@ fn check_json(url: &ClientUrl) {
 fn password_urls_are_served_only_with_authentication(mut node: Node) {
     let [https, http] = ["https", "http"].map(|scheme| ClientUrl::add(&mut node, PASSWORD, scheme));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let without_users = save(&node);
     assert!(!https.is_served() && !http.is_served());
     node.hint(ErrorCode::ClientUrlsNotServed, "auth enable");
@@ -187,7 +187,7 @@ fn open_urls_on_sqlite() {
 fn no_url_is_served_during_an_undecided_restore(mut node: Node) {
     let urls = [PASSWORD, OPEN].map(|option| ClientUrl::add(&mut node, option, "http"));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     enable_auth(&node, "/app/");
     urls.iter().for_each(ClientUrl::wait_served);
     let snapshot = save(&node);
@@ -232,8 +232,8 @@ fn weak_seal_keeps_open_urls_closed_until_it_is_compacted(node: Node) {
     node.hint(ErrorCode::ClientUrlsNotServed, "token rotate");
     let weak_revision = node.status_revision();
     // Leave revisions without any record between the weak seal and the next seal.
-    node.delete_prefix("/quorate/bootstrap/");
-    node.put("a", "1");
+    node.etcdctl(&["del", "--prefix", "/quorate/bootstrap/"]);
+    node.etcdctl(&["put", "a", "1"]);
     node.quorate(&["token", "rotate"]).succeeds();
     assert!(!url.is_served());
     node.stop();
@@ -286,7 +286,7 @@ fn restore_notes_a_change_of_authentication(mut node: Node) {
     };
     let (disables, enables) = ("authentication is enabled now", "programs must log in");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let without_auth = save(&node);
     enable_auth(&node, "/app/");
     let with_auth = save(&node);

@@ -271,7 +271,7 @@ fn a_token_file_is_read_whole_or_refused_and_shown_nowhere() {
 fn a_bad_configuration_leaves_existing_data_as_it_is() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let look = || node.files_with_times();
     let before = look();
@@ -281,7 +281,7 @@ fn a_bad_configuration_leaves_existing_data_as_it_is() {
         assert_eq!(look(), before, "{bad}");
     }
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 

@@ -12,7 +12,7 @@ use crate::kit::{Etcd, Node, Ran};
 fn an_empty_restore_path_is_never_a_reset() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let look = || node.files_with_times();
     let before = look();
@@ -54,7 +54,7 @@ fn an_empty_restore_path_is_never_a_reset() {
     }
     assert_eq!(look(), before);
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 

@@ -88,7 +88,7 @@ fn a_lost_data_directory_never_becomes_an_empty_cluster() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let cluster = node.status_json()["member"]["cluster_id"].as_str().unwrap().to_owned();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let kept = node.dir.path().join("kept");
     fs::rename(node.etcd_dir(), &kept).unwrap();
@@ -107,7 +107,7 @@ fn a_lost_data_directory_never_becomes_an_empty_cluster() {
     // Brought back, it is as before.
     fs::rename(&kept, node.etcd_dir()).unwrap();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 
     // On request it begins again, and remembers that it did; what was in the way is kept.
@@ -147,7 +147,7 @@ fn a_first_start_interrupted_before_the_first_commit_is_repeated() {
     assert!(kept[0].join("member/wal/0000000000000000-0000000000000000.wal").exists());
     node.stop();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 
@@ -156,7 +156,7 @@ fn a_first_start_interrupted_before_the_first_commit_is_repeated() {
 fn data_that_cannot_be_resumed_never_becomes_an_empty_cluster() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let record = node.server_dir().join("cluster.json");
     let remembered = fs::read(&record).unwrap();
@@ -189,7 +189,7 @@ fn data_that_cannot_be_resumed_never_becomes_an_empty_cluster() {
     node.run_server().fails(ErrorCode::MemberMismatch, &["another-1234", &name]);
     fs::write(node.etcd_dir().join("name"), name).unwrap();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
     assert_eq!(node.retire().len(), 0);
 }
@@ -246,14 +246,14 @@ fn data_goes_up_one_minor_at_a_time_and_never_down() {
     };
     let mut node = Node::new(&old);
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     node.etcd = Some(new.binary());
     node.run_server().fails(ErrorCode::EtcdTooNew, &["3.4", "3.5"]);
     for (etcd, before) in [(&middle, 1), (&new, 2)] {
         node.etcd = Some(etcd.binary());
         node.start_ready();
-        assert_eq!(node.get("a"), "1");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
         // What etcd has changed cannot be changed back.
         let ran = node.quorate(&["etcd-snapshot", "ls", "-o", "json"]);
         let listed: serde_json::Value = serde_json::from_str(ran.succeeds()).unwrap();
@@ -275,7 +275,7 @@ fn data_goes_up_one_minor_at_a_time_and_never_down() {
     node.stop();
     node.etcd = Some(middle.binary());
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 
@@ -367,7 +367,7 @@ fn an_impossible_clock_is_refused() {
 #[test]
 fn expired_and_broken_certificates_are_fixed_or_explained() {
     let mut node = Node::new(&Etcd::usual());
-    node.start_ready();
+    node.start_settled();
     node.stop();
     let tls = node.server_dir().join("tls/etcd");
 
@@ -376,7 +376,7 @@ fn expired_and_broken_certificates_are_fixed_or_explained() {
     fs::copy(tls.join("launcher.key"), tls.join("client.key")).unwrap();
     fs::remove_file(tls.join("peer-server-client.key")).unwrap();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
 
     // A CA is never replaced automatically. A key that is gone is sealed in the data.
@@ -421,7 +421,7 @@ fn a_log_without_its_end_is_not_gone_on_with() {
     node.run_server_with(&["--cluster-reset", &database, "--skip-hash-check"]).succeeds();
     node.start_ready();
     assert_eq!(node.etcdctl(&["get", "--prefix", "key", "--keys-only", "--limit=100"]).matches("key").count(), 60);
-    node.put("after", "1");
+    node.etcdctl(&["put", "after", "1"]);
     node.stop();
 
     // Clients of the old cluster would connect to an empty one.
@@ -434,13 +434,13 @@ fn a_log_without_its_end_is_not_gone_on_with() {
 fn a_new_address_is_updated_in_the_single_member() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     node.args.push("--node-ip=127.0.0.2".into());
     node.start_ready();
     node.wait_event("peer-url-changed", &["https://127.0.0.2:"]);
     assert!(node.etcdctl(&["member", "list"]).contains("https://127.0.0.2"));
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 
@@ -467,7 +467,7 @@ fn a_long_path_is_no_obstacle() {
     let mut node = Node::new(&Etcd::usual());
     node.data_dir = node.dir.path().join("d".repeat(120)).join("e".repeat(60));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
 }
 

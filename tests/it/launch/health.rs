@@ -40,7 +40,7 @@ fn save_elsewhere(node: &Node) -> (tempfile::TempDir, PathBuf) {
 fn data_deleted_under_a_running_etcd_is_unhealthy_and_can_still_be_saved() {
     let mut node = quick();
     node.start_ready();
-    node.put("precious", "1");
+    node.etcdctl(&["put", "precious", "1"]);
     delete_dir(node.server_dir().join("db/etcd/member"));
     wait_for_problem(&node, "data-missing");
     assert_eq!(node.status().code, Some(1));
@@ -100,7 +100,7 @@ fn each_file_of_the_data_is_watched() {
     for (harm, code) in table {
         let mut node = quick();
         node.start_ready();
-        node.put("precious", "1");
+        node.etcdctl(&["put", "precious", "1"]);
         assert_eq!(problems(&node), Vec::<String>::new());
         harm(&node.server_dir().join("db/etcd/member"));
         wait_for_problem(&node, code);
@@ -114,7 +114,7 @@ fn each_file_of_the_data_is_watched() {
 fn a_server_whose_directory_was_deleted_can_be_reached_and_saved() {
     let mut node = quick();
     node.start_ready();
-    node.put("precious", "1");
+    node.etcdctl(&["put", "precious", "1"]);
     delete_dir(&node.data_dir);
     eventually("the socket to be made again", || node.server_dir().join("quorate.sock").exists().then_some(()));
     wait_for_problem(&node, "data-missing");

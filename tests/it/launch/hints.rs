@@ -33,12 +33,12 @@ type Harm = fn(&Path, &Node);
 /// Harms a file below `server`, and follows the hint of this problem, once it has `fact`.
 fn comes_back(mut node: Node, (path, harm, code, fact): (&str, Harm, ErrorCode, &str)) {
     node.start_settled();
-    node.put("before", "1");
+    node.etcdctl(&["put", "before", "1"]);
     harm(&node.server_dir().join(path), &node);
     node.follow(code, fact);
     node.wait_resolved(code);
     node.wait_ready();
-    node.put("after", "1");
+    node.etcdctl(&["put", "after", "1"]);
     node.stop();
     node.start_ready();
     assert_eq!(node.etcdctl(&["get", "a", "c", "--print-value-only"]), "1\n1\n", "{code} of {path}");
@@ -144,7 +144,7 @@ fn a_database_near_its_quota_or_at_it_gets_room() {
     node.wait_resolved(ErrorCode::QuotaNear);
     assert!(!write_history(&node, "/busy/key", 500));
     node.follow(ErrorCode::AlarmNoSpace, "--free");
-    node.put("after", "1");
+    node.etcdctl(&["put", "after", "1"]);
     node.stop();
 }
 
@@ -190,11 +190,11 @@ fn cas_that_expire_soon_are_replaced() {
         fs::write(tls.join(format!("{name}.key")), key.serialize_pem()).unwrap();
     }
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.follow(ErrorCode::CertificateExpiring, "rotate-ca");
     node.follow(ErrorCode::CertificateExpiring, "--drop-old");
     node.wait_resolved(ErrorCode::CertificateExpiring);
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }
 
@@ -239,7 +239,7 @@ fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
 fn online_restore_without_a_server_names_the_offline_restore() {
     let mut node = node();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.quorate(&["etcd-snapshot", "save", "--name", "saved"]).succeeds();
 
     // The running server has not loaded these S3 settings.

@@ -54,15 +54,15 @@ fn server_restarts_etcd_backs_up_and_restores_on_linux_4_18() {
     on_linux_4_18(|| {
         let mut node = Node::new(&Etcd::usual());
         node.start_ready();
-        node.put("key", "good");
+        node.etcdctl(&["put", "key", "good"]);
         node.quorate(&["backup", "--name", "good"]).succeeds();
-        node.put("key", "wrong");
+        node.etcdctl(&["put", "key", "wrong"]);
         node.quorate(&["restore", "good", "--yes"]).succeeds();
 
         let killed = node.signal_child(Signal::SIGKILL);
         let child = eventually("another etcd", || node.child_pid().filter(|pid| *pid != killed));
         node.wait_ready();
-        assert_eq!(node.get("key"), "good");
+        assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]), "good\n");
         node.stop();
         assert!(!is_running(child));
     });

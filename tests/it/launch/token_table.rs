@@ -63,7 +63,7 @@ impl Template {
         if has_record {
             node.wait_event("bootstrap-stored", &[]);
         }
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         if let Some(user) = auth {
             node.etcdctl(&[&["user", "add"], user].concat());
             node.etcdctl(&["user", "grant-role", "root", "root"]);
@@ -243,7 +243,7 @@ fn each_row_of_a_restore_is_true() {
         if (subject, state) == ("CA", "wrong") {
             node.start_ready();
             // An unused server would take the CAs of the snapshot.
-            node.put("own", "1");
+            node.etcdctl(&["put", "own", "1"]);
             node.stop();
         }
         let given = match (subject, state) {

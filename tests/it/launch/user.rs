@@ -38,13 +38,13 @@ fn it_owns_its_data_and_reads_nothing_else() {
     // A data directory from before, when etcd ran as root.
     let mut node = node(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     node.args.push(format!("--etcd-user={USER}"));
     node.env.push(("QUORATE_TEST_CERTIFICATE_MS".into(), "100".into()));
     node.start_ready();
     node.wait_event("owner-changed", &[]);
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     let shown = uids_of(node.child_pid().unwrap());
     assert!(shown.contains(&format!("Uid:\t{uid}\t{uid}\t{uid}\t{uid}")), "{shown}");
     assert!(shown.contains(&format!("Gid:\t{gid}\t{gid}\t{gid}\t{gid}")), "{shown}");
@@ -74,7 +74,7 @@ fn it_owns_its_data_and_reads_nothing_else() {
     fs::write(&certificate, "-----BEGIN CERT").unwrap();
     node.wait_event("certificate-renewed", &[]);
     assert_eq!(fs::metadata(&certificate).unwrap().gid(), gid);
-    node.put("after", "renewal");
+    node.etcdctl(&["put", "after", "renewal"]);
     // Killed with -9, it is recognised and replaced although it is another user's.
     node.kill_launcher();
     node.start_ready();
@@ -137,7 +137,7 @@ fn root_is_not_led_astray_by_others() {
     let mut node = node(&Etcd::usual());
     node.args.push(format!("--etcd-user={USER}"));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let member = node.status_json()["member"]["name"].clone();
     node.stop();
     // A pipe without a writer, and a link to what has no end.
@@ -185,7 +185,7 @@ fn a_file_that_cannot_be_handed_over_stops_the_start_and_the_next_one_works() {
     }
     let mut node = node(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     node.args.push(format!("--etcd-user={USER}"));
     node.env.push(("FAILPOINTS".into(), "durable::chown=return(eio)".into()));
@@ -193,6 +193,6 @@ fn a_file_that_cannot_be_handed_over_stops_the_start_and_the_next_one_works() {
     ran.fails(ErrorCode::WriteFailed, &[node.data_dir.to_str().unwrap()]);
     node.env.clear();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
 }

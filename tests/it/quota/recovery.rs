@@ -26,7 +26,7 @@ fn recover_after_deletion(mut node: Node) -> Duration {
     let shown = unwrapped(&node, &["space"]);
     assert!(shown.contains("/app/prod/sessions/") && !shown.contains("--free"), "{shown}");
     // Deleting every third key leaves gaps all over the file.
-    node.delete_prefix("/app/prod/sessions/0-");
+    node.etcdctl(&["del", "--prefix", "/app/prod/sessions/0-"]);
     let keys = |node: &Node| node.etcdctl(&["get", "--prefix", "--keys-only", "/app/"]);
     let (kept, took) = (keys(&node), wait_for_writes(&node));
     assert_eq!(keys(&node), kept);

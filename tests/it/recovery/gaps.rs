@@ -16,7 +16,7 @@ use crate::kit::{Etcd, Node, delete_dir, eventually_gone};
 
 fn put_and_delete(node: &Node, value: &str) {
     put(node, "key", value);
-    node.delete("key");
+    node.etcdctl(&["del", "key"]);
 }
 
 fn crash(node: &mut Node) {
@@ -33,11 +33,11 @@ fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
     put(&node, "keys/unwanted", "value");
     put(&node, "keys/wanted", "value");
     flush(&node);
-    node.delete("keys/unwanted");
+    node.etcdctl(&["del", "keys/unwanted"]);
     let preview = format!("--since={}", revision(&node));
     // Only a pause of this length makes the deletions unrelated.
     std::thread::sleep(Duration::from_millis(MAX_PAUSE_MS + 1000));
-    node.delete("keys/wanted");
+    node.etcdctl(&["del", "keys/wanted"]);
     let since = format!("--since={}", revision(&node));
     crash(&mut node);
     node.start_ready();

@@ -11,7 +11,7 @@ use crate::kit::s3::{Fault, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, delete_dir, eventually};
 
 fn value(node: &Node) -> String {
-    node.get("key")
+    node.etcdctl(&["get", "key", "--print-value-only"]).trim_end().to_owned()
 }
 
 fn ca(node: &Node) -> String {

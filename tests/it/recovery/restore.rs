@@ -39,7 +39,7 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     restore(&cluster[2], &["--yes"]).fails(ErrorCode::ClusterHasQuorum, &["start"]);
     restore(&cluster[2], &["--to=latest", "--yes"]).fails(ErrorCode::ClusterHasQuorum, &["node1"]);
     put(&cluster[0], "deleted", "value");
-    cluster[0].delete("deleted");
+    cluster[0].etcdctl(&["del", "deleted"]);
     put(&cluster[0], "key", "acknowledged");
     cluster[1].kill_launcher();
     let launcher = cluster[0].launcher_pid();

@@ -20,13 +20,13 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     put(&node, "/app/a", "good");
     put_leased(&node, "/app/lock", "first");
     let good = put(&node, "/app/gone", "good").to_string();
-    node.delete("/app/gone");
+    node.etcdctl(&["del", "/app/gone"]);
     put(&node, "/app/new", "created");
     let bad = put(&node, "/app/a", "bad");
     put_leased(&node, "/app/lock", "second");
     put(&node, "/other", "later");
     put_leased(&node, "/app/expired", "held");
-    node.delete("/app/expired");
+    node.etcdctl(&["del", "/app/expired"]);
 
     node.quorate(&["undelete", "/app/a"]).fails(ErrorCode::KeyNotFound, &["quorate revert"]);
     node.quorate(&["revert", "/app/", "--yes"]).fails(ErrorCode::Usage, &["--to"]);
@@ -74,7 +74,7 @@ fn key_that_changes_after_the_plan_is_left_alone() {
     let mut node = archiving(Node::new(&Etcd::usual()).config("datastore-endpoint: sqlite\n"));
     start_archiving(&mut node);
     let good = ["/app/a", "/app/gone", "/app/lock"].map(|key| put(&node, key, "good"))[2].to_string();
-    node.delete("/app/gone");
+    node.etcdctl(&["del", "/app/gone"]);
     for key in ["/app/a", "/app/lock", "/app/new", "/app/surplus"] {
         put(&node, key, "bad");
     }
@@ -103,7 +103,7 @@ fn undo_keeps_what_other_clients_wrote_during_the_revert() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let good = ["/app/a", "/app/b", "/app/gone", "/app/same"].map(|key| put(&node, key, "good"))[3].to_string();
-    node.delete("/app/gone");
+    node.etcdctl(&["del", "/app/gone"]);
     put(&node, "/app/surplus", "bad");
     let hold = FaultHold::new();
     let mut command = node.quorate_command(&["revert", "/app/", "--to", &good, "--delete-created", "--yes", "-ojson"]);
@@ -114,7 +114,7 @@ fn undo_keeps_what_other_clients_wrote_during_the_revert() {
     for key in ["/app/a", "/app/new", "/other"] {
         put(&node, key, "later");
     }
-    node.delete("/app/b");
+    node.etcdctl(&["del", "/app/b"]);
     put_leased(&node, "/app/lock", "held");
     hold.release();
     let ran = Ran::of(&reverting.wait_with_output().unwrap());

@@ -28,11 +28,11 @@ fn only_the_deleted_keys_come_back() {
         put(&node, key, "old");
     }
     put_leased(&node, "/users/lock", "held");
-    node.delete("/users/10");
+    node.etcdctl(&["del", "/users/10"]);
     put(&node, "/users/1", "newest");
     flush(&node);
     node.set_clock(0);
-    node.delete_prefix("/users/");
+    node.etcdctl(&["del", "--prefix", "/users/"]);
     put(&node, "/users/2", "created again");
 
     node.quorate(&["undelete", "/typo/", "--yes"]).fails(ErrorCode::KeyNotFound, &[]);
@@ -64,7 +64,7 @@ fn the_command_that_changes_suggests_selects_one_deletion() {
         put(&node, key, "old");
     }
     let deleted = names.map(|key| {
-        node.delete(key);
+        node.etcdctl(&["del", key]);
         revision(&node).to_string()
     });
     for (index, at) in deleted.iter().enumerate().take(2) {
@@ -85,10 +85,10 @@ fn without_an_archive_the_newest_snapshot_with_the_keys_is_used() {
     node.start_ready();
     put(&node, "/app/obsolete", "saved");
     node.quorate(&["backup", "--name=earlier"]).succeeds();
-    node.delete("/app/obsolete");
+    node.etcdctl(&["del", "/app/obsolete"]);
     put(&node, "/app/a", "saved");
     node.quorate(&["backup"]).succeeds();
-    node.delete("/app/a");
+    node.etcdctl(&["del", "/app/a"]);
     node.quorate(&["backup", "--name=later"]).succeeds();
     node.quorate(&["undelete", "/app/", "--yes"]).exits(0, &["no archive"]);
     assert_eq!(json(&node.quorate(&["undelete", "/app/", "--yes", "-ojson"]))["copied"], 0);
@@ -124,7 +124,7 @@ fn namespace_key_does_not_narrow_the_deletion_of_a_prefix() {
     for key in ["/registry/namespaces/a", "/registry/namespaces/b", "/registry/pods/b/web"] {
         put(&node, key, "object");
     }
-    node.delete_prefix("/registry/");
+    node.etcdctl(&["del", "--prefix", "/registry/"]);
     assert_eq!(json(&node.quorate(&["undelete", "/registry/", "--yes", "-ojson"]))["copied"], 3);
     node.stop();
 }
@@ -136,7 +136,7 @@ fn only_the_current_history_is_read() {
     put(&node, "other", "kept");
     let [(good, _), (_, bad)] = ["good", "bad"].map(|value| {
         let written = put(&node, "key", value);
-        node.delete("key");
+        node.etcdctl(&["del", "key"]);
         (revision(&node).to_string(), written.to_string())
     });
     restored(&node, &["--to", &good], "online");

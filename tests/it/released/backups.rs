@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{pack, unpack};
+use super::{get, pack, unpack};
 use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{json, put, start_archiving, time_of, value_at, wait_restorable};
 use crate::encryption::TOKEN_MODE;
@@ -147,7 +147,7 @@ fn data_directory_opens_without_the_bucket() {
     history.assert_all_opens(&node);
     node.run_server_with(&["--undo-reset"]).succeeds();
     node.start_ready();
-    assert_eq!(node.get("key"), "discarded");
+    assert_eq!(get(&node, "key"), "discarded");
     node.stop();
 }
 
@@ -157,7 +157,7 @@ fn upgraded_server_continues_its_timeline() {
     let mut node = new_machine(&store, "node");
     unpack(COMMIT, "server.tar.gz", &node.data_dir);
     node.start_ready();
-    assert_eq!(node.get("key"), "newest");
+    assert_eq!(get(&node, "key"), "newest");
     put(&node, "key", "upgraded");
     wait_uploaded(&node);
     assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).succeeds(), "upgraded\n");
@@ -179,7 +179,7 @@ fn bucket_opens_on_a_new_machine() {
     let mut node = new_machine(&store, "replacement");
     restore(&node, "@latest", &[]).succeeds();
     node.start_ready();
-    assert_eq!(node.get("key"), "newest");
+    assert_eq!(get(&node, "key"), "newest");
     node.stop();
 }
 

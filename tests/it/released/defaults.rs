@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use super::backups::KEEP_ARCHIVE;
-use super::{pack, unpack};
+use super::{get, pack, unpack};
 use crate::archive::bucket::wait_uploaded;
 use crate::archive::{archiving, put, start_archiving};
 use crate::kit::s3::Store;
@@ -66,7 +66,7 @@ fn killed_server_keeps_its_history_and_continues_its_uploads() {
     unpack(COMMIT, "killed-server.tar.gz", &node.data_dir);
     unpack(COMMIT, "killed-server-bucket.tar.gz", store.root.path());
     node.start_ready();
-    assert_eq!(node.get("key"), "just before the crash");
+    assert_eq!(get(&node, "key"), "just before the crash");
     wait_uploaded(&node);
     node.quorate(&["undelete", "deleted", "--since=2026-12-01T00:00:00Z", "--yes"]).succeeds();
     wait_uploaded(&node);
@@ -84,6 +84,6 @@ fn segments_of_two_uploaders_are_restored_as_one_history() {
     node.etcd = Some(etcd.binary());
     restore_from(&store, &node, TOKEN, &[]).succeeds();
     node.start_ready();
-    assert_eq!([node.get("first"), node.get("second")], ["1", "2"]);
+    assert_eq!([get(&node, "first"), get(&node, "second")], ["1", "2"]);
     node.stop();
 }

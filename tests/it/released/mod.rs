@@ -37,6 +37,10 @@ fn wait_for_voters(cluster: &Cluster) {
     cluster.nodes().iter().for_each(|node| eventually("three voters", || node.sees_voters(3).then_some(())));
 }
 
+fn get(node: &Node, key: &str) -> String {
+    node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
+}
+
 /// The identity of a server, which its data has.
 fn facts(node: &Node) -> Value {
     let status = node.status_json();
@@ -94,7 +98,7 @@ fn the_data_of_a_released_server_is_opened_whole() {
         let written = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join("server.json");
         let written: Value = serde_json::from_str(&fs::read_to_string(written).unwrap()).unwrap();
         node.start_ready();
-        assert_eq!((facts(&node), node.get("a"), node.get("b")), (written, "1".into(), "3".into()));
+        assert_eq!((facts(&node), get(&node, "a"), get(&node, "b")), (written, "1".into(), "3".into()));
         let listed = node.quorate(&["etcd-snapshot", "ls", "--local", "-o", "json"]);
         let listed: Value = serde_json::from_str(listed.succeeds()).unwrap();
         let names: Vec<&str> =
@@ -107,7 +111,7 @@ fn the_data_of_a_released_server_is_opened_whole() {
         // The data that its restore has replaced.
         node.run_server_with(&["--undo-reset"]).succeeds();
         node.start_ready();
-        assert_eq!(node.get("a"), "2");
+        assert_eq!(get(&node, "a"), "2");
         node.stop();
     }
 }
@@ -120,7 +124,7 @@ fn the_snapshots_and_members_of_a_released_cluster_are_restored() {
         // The others are gone.
         member.run_server_with(&["--cluster-reset"]).succeeds();
         member.start_ready();
-        assert_eq!(member.get("a"), "1");
+        assert_eq!(get(&member, "a"), "1");
         member.stop();
 
         let store = Store::start();
@@ -129,7 +133,7 @@ fn the_snapshots_and_members_of_a_released_cluster_are_restored() {
         let name = store.objects("prod").into_iter().find(|name| name.starts_with("uploaded-")).unwrap();
         empty.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={name}")]).succeeds();
         empty.start_ready();
-        assert_eq!((empty.get("a"), empty.get("b")), ("1".into(), "3".into()));
+        assert_eq!((get(&empty, "a"), get(&empty, "b")), ("1".into(), "3".into()));
         empty.stop();
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::backups::KEEP_ARCHIVE;
-use super::{facts, pack, unpack};
+use super::{facts, get, pack, unpack};
 use crate::archive::at_risk::wait_at_risk;
 use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving, value_at, wait_restorable};
@@ -123,14 +123,14 @@ fn upgraded_server_continues_its_timeline_and_can_undo() {
         let mut node = server(&etcd, &store);
         unpack(commit, "server.tar.gz", &node.data_dir);
         node.start_ready();
-        assert_eq!((facts(&node), node.get("key")), (released.identity, "newest".into()));
+        assert_eq!((facts(&node), get(&node, "key")), (released.identity, "newest".into()));
         put(&node, "key", "upgraded");
         wait_uploaded(&node);
         assert_eq!(timeline(&node), released.timeline);
         assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).succeeds(), "upgraded\n");
         node.quorate(&["restore", "--undo", "--yes"]).succeeds();
         node.wait_ready();
-        assert_eq!(node.get("key"), "undone");
+        assert_eq!(get(&node, "key"), "undone");
         node.stop();
     }
 }
@@ -159,7 +159,7 @@ fn bare_machine_gets_the_newest_data_and_the_saved_settings() {
             assert!(written.contains(setting), "{setting} is not in:\n{written}");
         }
         node.start_ready();
-        assert_eq!(node.get("key"), "newest");
+        assert_eq!(get(&node, "key"), "newest");
         node.stop();
     }
 }

@@ -107,10 +107,10 @@ fn too_little_room_and_a_read_only_disk_change_nothing() {
     let mut node = Node::new(&etcd);
     let Some(mount) = Mount::tmpfs(&node.data_dir, "size=700m,mode=700") else { return };
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let snapshot = node.dir.path().join("snapshot");
     fs::copy(snapshot_dir(&node).join(save(&node)), &snapshot).unwrap();
-    node.put("b", "1");
+    node.etcdctl(&["put", "b", "1"]);
     node.stop();
     let db = node.server_dir().join("db");
     let snapshot = snapshot.to_str().unwrap().to_owned();
@@ -143,10 +143,10 @@ fn a_disk_that_fills_up_on_the_way_changes_nothing() {
         let mut node = Node::new(&etcd);
         let Some(_mount) = Mount::tmpfs(&node.data_dir, &format!("size={size},mode=700")) else { return };
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let snapshot = node.dir.path().join("snapshot");
         fs::copy(snapshot_dir(&node).join(save(&node)), &snapshot).unwrap();
-        node.put("b", "1");
+        node.etcdctl(&["put", "b", "1"]);
         node.stop();
         let ran = restore(&node, snapshot.to_str().unwrap(), &[]);
         node.start_ready();
@@ -219,7 +219,7 @@ fn an_empty_snapshot_is_restored_only_when_that_is_asked_for() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let empty = snapshot_dir(&node).join(save(&node));
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let empty = empty.to_str().unwrap();
     let verified = node.quorate(&["etcd-snapshot", "verify", "-o", "json", empty]);
@@ -241,7 +241,7 @@ fn an_empty_snapshot_is_restored_only_when_that_is_asked_for() {
     assert_eq!(keys(&node), "");
 
     // A server that runs refuses the same, and takes the options that it names.
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let (bare, bytes) = (node.dir.path().join("bare.db"), fs::read(empty).unwrap());
     fs::write(&bare, &bytes[..bytes.len() - 32]).unwrap();
     let of_all = |more: &[&str]| {

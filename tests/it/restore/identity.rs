@@ -26,12 +26,12 @@ fn retired(node: &Node) -> Vec<PathBuf> {
 fn older_cas_are_replaced_together_with_the_data_or_not_at_all() {
     let mut template = Node::new(&Etcd::usual());
     template.start_ready();
-    template.put("old", "1");
+    template.etcdctl(&["put", "old", "1"]);
     template.stop();
     // CAs are compared by the second that they were made.
     let mut source = Node::new(&Etcd::usual()).env("QUORATE_TOKEN", PASSWORD).env("QUORATE_TEST_CLOCK_SHIFT", "60");
     source.start_ready();
-    source.put("new", "1");
+    source.etcdctl(&["put", "new", "1"]);
     let snapshot = snapshot_dir(&source).join(super::save(&source));
     source.stop();
     let restore = format!("--cluster-reset-restore-path={}", snapshot.display());
@@ -63,7 +63,7 @@ fn older_cas_are_replaced_together_with_the_data_or_not_at_all() {
         assert_eq!(token.trim().ends_with(PASSWORD), is_done, "{fault}");
         assert_eq!(retired(&node).len(), usize::from(is_done), "{fault}: {:?}", retired(&node));
         // Clients of the other cluster need nothing new.
-        node.put("after", "1");
+        node.etcdctl(&["put", "after", "1"]);
         node.stop();
         left_nothing(&node);
     }

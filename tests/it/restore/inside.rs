@@ -16,12 +16,12 @@ fn keys_are_listed_read_followed_and_compared(etcd: &Etcd) {
     let mut node = Node::new(etcd);
     let start = node.start_settled();
     for (key, value) in [("app/a", "1"), ("app/a", "2"), ("app/b", "1"), ("other", "\u{1b}[2J")] {
-        node.put(key, value);
+        node.etcdctl(&["put", key, value]);
     }
     let first = save(&node);
-    node.delete("app/a");
-    node.put("app/b", "2");
-    node.put("app/c", "1");
+    node.etcdctl(&["del", "app/a"]);
+    node.etcdctl(&["put", "app/b", "2"]);
+    node.etcdctl(&["put", "app/c", "1"]);
     let second = snapshot_dir(&node).join(save(&node));
     let second = second.to_str().unwrap();
     node.stop();
@@ -76,7 +76,7 @@ crate::on_every_etcd!(data_directories_for_a_cluster_are_made);
 fn data_directories_for_a_cluster_are_made(etcd: &Etcd) {
     let mut node = Node::new(etcd);
     let start = node.start_settled();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     let ports: Vec<Ports> = (0..3).map(|_| Ports::claim()).collect();

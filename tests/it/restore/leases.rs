@@ -32,7 +32,7 @@ mod cases {
         let [lease, _without_keys] =
             ["600"; 2].map(|ttl| node.etcdctl(&["lease", "grant", ttl]).split_whitespace().nth(1).unwrap().to_owned());
         node.etcdctl(&["put", "lock", "then", &format!("--lease={lease}")]);
-        node.put("plain", "1");
+        node.etcdctl(&["put", "plain", "1"]);
         let name = save(&node);
         let seen = node.status_revision();
         node.stop();

@@ -9,9 +9,9 @@ use crate::kit::{Etcd, Mount, Node, skip};
 
 fn go_through(node: &mut Node, old: &Path) {
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(node);
-    node.put("b", "1");
+    node.etcdctl(&["put", "b", "1"]);
     node.stop();
     restored(&restore(node, &name, &[]));
     left_nothing(node);
@@ -44,9 +44,9 @@ fn what_was_killed_on_another_disk_leaves_nothing() {
     fs::create_dir_all(node.server_dir().join("db")).unwrap();
     symlink(&elsewhere, node.etcd_dir()).unwrap();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
-    node.put("b", "1");
+    node.etcdctl(&["put", "b", "1"]);
     node.stop();
     for step in ["built", "old_aside", "new_in_place", "exchanged", "gate", "flag"] {
         node.env = vec![("FAILPOINTS".into(), format!("restore::{step}=return(kill)"))];
@@ -109,7 +109,7 @@ fn data_of_etcds_own_user_stay_that_users() {
         .unwrap();
     }
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     restored(&restore(&node, &name, &[]));

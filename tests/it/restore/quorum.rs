@@ -76,7 +76,7 @@ fn a_reset_of_a_server_that_runs_or_has_no_data_is_refused() {
     node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::NoEtcdData, &["quorate restore", " PATH"]);
     node.start_ready();
     node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::DataDirInUse, &["systemctl stop quorate-server"]);
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     // By environment, and in the configuration: once, and then never again automatically.
     node.env = vec![("QUORATE_CLUSTER_RESET".into(), "true".into())];
@@ -99,7 +99,7 @@ fn a_torn_log_is_read_as_far_as_it_goes(etcd: &Etcd) {
     let mut node = Node::new(etcd);
     node.start_ready();
     for number in 0..20 {
-        node.put(&format!("k{number}"), "v");
+        node.etcdctl(&["put", &format!("k{number}"), "v"]);
     }
     let child = node.signal_child(Signal::SIGKILL);
     node.kill_launcher();

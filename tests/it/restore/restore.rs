@@ -23,11 +23,11 @@ mod cases {
         let mut node = Node::new(etcd);
         let first = node.start_settled();
         for (key, value) in [("a", "1"), ("a", "2"), ("b", "1"), ("c", "1")] {
-            node.put(key, value);
+            node.etcdctl(&["put", key, value]);
         }
-        node.delete("b");
+        node.etcdctl(&["del", "b"]);
         let name = save(&node);
-        node.put("late", "1");
+        node.etcdctl(&["put", "late", "1"]);
         let (member, before) = (node.status_json()["member"].clone(), epoch(&node));
         restore(&node, &name, &[]).fails(ErrorCode::DataDirInUse, &[&node.launcher_pid().to_string()]);
         node.stop();
@@ -55,7 +55,7 @@ mod cases {
         node.run_server_with(&["--cluster-reset"]).fails(ErrorCode::ResetFlag, &["reset-flag"]);
         node.start_ready();
         assert_eq!(keys(&node), "a c");
-        assert_eq!(node.get("a"), "2");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]).trim(), "2");
         eventually("the mark to go", || (!node.server_dir().join("db/reset-flag").exists()).then_some(()));
         assert_eq!(epoch(&node), before + 1);
         let status = node.status_json();
@@ -80,7 +80,7 @@ mod cases {
         for number in 0..30 {
             node.etcdctl(&["put", &format!("k{}", number % 7), &number.to_string()]);
         }
-        node.delete("k3");
+        node.etcdctl(&["del", "k3"]);
         node.etcdctl(&["compact", "20"]);
         let name = save(&node);
         node.stop();
@@ -96,10 +96,10 @@ mod cases {
     pub fn watchers_and_caches_list_again(etcd: &Etcd) {
         let mut node = Node::new(etcd);
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let name = save(&node);
         for number in 0..20 {
-            node.put("a", &number.to_string());
+            node.etcdctl(&["put", "a", &number.to_string()]);
         }
         let seen = node.status_revision();
         node.stop();
@@ -151,7 +151,7 @@ mod cases {
         restored(&restore(&node, &name, &["--keep-leases"]));
         node.start_ready();
         // The certificates' common names are users of etcd: without one no client gets in, and with one as before.
-        assert_eq!(node.get("leased"), "1");
+        assert_eq!(node.etcdctl(&["get", "leased", "--print-value-only"]).trim(), "1");
         assert!(node.etcdctl(&["lease", "timetolive", &lease, "--keys"]).contains("leased"));
         assert!(node.etcdctl(&["user", "list"]).contains("etcd-client"));
         eventually("the short lease to end", || {
@@ -172,8 +172,8 @@ fn snapshots_are_restored_by_other_versions() {
         let Some(etcd) = etcd else { continue };
         let mut node = Node::new(etcd);
         node.start_ready();
-        node.put("a", "1");
-        node.put("a", "2");
+        node.etcdctl(&["put", "a", "1"]);
+        node.etcdctl(&["put", "a", "2"]);
         let snapshot = snapshot_dir(&node).join(save(&node));
         node.stop();
         for (to, other) in etcds.iter().enumerate() {
@@ -190,8 +190,8 @@ fn snapshots_are_restored_by_other_versions() {
             }
             restored(&ran);
             target.start_ready();
-            assert_eq!(target.get("a"), "2", "{from} -> {to}");
-            target.put("b", "3");
+            assert_eq!(target.etcdctl(&["get", "a", "--print-value-only"]).trim(), "2", "{from} -> {to}");
+            target.etcdctl(&["put", "b", "3"]);
             target.stop();
             // And once more, from what it wrote itself.
             target.start_ready();
@@ -208,7 +208,7 @@ fn a_member_that_joins_afterwards_gets_everything(etcd: &Etcd) {
     let mut node = Node::new(etcd);
     node.start_ready();
     for number in 0..50 {
-        node.put(&format!("k{number}"), "v");
+        node.etcdctl(&["put", &format!("k{number}"), "v"]);
     }
     let name = save(&node);
     node.stop();
@@ -230,7 +230,7 @@ fn what_is_packed_or_made_elsewhere_is_restored() {
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let mut files = Vec::new();
     for packing in ["zstd", "zip"] {
         let compress = format!("--snapshot-compress={packing}");
@@ -262,7 +262,7 @@ fn a_node_with_nothing_and_another_address_gets_the_data() {
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd).config("token: the-old-one\n");
     node.start_settled();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let snapshot = snapshot_dir(&node).join(save(&node));
     let token = fs::read_to_string(node.server_dir().join("token")).unwrap();
     node.stop();
@@ -302,7 +302,7 @@ fn alarms_are_taken_out_and_a_full_database_is_restored() {
     assert!(said(&ran).contains("NOSPACE"), "{}", ran.err);
     fs::write(node.config_path(), "etcd-quota-backend-bytes: 1GiB\n").unwrap();
     node.start_ready();
-    node.put("a", "small");
+    node.etcdctl(&["put", "a", "small"]);
     node.stop();
 }
 
@@ -310,7 +310,7 @@ fn alarms_are_taken_out_and_a_full_database_is_restored() {
 fn a_dry_run_says_it_all_and_touches_nothing() {
     let mut node = Node::new(&Etcd::usual());
     let first = node.start_settled();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     let ran = restore(&node, &name, &["--dry-run"]);
     ran.succeeds();
@@ -345,7 +345,7 @@ fn the_pre_restore_snapshot_is_omitted_on_request_and_reported_if_missing() {
     assert!(!node.etcd_dir().exists());
     fs::write(node.config_path(), "").unwrap();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     let nets = |node: &Node| {

@@ -16,9 +16,9 @@ impl Template {
     pub fn new() -> Self {
         let mut node = Node::new(&Etcd::usual());
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let name = save(&node);
-        node.put("b", "1");
+        node.etcdctl(&["put", "b", "1"]);
         node.stop();
         assert!(snapshot_dir(&node).join(&name).exists());
         Self { node, name }

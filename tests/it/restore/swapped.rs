@@ -161,9 +161,9 @@ impl Template {
     fn new() -> Self {
         let mut node = node();
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let name = save(&node);
-        node.put("b", "1");
+        node.etcdctl(&["put", "b", "1"]);
         node.stop();
         Self(node, name)
     }
@@ -290,9 +290,9 @@ fn nor_where_the_data_are_a_mount_point_or_a_link() {
     chown(&at, Some(uid), Some(gid)).unwrap();
     let victim = Victim::new(&node);
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
-    node.put("b", "1");
+    node.etcdctl(&["put", "b", "1"]);
     node.stop();
     let path = format!("--cluster-reset-restore-path={name}");
     let restore = ["--cluster-reset", path.as_str()];
@@ -344,7 +344,7 @@ fn a_link_is_not_followed_through_a_directory_of_another_user() {
     }
     symlink(theirs.join("data"), node.etcd_dir()).unwrap();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let (data, target) = (theirs.join("data"), victim.target());
     assert!(as_user(&format!("mv {0} {0}.real && ln -s {1} {0}", data.display(), target.display())));

@@ -18,16 +18,16 @@ mod cases {
     pub fn a_restore_is_undone_later_on(etcd: &Etcd) {
         let mut node = Node::new(etcd);
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let name = save(&node);
-        node.put("b", "1");
+        node.etcdctl(&["put", "b", "1"]);
         let cluster = node.status_json()["member"]["cluster_id"].clone();
         node.run_server_with(&["--undo-reset"]).fails(ErrorCode::DataDirInUse, &[&node.launcher_pid().to_string()]);
         node.stop();
         node.run_server_with(&["--undo-reset"]).fails(ErrorCode::NoEarlierData, &[]);
         restored(&restore(&node, &name, &[]));
         node.start_ready();
-        node.put("c", "1");
+        node.etcdctl(&["put", "c", "1"]);
         node.stop();
         let ran = node.run_server_with(&["--undo-reset"]);
         restored(&ran);
@@ -51,7 +51,7 @@ mod cases {
 fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healthy() {
     let mut node = Node::new(&Etcd::usual()).config("etcd-old-retention: 2\n");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     for _ in 0..3 {
@@ -98,15 +98,15 @@ fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healt
 fn each_old_data_can_be_returned_to() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     for key in ["b", "c"] {
-        node.put(key, "1");
+        node.etcdctl(&["put", key, "1"]);
         node.stop();
         restored(&restore(&node, &name, &[]));
         node.start_ready();
     }
-    node.put("d", "1");
+    node.etcdctl(&["put", "d", "1"]);
     // Why each was replaced, and whether the cluster lacks writes of it, the newest first.
     let old = |node: &Node| {
         let old = node.status_json()["old_data"].as_array().cloned().unwrap();
@@ -141,7 +141,7 @@ fn each_old_data_can_be_returned_to() {
 fn a_second_signal_ends_a_reset_that_hangs() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.stop();
     let hold = FaultHold::new();
     node.env = vec![("FAILPOINTS".into(), hold.at("restore::new_in_place"))];
@@ -165,7 +165,7 @@ fn a_second_signal_ends_a_reset_that_hangs() {
 fn damaged_old_data_stay_where_they_are() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     restored(&restore(&node, &name, &[]));
@@ -186,7 +186,7 @@ fn a_restore_over_lost_data_promises_nothing_that_it_does_not_have() {
     let mut node = Node::new(&Etcd::usual());
     let first = node.start_settled();
     let revision = format!("revision {}", first + 1);
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();
     delete_dir(node.etcd_dir().join("member"));

@@ -55,9 +55,9 @@ fn template(previous: Option<&Path>) -> Template {
     let mut node = Node::new(&Etcd::usual());
     let present = std::mem::replace(&mut node.executable, executable.to_path_buf());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
-    node.put("b", "1");
+    node.etcdctl(&["put", "b", "1"]);
     let record = node.server_dir().join("cluster.json");
     eventually("the record", || (read(&record)["member_id"] != "").then_some(()));
     node.stop();

@@ -22,7 +22,7 @@ pub fn started(store: &Store, more: &str) -> Node {
     let mut node = Node::new(&Etcd::usual()).config(&config).env("QUORATE_TEST_UPLOAD_MS", "300");
     node = node.without_automatic_uploads("the tests count objects, and inject faults into particular requests");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node
 }
 
@@ -75,7 +75,7 @@ fn a_node_that_is_lost_comes_back_from_the_bucket() {
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let item = save(&node, &["--snapshot-compress=zip"]);
     let name = name_of(&item);
     let url = format!("s3://{BUCKET}/prod/{name}");
@@ -95,6 +95,6 @@ fn a_node_that_is_lost_comes_back_from_the_bucket() {
     ran.succeeds();
     assert!(ran.err.contains(&url), "{}", ran.err);
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]).trim(), "1");
     node.stop();
 }

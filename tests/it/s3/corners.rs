@@ -359,7 +359,7 @@ fn a_bucket_that_is_not_there_and_an_object_that_was_replaced_are_told_apart() {
     let store = Store::start();
     let mut node = started(&store, "");
     let [first, second] = [(); 2].map(|()| {
-        node.put("a", "2");
+        node.etcdctl(&["put", "a", "2"]);
         name_of(&save(&node, &[]))
     });
     node.stop();

@@ -303,7 +303,7 @@ fn what_is_encrypted_with_a_key_of_ours_comes_back_with_it_and_without_it_not() 
     restore(&node, &url, &[&format!("--etcd-s3-sse=sse-c:{other}")]).fails(ErrorCode::S3RequestFailed, &["400"]);
     restore(&node, &url, &[]).succeeds();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]).trim(), "1");
     node.stop();
 }
 

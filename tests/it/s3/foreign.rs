@@ -54,7 +54,7 @@ fn those_of_k3s_rke2_and_rke1_are_listed_verified_and_restored() {
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let item = save(&node, &["--s3=false"]);
     let path = item["location"].as_str().unwrap().strip_prefix("file://").unwrap().to_owned();
     let raw = fs::read(&path).unwrap();
@@ -88,7 +88,7 @@ fn those_of_k3s_rke2_and_rke1_are_listed_verified_and_restored() {
         let ran = restore(&node, name, &[]);
         ran.succeeds();
         node.start_ready();
-        assert_eq!(node.get("a"), "1");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]).trim(), "1");
         node.stop();
     }
     // Gardener and kOps compress theirs with gzip; what has to be unpacked first is not called corrupt.

@@ -71,7 +71,7 @@ fn moto_is_served_as_well() {
     let mut node = Node::new(&Etcd::usual()).config(&moto.config("backups"));
     node.quorate(&["etcd-snapshot", "s3-check"]).succeeds();
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     fill(&node, 120, plain);
     let name = name_of(&save(&node, &[]));
     let second = name_of(&save(&node, &["--snapshot-compress=zstd"]));
@@ -86,7 +86,7 @@ fn moto_is_served_as_well() {
     delete_dir(&node.data_dir);
     restore(&node, &name, &[]).succeeds();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]).trim(), "1");
     node.stop();
 }
 
@@ -101,7 +101,7 @@ fn older_versions_and_locks_of_a_bucket_are_said() {
     assert!(report.contains("versioning note "), "{report}");
     assert!(report.contains("lock note on"), "{report}");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let names: Vec<String> = (0..3).map(|_| name_of(&save(&node, &[]))).collect();
     node.quorate(&["etcd-snapshot", "prune", "--s3", "--s3-retention=1"]).succeeds();
     let left = list(&node, &["--s3"]);
@@ -122,7 +122,7 @@ fn a_bucket_may_be_part_of_the_hosts_name() {
     let more = format!("etcd-s3-endpoint: http://{DOMAIN}\netcd-s3-bucket-lookup-type: dns\netcd-s3-proxy: {url}\n");
     let mut node = Node::new(&Etcd::usual()).config(&format!("{config}{more}"));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let name = name_of(&save(&node, &[]));
     assert!(count.load(Ordering::Relaxed) > 0);
     let seen = store.seen();

@@ -29,7 +29,7 @@ fn verbs_work_on_both_places_and_on_each() {
     let store = Store::start_tls();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let [first, second] = [(); 2].map(|()| name_of(&save(&node, &[])));
     // Verified where they are, and that is remembered.
     let ran = node.quorate(&["etcd-snapshot", "verify", "--all", "-o", "json"]);
@@ -79,9 +79,9 @@ fn what_is_inside_is_shown_of_those_in_the_bucket_too() {
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual()).config(&store.config());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let first = name_of(&save(&node, &["--snapshot-compress=zip"]));
-    node.put("b", "2");
+    node.etcdctl(&["put", "b", "2"]);
     let second = name_of(&save(&node, &[]));
     node.quorate(&["etcd-snapshot", "delete", "--local", &first]).succeeds();
     let (url, temporary) = (format!("s3://backups/prod/{first}"), node.dir.path().join("tmp"));
@@ -219,7 +219,7 @@ fn what_the_command_line_says_goes_before_the_servers_own_settings() {
     let store = Store::start();
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     node.quorate(&["etcd-snapshot", "ls", "--s3"]).fails(ErrorCode::S3NotConfigured, &[]);
     // One message, not a warning and then another one.
     let ran = node.quorate(&["etcd-snapshot", "save", "--s3"]);
@@ -254,9 +254,9 @@ fn the_newest_good_one_is_found_wherever_it_is() {
     let config = format!("{}etcd-disable-snapshots: true\n", store.config());
     let mut node = Node::new(&Etcd::usual()).config(&config);
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let first = name_of(&save(&node, &["--name=before-upgrade"]));
-    node.put("a", "2");
+    node.etcdctl(&["put", "a", "2"]);
     let second = name_of(&save(&node, &["--name=before-upgrade"]));
     let run = |node: &Node, args: &[&str]| node.quorate(&[&["etcd-snapshot"], args].concat());
     let value = |node: &Node, named: &str| run(node, &["get", named, "a"]).succeeds().to_owned();
@@ -300,7 +300,7 @@ fn the_newest_good_one_is_found_wherever_it_is() {
     ran.succeeds();
     assert!(ran.err.contains(&first), "{}", ran.err);
     empty.start_ready();
-    assert_eq!(empty.get("a"), "1");
+    assert_eq!(empty.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     // It inherits the old server's snapshots, but keeps them for a week in case that server comes back.
     save(&empty, &["--name=before-upgrade"]);
     let ran = run(&empty, &["prune", "--s3", "--name=before-upgrade", "--s3-retention=1"]);

@@ -128,6 +128,6 @@ fn documented_commands_recover_hidden_backups_from_a_locked_bucket() {
     assert_eq!(node.quorate(&["etcd-snapshot", "get", "latest", "key"]).succeeds(), "saved\n");
     restore(&node, "@latest", &[]).succeeds();
     node.start_ready();
-    assert_eq!(node.get("key"), "archived");
+    assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]), "archived\n");
     node.stop();
 }

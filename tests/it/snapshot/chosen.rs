@@ -18,13 +18,13 @@ fn the_one_in_the_bucket_is_restored_also_by_a_new_server() {
     let restore = |node: &Node| {
         let ran = node.quorate(&["etcd", "snapshot-restore", "--name", "nightly", "--s3", "--yes"]);
         assert!(ran.succeeds().contains("restored s3://"), "{ran:?}");
-        assert_eq!(node.get("a"), "bucket");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "bucket\n");
     };
     let mut old = Node::new(&Etcd::usual()).config(&config("old")).arg("--node-name=old");
     old.start_ready();
-    old.put("a", "bucket");
+    old.etcdctl(&["put", "a", "bucket"]);
     let name = save(&old, &["--name=nightly", "--s3"])["name"].as_str().unwrap().to_owned();
-    old.put("a", "node");
+    old.etcdctl(&["put", "a", "node"]);
     save(&old, &["--name=nightly"]);
     restore(&old);
     old.stop();

@@ -48,10 +48,10 @@ mod cases {
             let value = [SECRET, &[b'y'; 3000]].concat();
             node.etcdctl(&["put", &format!("secret/{number}"), std::str::from_utf8(&value).unwrap()]);
         }
-        node.delete_prefix("secret/");
+        node.etcdctl(&["del", "--prefix", "secret/"]);
         let revision = list_revision(&node);
         node.etcdctl(&["compact", "--physical=true", &revision]);
-        node.put("after", "1");
+        node.etcdctl(&["put", "after", "1"]);
 
         let sent = node.dir.path().join("sent.db");
         // etcd 3.6 records its storage version some seconds after its start, perhaps between the two.

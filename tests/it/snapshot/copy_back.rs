@@ -120,9 +120,9 @@ fn a_deleted_prefix_comes_back_with_one_command() {
 fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.put("first", "1");
+    node.etcdctl(&["put", "first", "1"]);
     node.quorate(&["etcd-snapshot", "save", "--wait", "--name=before"]).succeeds();
-    node.put("last", "1");
+    node.etcdctl(&["put", "last", "1"]);
     node.signal_child(Signal::SIGKILL);
     node.kill_launcher();
     node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=before"]).succeeds();
@@ -131,7 +131,7 @@ fn data_from_before_a_restore_is_compared_and_copied_back_whole() {
     let differs = node.quorate(&["etcd-snapshot", "diff", "before", &old]);
     assert!(differs.succeeds().lines().any(|line| line == "+ last"), "{differs:?}");
     node.quorate(&["etcd-snapshot", "copy-back", &old, "--all"]).succeeds();
-    assert_eq!(node.get("last"), "1");
+    assert_eq!(node.etcdctl(&["get", "last", "--print-value-only"]), "1\n");
 
     // Clients have seen revisions that only the lost data had.
     let before = node.status_revision();
@@ -156,7 +156,7 @@ fn several_prefixes_exclusions_and_namespaces_select_the_keys() {
     node.access().put_value("/registry/example.com/tenants/one", r#"{"metadata":{"uid":"2"}}"#).unwrap();
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
     for prefix in ["/a", "/b", "/c", "/registry"] {
-        node.delete_prefix(prefix);
+        node.etcdctl(&["del", "--prefix", prefix]);
     }
     let copy =
         |args: &str| node.quorate(&format!("etcd-snapshot copy-back latest {args}").split(' ').collect::<Vec<_>>());

@@ -60,7 +60,7 @@ fn every_reader_records_a_corrupt_local_snapshot() {
     // With automatic backups, the server would take a new snapshot after the failed drill.
     let mut node = Node::new(&Etcd::usual()).arg("--etcd-disable-snapshots");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let intact = name_of(&save(&node, &["--name", "intact"]));
     let readers = READERS.map(|read| (read, "--snapshot-compress=false", ErrorCode::SnapshotCorrupt));
     let browsers = BROWSERS.map(|read| (read, "--snapshot-compress=zip", ErrorCode::ArchiveInvalid));

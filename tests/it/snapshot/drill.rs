@@ -22,10 +22,10 @@ mod cases {
     pub fn a_snapshot_is_restored_without_touching_the_data(etcd: &Etcd) {
         let mut node = Node::new(etcd).config(&format!("etcd-binary: {}\nnode-name: node\n", etcd.binary().display()));
         node.start_ready();
-        node.put("a", "1");
-        node.put("b", "2");
+        node.etcdctl(&["put", "a", "1"]);
+        node.etcdctl(&["put", "b", "2"]);
         let item = save(&node, &[]);
-        node.put("a", "3");
+        node.etcdctl(&["put", "a", "3"]);
         let drill = |named: &str| node.quorate(&["etcd-snapshot", "verify", "--drill", named, "-o", "json"]);
         // In parallel to the running etcd, which notices nothing.
         let pid = node.child_pid();
@@ -38,7 +38,7 @@ mod cases {
         assert_eq!(found["etcd_version"], etcd.version());
         assert_eq!(node.child_pid(), pid, "the record of the running etcd is its own");
         assert_eq!(etcds_on(&node.etcd_dir()).len(), 1);
-        assert_eq!(node.get("a"), "3");
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "3\n");
         let report = &node.status_json()["snapshots"]["drill"];
         assert_eq!((&report["last"]["passed"], &report["failures"]), (&true.into(), &0.into()), "{report}");
         assert!(node.quorate(&["status"]).out.contains("drill        passed "));
@@ -63,7 +63,7 @@ fn a_snapshot_that_cannot_be_restored_fails_the_drill() {
     let with = |binary: &std::path::Path| format!("etcd-binary: {}\nnode-name: node\n", binary.display());
     let mut node = Node::new(&etcd).config(&with(&etcd.binary()));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let good = save(&node, &[]);
     let bad = save(&node, &[]);
     let run = |args: &[&str]| node.quorate(&[&["etcd-snapshot", "verify", "--drill"], args].concat());
@@ -122,7 +122,7 @@ fn the_newest_good_snapshot_is_drilled_on_schedule() {
         "node-name: node\netcd-disable-snapshots: true\netcd-snapshot-drill-cron: '@every 1h'\n{failed}"
     ));
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let item = save(&node, &[]);
     let next = |node: &Node| node.status_json()["snapshots"]["drill"]["next"].as_str().map(str::to_owned);
     eventually("the next drill in the status", || next(&node));
@@ -168,7 +168,7 @@ fn a_failed_drill_is_a_problem_and_the_damaged_snapshot_is_replaced() {
     let mut node = node.config("etcd-disable-snapshots: true\netcd-snapshot-drill-cron: '@yearly'\n");
     node.start_ready();
     let older = save(&node, &["--name", "a-first"]);
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let damaged = save(&node, &[]);
     let status = |node: &Node, item: &Value| status_of(node, "--local", item["name"].as_str().unwrap());
     let mut bytes = fs::read(path_of(&damaged)).unwrap();

@@ -181,7 +181,7 @@ fn commands_that_open_a_snapshot_need_the_key_and_leave_the_directory_unchanged(
     let key = OperatorKey::generate();
     let mut node = Node::new(&Etcd::usual()).config(&key.config());
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let path = path_of(&save(&node, &[]));
     let dir = path.parent().unwrap();
     let contents = || everything(dir).into_iter().map(|file| (fs::read(&file).unwrap(), file)).collect::<Vec<_>>();

@@ -23,7 +23,7 @@ mod cases {
     pub fn a_corrupt_member_is_saved_and_the_manifest_says_so(etcd: &Etcd) {
         let mut node = Node::new(etcd).config("node-name: node\n");
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
             let mut client = node.access().client().await;
@@ -304,7 +304,7 @@ fn a_replaced_file_is_detected() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
     let first = save(&node, &["--label", "a=b"]);
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let second = save(&node, &[]);
     fs::copy(path_of(&second), path_of(&first)).unwrap();
     let name = first["name"].as_str().unwrap();

@@ -22,13 +22,13 @@ fn damage(path: &std::path::Path) {
 fn a_snapshot_is_found_by_every_name_that_people_type() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     let start = node.start_settled();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let old = save(&node, &["--name=before-upgrade"]);
-    node.put("a", "2");
+    node.etcdctl(&["put", "a", "2"]);
     let good = save(&node, &["--name=before-upgrade", "--snapshot-compress=zip"]);
-    node.put("a", "3");
+    node.etcdctl(&["put", "a", "3"]);
     let newest = save(&node, &[]);
-    node.put("a", "4");
+    node.etcdctl(&["put", "a", "4"]);
     let bad = save(&node, &["--name=before-upgrade"]);
     node.stop();
     damage(&path_of(&bad));
@@ -91,9 +91,9 @@ fn a_snapshot_is_found_by_every_name_that_people_type() {
 fn the_newest_good_one_is_restored_by_its_base_name() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     let start = node.start_settled();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let first = save(&node, &["--name=before-upgrade"]);
-    node.put("a", "2");
+    node.etcdctl(&["put", "a", "2"]);
     let second = name_of(&save(&node, &[]));
     node.stop();
     let restore = |word: &str, more: &[&str]| {
@@ -114,7 +114,8 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     restore("latest", &[]).fails(ErrorCode::NewestStateMissing, &[&second]);
     std::fs::rename(&aside, &flag).unwrap();
     node.start_ready();
-    assert_eq!(node.get("a"), "1");
+    node.wait_event("timeline-recorded", &[]);
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
     node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest"])
         .fails(ErrorCode::NewestStateMissing, &[&second]);
@@ -122,7 +123,8 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     for name in [second.as_str(), "latest"] {
         node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={name}")]).succeeds();
         node.start_ready();
-        assert_eq!(node.get("a"), "2");
+        node.wait_event("timeline-recorded", &[]);
+        assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "2\n");
         node.stop();
     }
 }
@@ -183,7 +185,7 @@ fn retention_follows_the_data_and_not_the_name_of_the_node() {
 fn every_verb_works_on_another_directory() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
     node.start_ready();
-    node.put("a", "1");
+    node.etcdctl(&["put", "a", "1"]);
     let elsewhere = node.dir.path().join("elsewhere");
     let dir = format!("--dir={}", elsewhere.display());
     let run = |args: &[&str]| node.quorate(&[&["etcd-snapshot"], args].concat());

@@ -59,7 +59,7 @@ mod cases {
     pub fn what_is_saved_is_accepted_by_etcd(etcd: &Etcd) {
         let mut node = Node::new(etcd);
         node.start_ready();
-        node.put("a", "1");
+        node.etcdctl(&["put", "a", "1"]);
         for (compress, compression) in [("none", ""), ("zstd", "zstd"), ("zip", "zip")] {
             let item =
                 save(&node, &[&format!("--snapshot-compress={compress}"), "--label", "why=test", "--name", "mine"]);
@@ -218,7 +218,7 @@ fn a_save_that_fails_at_any_step_leaves_nothing() {
                 .without_archive("a base snapshot would consume the injected fault")
                 .env("FAILPOINTS", &format!("snapshot::{step}=1*return({fault})->off"));
             node.start_ready();
-            node.put("a", "1");
+            node.etcdctl(&["put", "a", "1"]);
             let ran = node.quorate(&["etcd-snapshot", "save", "--snapshot-compress"]);
             let dir = node.server_dir().join("db/snapshots");
             if fault == "kill" {

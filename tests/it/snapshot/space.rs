@@ -43,10 +43,10 @@ mod cases {
         let quota = "etcd-quota-backend-bytes: 20MiB\netcd-auto-defrag: false\nnode-name: node\n";
         let mut node = Node::new(etcd).config(quota);
         node.start_ready();
-        node.put("users/1", "a");
-        node.put("users/1", "b");
-        node.put("users/2", "a");
-        node.delete("users/2");
+        node.etcdctl(&["put", "users/1", "a"]);
+        node.etcdctl(&["put", "users/1", "b"]);
+        node.etcdctl(&["put", "users/2", "a"]);
+        node.etcdctl(&["del", "users/2"]);
         assert!(!write_history(&node, "/registry/leases/one", 500), "there is a quota");
         eventually("the alarm", || has_alarm(&node).then_some(()));
         let status = node.status();
@@ -75,8 +75,8 @@ mod cases {
         assert!(freed["after"]["file"].as_u64() < Some(1 << 20), "{freed}");
         // At once, and not when it is next looked at.
         assert_eq!(node.status().code, Some(0), "{:?}", node.status());
-        assert_eq!(node.get("users/1"), "b");
-        node.put("users/3", "c");
+        assert_eq!(node.etcdctl(&["get", "users/1", "--print-value-only"]).trim(), "b");
+        node.etcdctl(&["put", "users/3", "c"]);
         let after = space(&node);
         assert_eq!(
             (&after["keys"], &after["own_keys"], &after["records"]),
@@ -126,7 +126,7 @@ fn keys_that_fill_the_quota_are_named_and_nothing_is_said_to_be_well() {
     full.fails(ErrorCode::QuotaStillFull, &["8.0 MiB"]);
     assert!(has_alarm(&node));
     assert_eq!(space(&node)["prefixes"][0]["prefix"], "big/");
-    node.delete_prefix("big/");
+    node.etcdctl(&["del", "--prefix", "big/"]);
     node.quorate(&["space", "--free"]).succeeds();
     assert_eq!(node.status().code, Some(0));
     node.stop();
@@ -143,7 +143,7 @@ fn it_is_defragmented_automatically_where_it_is_worth_it() {
     node.signal(Signal::SIGHUP);
     // etcd only counts pages as free at a later commit, once no reader such as a snapshot still needs them.
     crate::kit::eventually("the defragmentation", || {
-        node.put("after", "1");
+        node.etcdctl(&["put", "after", "1"]);
         node.has_event("defragmented").then_some(())
     });
     assert!(space(&node)["size"].as_u64() < Some(1 << 20));

@@ -98,10 +98,10 @@ mod cases {
             assert_eq!(item["compact_revision"], revision);
             assert_eq!(item["keys"], count);
         }
-        node.put("after", "compaction");
+        node.etcdctl(&["put", "after", "compaction"]);
         save();
         compare("a change after the compaction");
-        node.put("not", "in it");
+        node.etcdctl(&["put", "not", "in it"]);
         // Still comparable: at its revision the live member has the same.
         compare("a change after the snapshot");
         // Deleted altogether.
@@ -118,7 +118,7 @@ mod cases {
             if other.status_revision() >= last {
                 break;
             }
-            other.put("x", &number.to_string());
+            other.etcdctl(&["put", "x", &number.to_string()]);
             if number == 3 {
                 break;
             }
