@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import ctypes
 import json
 import os
 import re
@@ -24,7 +25,10 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
+from tiers import TIERS, TableError, TierTable
+
 REPOSITORY = Path(__file__).resolve().parent.parent
+TIER_TABLE = REPOSITORY / "tests/tiers.txt"
 CPUS = len(os.sched_getaffinity(0))
 MIN_JOBS = min(2 * CPUS, 8)
 MAX_JOBS = min(6 * CPUS, 32)
@@ -43,6 +47,9 @@ MEMORY_DIR = Path("/dev/shm")
 MIN_MEMORY_BYTES = 6 << 30
 # The tests that match one of these patterns boot whole systems, so they run one at a time.
 SERIAL_GROUPS = [re.compile(r"it install::"), re.compile(r"containers (?!chart::)")]
+# Tests that cost this many CPU seconds start early, so that a run does not end with one of them on an idle machine.
+LONG_TEST_COST = 20
+PR_SET_CHILD_SUBREAPER = 36
 # The lines that tests/it/kit/skip.rs prints.
 SKIP_LINE = re.compile(r"^SKIPPED( \(optional\))?: (.*)$", re.MULTILINE)
 
@@ -66,6 +73,11 @@ class Test:
     def __str__(self) -> str:
         return f"{self.suite} {self.name}"
 
+    @property
+    def path(self) -> str:
+        """The name that the patterns in tests/tiers.txt match."""
+        return self.name if self.suite == "it" else f"{'unit::' if self.is_unit else ''}{self.suite}::{self.name}"
+
 
 @dataclass(frozen=True)
 class Result:
@@ -75,7 +87,43 @@ class Result:
     output: str
     started: float
     seconds: float
-    cpu_seconds: float
+    # This list still grows while the processes that the test has left behind exit.
+    cpu_times: list[float]
+
+    @property
+    def cpu_seconds(self) -> float:
+        return sum(self.cpu_times)
+
+
+class CpuMeter:
+    """Adds up the CPU time of each test's session, including the processes that outlive their parents."""
+
+    def __init__(self) -> None:
+        self.sessions: dict[int, list[float]] = {}
+        # The processes that the runner has started, as opposed to the orphans that it has adopted.
+        self.children: dict[int, subprocess.Popen[bytes]] = {}
+
+    @staticmethod
+    def adopt_orphans() -> None:
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+
+    def watch(self, child: subprocess.Popen[bytes]) -> list[float]:
+        """Returns the list that receives the CPU times of the child's session."""
+        self.children[child.pid], self.sessions[child.pid] = child, []
+        return self.sessions[child.pid]
+
+    def reap(self) -> None:
+        """Collects every process that has exited, and sets the exit codes of the runner's own children."""
+        with contextlib.suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                session = os.getsid(ended.si_pid)
+                _, status, usage = os.wait4(ended.si_pid, 0)
+                self.sessions.get(session, []).append(usage.ru_utime + usage.ru_stime)
+                if (child := self.children.pop(ended.si_pid, None)) and child.returncode is None:
+                    child.returncode = os.waitstatus_to_exitcode(status)
+
+
+CPU_METER = CpuMeter()
 
 
 def build_and_list(cargo_args: Sequence[str]) -> Iterator[Test]:
@@ -94,11 +142,6 @@ def list_names(executable: str, *args: str) -> list[str]:
     return re.findall(r"^(.*): test$", listing, re.MULTILINE)
 
 
-def read_filters(path: Path) -> list[str]:
-    lines = (line.strip() for line in path.read_text(encoding="utf-8-sig").splitlines())
-    return [line for line in lines if line and not line.startswith("#")]
-
-
 def select(tests: Sequence[Test], options: argparse.Namespace) -> list[Test]:
     """Exits if a filter selects nothing, because a renamed test would otherwise drop out of a run unnoticed."""
 
@@ -107,13 +150,35 @@ def select(tests: Sequence[Test], options: argparse.Namespace) -> list[Test]:
         return text == test.name or (is_wanted and text in test.name)
 
     tests = [test for test in tests if not any(text in test.name for text in options.skip)]
-    selected = {test for test in tests if options.unit and test.is_unit and not test.is_ignored}
+    selected: set[Test] = set()
     for text in options.filters or [""]:
         found = {test for test in tests if matches(test, text)}
         if not found:
             sys.exit(f"run_tests: no test matches '{text}'")
         selected |= found
     return [test for test in tests if test in selected]
+
+
+def select_from_table(tests: Sequence[Test], table: TierTable, options: argparse.Namespace) -> Sequence[Test]:
+    if options.tier:
+        tests = [test for test in tests if table.includes(options.tier, test.path)]
+    if options.entry:
+        if unknown := set(options.entry) - {entry.pattern for entry in table.entries}:
+            sys.exit(f"run_tests: tests/tiers.txt has no entry '{unknown.pop()}'")
+        tests = [test for test in tests if (entry := table.entry_for(test.path)) and entry.pattern in options.entry]
+    return tests
+
+
+def start_order(test: Test, table: TierTable) -> tuple[bool, bool, bool, str]:
+    entry = table.entry_for(test.path)
+    is_serial = any(group.match(str(test)) for group in SERIAL_GROUPS)
+    is_long = entry is not None and entry.count is not None and entry.cost >= LONG_TEST_COST * entry.count
+    return not is_serial, not is_long, test.is_unit, str(test)
+
+
+def names_integration_module(text: str) -> bool:
+    module, separator, _ = text.partition("::")
+    return bool(module and separator) and any(path.stem == module for path in (REPOSITORY / "tests/it").iterdir())
 
 
 def judge(exit_code: int, output: str, forbid_skips: bool) -> tuple[Outcome, str]:
@@ -145,12 +210,13 @@ class RunningTest:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
+        self.cpu_times = CPU_METER.watch(self.process)
 
     def poll(self, options: argparse.Namespace) -> Result | None:
         seconds = time.monotonic() - self.started
-        pid, status, usage = os.wait4(self.process.pid, os.WNOHANG)
-        if pid:
-            self.process.returncode = os.waitstatus_to_exitcode(status)
+        CPU_METER.reap()
+        has_ended = self.process.returncode is not None
+        if has_ended:
             # A test that has crashed cannot stop its servers.
             self.signal_group(signal.SIGTERM)
         elif seconds > options.time_limit:
@@ -160,15 +226,14 @@ class RunningTest:
         with self.output:
             self.output.seek(0)
             output = self.output.read().decode(errors="replace")
-        if not pid:
-            reason = f"killed at the time limit of {options.time_limit:g} s"
-            return Result(self.test, Outcome.FAILED, reason, output, self.started, seconds, 0)
-        outcome, reason = judge(self.process.returncode, output, options.forbid_skips)
-        return Result(self.test, outcome, reason, output, self.started, seconds, usage.ru_utime + usage.ru_stime)
+        outcome, reason = Outcome.FAILED, f"killed at the time limit of {options.time_limit:g} s"
+        if has_ended:
+            outcome, reason = judge(self.process.returncode, output, options.forbid_skips)
+        return Result(self.test, outcome, reason, output, self.started, seconds, self.cpu_times)
 
     def signal_group(self, number: int) -> bool:
         """Returns whether any process of the test was left to receive the signal."""
-        self.process.poll()
+        CPU_METER.reap()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, number)
             return True
@@ -197,6 +262,7 @@ class BackgroundCommand:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
+        CPU_METER.watch(self.process)
         # If the kernel groups processes by session, a nice value only counts within the session. See sched(7).
         with contextlib.suppress(OSError):
             Path(f"/proc/{self.process.pid}/autogroup").write_text("19")
@@ -252,6 +318,7 @@ def run(
 ) -> Iterator[Result]:
     queue, meter = list(tests), IdleMeter(background)
     running: list[RunningTest] = []
+    CPU_METER.adopt_orphans()
     try:
         while queue or running:
             slots = min(options.jobs, max(MIN_JOBS, len(running) + meter.has_room()))
@@ -279,7 +346,8 @@ def report(results: Sequence[Result], left_out: int) -> None:
         for result in results:
             figures = f"{result.started - begun:.1f}\t{result.seconds:.1f}\t{result.cpu_seconds:.1f}"
             print(f"{figures}\t{result.outcome.value}\t{result.test}", file=times)
-    print("\nThe slowest tests (target/test-times.tsv has all times):")
+    print(f"\nThe tests used {sum(result.cpu_seconds for result in results):.0f} s of CPU time.")
+    print("The slowest tests (target/test-times.tsv has all times):")
     for result in sorted(results, key=lambda result: -result.seconds)[:10]:
         print(f"{result.seconds:6.0f} s, {result.cpu_seconds:3.0f} s of CPU  {result.test}")
     for outcome in (Outcome.SKIPPED, Outcome.FAILED):
@@ -307,6 +375,8 @@ def test_environment() -> Iterator[None]:
         and shutil.disk_usage(MEMORY_DIR).free >= MIN_MEMORY_BYTES
         and not os.statvfs(MEMORY_DIR).f_flag & os.ST_NOEXEC
     )
+    if not fits_in_memory and "TMPDIR" not in os.environ:
+        print(f"The tests use the disk, because {MEMORY_DIR} is too small, not writable or mounted with noexec.")
     # The name is short, because the path of a Unix socket is limited to 107 bytes.
     directory = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="q", dir=MEMORY_DIR if fits_in_memory else None)
     # Some tests run programs as other users.
@@ -321,9 +391,12 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("filters", nargs="*", metavar="FILTER", help="a part of a name; a whole name also selects an ignored test")
-    add("--filters-from", type=Path, metavar="FILE", help="read further filters from a file")
+    add("--tier", choices=TIERS, help="check tests/tiers.txt, and run this tier and the tiers below it")
+    add("--entry", action="append", metavar="PATTERN", help="run the tests of this entry of tests/tiers.txt")
+    add("--check", action="store_true", help="only check tests/tiers.txt")
+    add("--record", action="store_true", help="update the entries of tests/tiers.txt whose tests all pass")
+    add("--cost-factor", type=float, default=1, metavar="N", help="for --record on a CPU that is N times as fast")
     add("--skip", action="append", default=[], metavar="FILTER", help="leave out the tests that match")
-    add("--unit", action="store_true", help="also run the unit tests that match no filter")
     add("--ignored", action="store_true", help="run only the ignored tests")
     add("--include-ignored", action="store_true", help="also run the ignored tests")
     add("--lib", dest="cargo", action="append_const", const="--lib", default=[], help="build only the unit tests")
@@ -337,8 +410,12 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_intermixed_args(args)
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")
-    if options.filters_from:
-        options.filters += read_filters(options.filters_from)
+    names = options.entry or options.filters
+    if options.tier or options.check:
+        if options.cargo:
+            parser.error("--tier and --check need all test executables, so omit --lib, --test and --release")
+    elif not options.cargo and names and all(map(names_integration_module, names)):
+        options.cargo = ["--test=it"]
     return options
 
 
@@ -347,12 +424,18 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
+        table = TierTable.read(TIER_TABLE)
         tests = list(build_and_list(options.cargo))
-    except subprocess.CalledProcessError as error:
+        paths = [test.path for test in tests if not test.is_ignored]
+        if options.check or (options.tier and not options.record):
+            table.check(paths)
+    except (subprocess.CalledProcessError, TableError) as error:
         sys.exit(f"run_tests: {error}")
-    slow = read_filters(REPOSITORY / "tests/slow.txt")
-    selected = select(tests, options)
-    selected.sort(key=lambda test: (not any(text in str(test) for text in slow), test.is_unit, str(test)))
+    if options.check:
+        print(table.summary())
+        return 0
+    selected = select(select_from_table(tests, table, options), options)
+    selected.sort(key=lambda test: start_order(test, table))
     print(f"running {len(selected)} tests", flush=True)
     results = []
     with contextlib.ExitStack() as cleanup:
@@ -366,6 +449,12 @@ def main() -> int:
             print(f"test {result.test.suite}::{result.test.name} ... {word} <{result.seconds:.1f}s>", flush=True)
             if result.outcome is Outcome.FAILED or options.show_output:
                 print(result.output, flush=True)
+        if options.record:
+            passed = (result for result in results if result.outcome is Outcome.PASSED)
+            costs = {result.test.path: result.cpu_seconds * options.cost_factor for result in passed}
+            updated = table.record(paths, costs)
+            TIER_TABLE.write_text(str(table))
+            print(f"\nUpdated the entries of tests/tiers.txt whose tests all passed: {updated}\n{table.summary()}")
         report(results, len(tests) - len(selected))
         if background and (output := background.wait()) is not None:
             print(f"{output}\nFAILED: {background.command}")

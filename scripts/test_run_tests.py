@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from run_tests import BackgroundCommand, Outcome, Result, Test, parse_options, read_filters, run, select
+from run_tests import BackgroundCommand, Outcome, Result, Test, parse_options, run, select
 
 PASS = "echo 'test result: ok. 1 passed; 0 failed'"
 
@@ -69,14 +69,29 @@ class RunnerTest(unittest.TestCase):
         for args, names in [
             ("", "save::v3_5 retention"),
             ("save::", "save::v3_5"),
-            ("save::v3_4 --unit", "save::v3_4 retention"),
+            ("save::v3_4", "save::v3_4"),
             ("--ignored", "save::v3_4"),
             ("--include-ignored --skip v3_5", "save::v3_4 retention"),
         ]:
             self.assertEqual([test.name for test in select(tests, parse_options(args.split()))], names.split())
         self.assertRaises(SystemExit, select, tests, parse_options(["save::", "renamed"]))
 
-    def test_filter_file_may_have_crlf_and_a_bom(self) -> None:
-        path = self.directory / "filters"
-        path.write_bytes(b"\xef\xbb\xbf# comment\r\n\r\n save:: \r\n")
-        self.assertEqual(read_filters(path), ["save::"])
+    def test_name_of_an_integration_module_builds_only_that_executable(self) -> None:
+        for args, cargo in [
+            ("launch::start:: pages::", ["--test=it"]),
+            ("launch:: retention", []),
+            ("restore", []),
+            ("--lib restore::", ["--lib"]),
+            ("--tier ci launch::", []),
+        ]:
+            self.assertEqual(parse_options(args.split()).cargo, cargo, args)
+
+    def test_cpu_time_includes_orphans(self) -> None:
+        (self.directory / "spin.py").write_text("import time\nwhile time.process_time() < 0.3: pass")
+        [result] = self.run_script(f"pid=$(python3 spin.py & echo $!); while kill -0 $pid; do sleep 0.1; done; {PASS}")
+        self.assertGreater(result.cpu_seconds, 0.25)
+
+    def test_background_command_that_fails_during_the_tests_is_reported(self) -> None:
+        with contextlib.closing(BackgroundCommand("false")) as background:
+            self.run_script(f"while kill -0 {background.process.pid}; do sleep 0.1; done; {PASS}")
+            self.assertEqual(background.wait(), "")

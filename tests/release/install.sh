@@ -9,9 +9,9 @@ url=https://127.0.0.1:8443
 published=$root/releases/v$version
 
 use_debian() {
-    require target/test-root/.complete
+    require target/tools/test-root/.complete
     mkdir "$root" "$work"/{upper,overlay}
-    mount -t overlay -o "lowerdir=$PWD/target/test-root,upperdir=$work/upper,workdir=$work/overlay" overlay "$root"
+    mount -t overlay -o "lowerdir=$PWD/target/tools/test-root,upperdir=$work/upper,workdir=$work/overlay" overlay "$root"
     mount_system_dirs
     mkdir -p "$root/run/systemd/system"
     cp tests/release/systemctl.sh "$root/usr/bin/systemctl"

@@ -20,7 +20,7 @@ pub struct Tree {
 impl Tree {
     /// `None`, and said, where that is not possible.
     pub fn new() -> Option<Self> {
-        let lower = target("test-root");
+        let lower = target("tools/test-root");
         if !lower.join(".complete").exists() || !target("dist/test/SHA256SUMS").exists() {
             skip("there is no Debian to install on (make test-root dist-test)");
             return None;
