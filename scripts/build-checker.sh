@@ -18,6 +18,8 @@ mkdir -p "$dir"
 dir=$(cd "$dir" && pwd)
 cd "$root/tests/robustness"
 if ! GOFLAGS=-buildvcs=false GOWORK=off CGO_ENABLED=0 go build -trimpath -o "$dir/checker" .; then
+    # The tests must not run the checker of an earlier commit.
+    rm -f "$dir/checker"
     say 'cannot build the checker on this machine'
     exit 3
 fi

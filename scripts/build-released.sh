@@ -22,6 +22,8 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 git archive "$commit" | tar -x -C "$work"
-(cd "$work" && CARGO_TARGET_DIR="$work/target" cargo build --locked --profile "$profile" --features "$features")
+# In a shared directory, cargo could take this checkout's crates for the crates of that commit.
+export CARGO_TARGET_DIR="$work/target" CARGO_BUILD_BUILD_DIR="$work/target"
+(cd "$work" && cargo build --locked --profile "$profile" --features "$features")
 mkdir -p "$dir"
 cp "$work/target/$profile/quorate" "$dir/quorate"

@@ -16,7 +16,7 @@ shift 2
 
 say() { printf 'unpack: %s\n' "$*" >&2; }
 
-[ ! -e "$dir/.complete" ] || exit 0
+[ "$(cat "$dir/.complete" 2>/dev/null)" != "$programs: $*" ] || exit 0
 if ! command -v apt-get >/dev/null || ! command -v dpkg-deb >/dev/null; then
     say "apt-get or dpkg-deb is not installed, so the tests that need $programs are skipped"
     exit 3
@@ -56,6 +56,6 @@ for program in $programs; do
     fi
     mv "$found" "$work/new/$program"
 done
-touch "$work/new/.complete"
+echo "$programs: $*" >"$work/new/.complete"
 rm -rf "$dir"
 mv "$work/new" "$dir"

@@ -24,7 +24,7 @@ cd "$(dirname "$0")/../.."
 # target/released/COMMIT itself holds the executable that `make soak` uses.
 tree=target/released/$commit-source
 [ -d "$tree" ] || git worktree add --detach "$tree" "$commit"
-(cd "$tree" && cargo build --locked --features fault-injection)
+(cd "$tree" && CARGO_TARGET_DIR=target CARGO_BUILD_BUILD_DIR=target cargo build --locked --features fault-injection)
 mkdir -p "tests/released/$commit"
 QUORATE_TEST_RELEASED=$PWD/$tree/target/debug/quorate QUORATE_TEST_RELEASED_TO=$PWD/tests/released/$commit \
     cargo test --locked --features fault-injection --test it -- --ignored --nocapture "released::$writer"
