@@ -96,7 +96,8 @@ esac
 
 install_packages() {
     # A broken third-party source makes the update fail, although the distribution's packages are available.
-    as_root apt-get update -q >/dev/null || say 'apt-get update failed, so the existing package lists are used'
+    as_root timeout --foreground 300 apt-get update -q >/dev/null ||
+        say 'apt-get update failed, so the existing package lists are used'
     unavailable=''
     for package in $optional; do
         # Leave out virtual packages, and packages that would replace others, as MariaDB replaces MySQL.

@@ -20,5 +20,14 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
-      - run: rustup component add clippy rustfmt
+      # Docker mounts /dev/shm with noexec, which would make the tests use the disk.
+      - run: mount -o remount,exec /dev/shm
+      - uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      - name: Provide Helm to the chart's tests
+        run: install -D "$(command -v helm)" target/tools/helm/bin/helm
       - run: .ci/run
+        env:
+          # Nothing on a hosted runner outlives the job.
+          CI_CACHE_DIR: ""

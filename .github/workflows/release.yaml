@@ -11,7 +11,7 @@ jobs:
     timeout-minutes: 240
     container:
       image: rust:1.95.0-bookworm
-      # buildah needs to create mounts.
+      # buildah and the tests create mounts and namespaces.
       options: --privileged
     steps:
       - uses: actions/checkout@v4
@@ -22,6 +22,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: make release
+      - run: make test-release
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -4,7 +4,8 @@
 #   run.sh DIR [TEST...]
 #
 # A test is a function whose name starts with test_. Each test has its own mount, network and PID namespaces, so it
-# cannot reach other machines or leave a process behind. A test that lacks a tool is reported as skipped.
+# cannot reach other machines or leave a process behind. A test that lacks a tool is reported as skipped, which
+# counts as a failure if the test was named.
 set -euo pipefail
 
 releases=$(realpath -e "${1:?"usage: run.sh DIR [TEST...]"}")
@@ -12,7 +13,7 @@ shift
 cd "$(dirname "$0")/../.."
 if [ "$(id -u) $(uname -m)" != '0 x86_64' ]; then
     echo 'SKIPPED: the release tests need root on amd64'
-    exit 0
+    exit $(($# > 0))
 fi
 tests=("$@")
 [ $# != 0 ] || mapfile -t tests < <(sed -n 's/^test_\([a-z0-9_]*\)() .*/\1/p' tests/release/*.sh)
@@ -31,7 +32,10 @@ for test in "${tests[@]}"; do
         bash -euxo pipefail -c ". $file; set_up; test_$test" </dev/null >"$scratch/log" 2>&1 || code=$?
     case $code in
         0) echo "ok       $test ($((SECONDS - began)) s)" ;;
-        77) echo "SKIPPED  $test: $(sed -n 's/^skipped: //p' "$scratch/log")" ;;
+        77)
+            echo "SKIPPED  $test: $(sed -n 's/^skipped: //p' "$scratch/log")"
+            [ $# = 0 ] || result=1
+            ;;
         *)
             tail -n 60 "$scratch/log"
             echo "FAILED   $test"
