@@ -121,14 +121,14 @@ tests:
   - name: the database grows
     interval: 1m
     input_series:
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="prod", instance="node1"}', values: '900x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{cluster="prod", instance="node1"}', values: '900x20'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="prod", instance="node1"}', values: '1000x20'}
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="prod", instance="node2"}', values: '899x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{cluster="prod", instance="node2"}', values: '899x20'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="prod", instance="node2"}', values: '1000x20'}
       - {series: 'quorate_etcd_alarm{cluster="prod", instance="node1", alarm="NOSPACE"}', values: '0x20'}
       - {series: 'quorate_etcd_db_size_bytes{cluster="prod", instance="node1"}', values: '900x20'}
       # This cluster's database is full, so its only server is unhealthy.
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="full", instance="node1"}', values: '1000x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{cluster="full", instance="node1"}', values: '1000x20'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="full", instance="node1"}', values: '1000x20'}
       - {series: 'quorate_etcd_alarm{cluster="full", instance="node1", alarm="NOSPACE"}', values: '1x20'}
       - {series: 'quorate_etcd_db_size_bytes{cluster="full", instance="node1"}', values: '1000x20'}

@@ -116,8 +116,8 @@ groups:
       - alert: QuorateDatabaseNearQuota
         expr: |
           (
-            etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes >= 0.9
-              or on (cluster) quorate_etcd_db_size_bytes / quorate_etcd_db_quota_bytes >= 0.9
+            etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes >= 0.9
+              or on (cluster) quorate_etcd_db_in_use_bytes / quorate_etcd_db_quota_bytes >= 0.9
           )
             unless on (cluster) quorate_etcd_alarm{alarm="NOSPACE"} == 1
         for: 15m

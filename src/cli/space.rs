@@ -17,6 +17,7 @@ use quorate_config::{Config, RawOptions};
 use quorate_etcd::external::ExternalEtcd;
 use quorate_plan::defrag;
 use quorate_plan::health::is_near_quota;
+use quorate_plan::space::obstacle::ObstacleReason;
 use quorate_plan::space::outlook::{GrowthCause, SpaceOutlook};
 use quorate_recovery::offline::is_restore_unfinished;
 use quorate_recovery::retired;
@@ -217,7 +218,14 @@ fn render_report(report: &SpaceReport) -> String {
         row("alarms", report.alarms.join(", "));
     }
     let (forecast, largest) = (report.forecast.clone(), report.largest.clone());
-    let findings = SpaceOutlook { forecast, largest, leases: None, shortened: report.shortened }.paragraph();
+    let findings = SpaceOutlook {
+        forecast,
+        largest,
+        leases: None,
+        shortened: report.shortened,
+        postponed: report.postponed.clone(),
+    }
+    .paragraph();
     if !findings.is_empty() {
         let _ = writeln!(text, "\n{}", wrap_text(&findings, 0, DEFAULT_WIDTH));
     }
@@ -257,7 +265,14 @@ fn next_step(report: &SpaceReport, config: &Config, is_external: bool) -> Option
         } else {
             vec![config.invocation.command("space --free")]
         };
-        ("discard the history and the free pages:".to_owned(), commands)
+        let first = match report.postponed.as_ref().map(|postponed| postponed.obstacle.reason) {
+            None => "",
+            Some(ObstacleReason::OpenSnapshot) => {
+                "wait for the snapshot, or stop the program that is reading it. Then "
+            }
+            Some(_) => "stop the client that fills the database, because it could crash etcd. Then ",
+        };
+        (format!("{first}discard the history and the free pages:"), commands)
     } else {
         let remedy = if report.leases.bytes > report.key_bytes { "revoke the leases" } else { "delete the keys" };
         let option = if is_external { "etcd's --quota-backend-bytes" } else { "etcd-quota-backend-bytes" };

@@ -11,6 +11,7 @@ use quorate_plan::founding::{GrantAnswer, GrantRequest};
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check::AnnounceRequest;
 use quorate_plan::rolling::DisruptionAnswer;
+use quorate_plan::space::obstacle::ReclaimReadiness;
 use quorate_snapshot::store::s3::credentials::SharedCredentials;
 
 use crate::archive::FlushArchiveResponse;
@@ -50,7 +51,7 @@ use crate::snapshots::{
     PruneSnapshotsRequest, PruneSnapshotsResponse, SaveAllRequest, SaveAllResponse, SaveSnapshotRequest,
     SaveSnapshotResponse, SnapshotFileRequest, VerifyRequest, VerifyResponse,
 };
-use crate::space::{SpaceReport, SpaceRequest};
+use crate::space::{ReadinessRequest, SpaceReport, SpaceRequest};
 use crate::status::{PolledStatus, ServerStatus};
 use crate::token::{
     AdoptPasswordRequest, AuthChallenge, AuthProof, AuthRequest, PasswordResponse, PrepareCaRequest, PreparedCa,
@@ -131,6 +132,7 @@ pub const RECOVER: Stream<RecoverRequest, RecoveryReport> = post("/v1/recovery",
 
 // Maintenance and upgrades.
 pub const SPACE: Stream<SpaceRequest, SpaceReport> = post("/v1/space", Operator);
+pub const RECLAIM_READINESS: Post<ReadinessRequest, ReclaimReadiness> = post("/v1/space/readiness", Server);
 pub const DEFRAGMENT: Stream<DefragRequest, DefragResult> = post("/v1/defrag", Operator);
 pub const RECLAIM_SPACE: Stream<DefragRequest, ReclaimResult> = post("/v1/free", Operator);
 pub const SET_MAINTENANCE_MODE: Stream<MaintenanceModeRequest, Option<MaintenanceMode>> =

@@ -1,6 +1,8 @@
 //! Types for `POST /v1/space`, which reports what uses the space in the database. All sizes are in bytes.
 
-use quorate_plan::space::outlook::{LargestPrefix, LeaseUsage, ShortenedHistory, SpaceForecast, SpaceOutlook};
+use quorate_plan::space::outlook::{
+    LargestPrefix, LeaseUsage, PostponedReclaim, ShortenedHistory, SpaceForecast, SpaceOutlook,
+};
 use serde::{Deserialize, Serialize};
 
 /// The request for `POST /v1/space`.
@@ -8,6 +10,14 @@ use serde::{Deserialize, Serialize};
 pub struct SpaceRequest {
     /// The number of key prefixes to list.
     pub top: usize,
+}
+
+/// The request for `POST /v1/space/readiness`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct ReadinessRequest {
+    /// Announces a compaction that takes at most this long, during which the server opens no snapshot of its own. The
+    /// value 0 announces its end.
+    pub compaction_seconds: Option<u64>,
 }
 
 /// The response to `POST /v1/space`.
@@ -47,13 +57,15 @@ pub struct SpaceReport {
     pub forecast: Option<SpaceForecast>,
     #[serde(default)]
     pub shortened: Option<ShortenedHistory>,
+    #[serde(default)]
+    pub postponed: Option<PostponedReclaim>,
 }
 
 impl SpaceReport {
     /// Adds the findings that a single measurement cannot show.
     #[must_use]
     pub fn with_outlook(self, outlook: SpaceOutlook) -> Self {
-        Self { forecast: outlook.forecast, shortened: outlook.shortened, ..self }
+        Self { forecast: outlook.forecast, shortened: outlook.shortened, postponed: outlook.postponed, ..self }
     }
 
     /// Returns the size of the old values and deletions.

@@ -433,6 +433,12 @@ impl Config {
         (heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS), election.unwrap_or(DEFAULT_ELECTION_MILLIS))
     }
 
+    /// Extends the timeout of a request to another server, according to the election timeout.
+    #[must_use]
+    pub fn peer_timeout(&self, usual: std::time::Duration) -> std::time::Duration {
+        quorate_plan::timeout::for_peer(usual, self.cluster_timing().1)
+    }
+
     /// Returns the address that etcd advertises and, in addition to loopback, listens on.
     #[must_use]
     pub fn node_ip(&self) -> IpAddr {

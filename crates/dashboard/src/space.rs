@@ -12,6 +12,7 @@ use quorate_api::maintenance::{DefragRequest, DefragResult, ReclaimResult};
 use quorate_api::rolling::{RollingAction, RollingRequest, RollingStatus};
 use quorate_api::space::{PrefixSpace, SpaceReport, SpaceRequest};
 use quorate_api::status::ServerStatus;
+use quorate_base::error::ErrorCode;
 use quorate_base::error::ErrorReport;
 use quorate_base::text::format_bytes;
 use quorate_plan::health::QUOTA_WARNING_PERCENT;
@@ -138,11 +139,16 @@ fn render_heading(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup
     let (size, in_use) = report.map_or((size, in_use), |report| (report.size, report.in_use));
     let share = (size * 100).checked_div(member.db_quota);
     let (class, title) = match share {
-        Some(share @ QUOTA_WARNING_PERCENT..) => {
+        Some(share)
+            if status.problems.iter().any(|one| matches!(one.code, ErrorCode::QuotaNear | ErrorCode::AlarmNoSpace)) =>
+        {
             ("attention", format!("Space is running low: the database uses {share}% of its quota."))
         }
         Some(share) if status.space.forecast.is_some() => {
             ("attention", format!("The database is growing, and uses {share}% of its quota."))
+        }
+        Some(QUOTA_WARNING_PERCENT..) => {
+            ("good", "There is enough space, because etcd reuses the free pages.".to_owned())
         }
         Some(share) => ("good", format!("There is enough space: the database uses {share}% of its quota.")),
         None => ("good", "The database has no quota.".to_owned()),

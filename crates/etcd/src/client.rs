@@ -71,6 +71,9 @@ impl ClientError {
 
 diagnostic! { ClientError {
     Self::Certificate { .. } => ReadFailed,
+    error if error.is_full() => EtcdRequestFailed(
+        "etcd rejects writes, because its database is full. To see how to make room: quorate status"
+    ),
     _ => EtcdRequestFailed,
 }}
 

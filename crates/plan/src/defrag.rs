@@ -2,14 +2,14 @@
 //!
 //! The quota applies to the whole file, including free pages, so a file that was filled by history is still full after
 //! a compaction. Defragmentation blocks the member while it copies the pages in use. It therefore only runs
-//! automatically if that ends an alarm, if it gains much room for a file that is close to the quota, or if the operator
+//! automatically if that ends an alarm, if a file that is close to the quota is at least half empty, or if the operator
 //! has configured a threshold.
 
 use std::time::Duration;
 
 /// The minimum time between two automatic defragmentations.
 pub const MIN_INTERVAL: Duration = Duration::from_secs(3600);
-/// The minimum time between two attempts if the database is full, or above 90% of its quota.
+/// The minimum time between two attempts while the NOSPACE alarm is active.
 pub const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(10);
 /// Room for a request of the largest size that etcd accepts by default.
 const MIN_ROOM_BYTES: u64 = 2 << 20;
@@ -48,15 +48,8 @@ pub enum DefragAction {
 pub fn decide(seen: &DatabaseStats) -> DefragAction {
     let has_waited = |pause| seen.since_last.is_none_or(|since| since >= pause);
     let may_defragment = has_waited(MIN_INTERVAL);
-    let has_reached = |tenths: u64| seen.quota > 0 && seen.size >= seen.quota / 10 * tenths;
-    let is_urgent = if seen.is_alarmed {
-        !has_room(seen.size, seen.quota) && has_room(seen.in_use, seen.quota)
-    } else {
-        // etcd reuses free pages, so the pause is only worthwhile if it doubles the room that is left.
-        let wanted = seen.quota.saturating_sub(seen.size).max(seen.quota / 20);
-        has_reached(9) && seen.size.saturating_sub(seen.in_use) >= wanted
-    };
-    let is_mostly_free = has_reached(8) && seen.in_use <= seen.size / 2;
+    let is_urgent = seen.is_alarmed && !has_room(seen.size, seen.quota) && has_room(seen.in_use, seen.quota);
+    let is_mostly_free = seen.quota > 0 && seen.size >= seen.quota / 10 * 8 && seen.in_use <= seen.size / 2;
     if (is_urgent && has_waited(MIN_INTERVAL_WHEN_FULL)) || (is_mostly_free && may_defragment) {
         return DefragAction::NearQuota;
     }
@@ -142,7 +135,8 @@ mod tests {
                 DatabaseStats { is_alarmed: true, size: 8000, in_use: 100, since_last: minutes, ..USUAL },
                 DefragAction::NearQuota,
             ),
-            (DatabaseStats { size: 8000, in_use: 100, since_last: minutes, ..USUAL }, DefragAction::NearQuota),
+            (DatabaseStats { size: 8000, in_use: 100, since_last: minutes, ..USUAL }, DefragAction::Nothing),
+            (DatabaseStats { size: 7400, in_use: 6000, ..USUAL }, DefragAction::Nothing),
         ] {
             assert_eq!(decide(&seen), expected, "{seen:?}");
         }

@@ -1,4 +1,4 @@
-//! Timeouts for work that grows with the database. They are generous, because a slow disk is not a failure.
+//! Timeouts for work that depends on the database's size or on the network. A slow disk or link is not a failure.
 
 use std::time::Duration;
 
@@ -25,6 +25,16 @@ pub fn scan(bytes: u64) -> Duration {
 #[must_use]
 pub fn compaction(bytes: u64) -> Duration {
     2 * BASE_TIMEOUT + Duration::from_secs(bytes / MIN_COMPACTED_BYTES_PER_SECOND)
+}
+
+/// Extends the `usual` timeout of a request to another server by as much as the election timeout exceeds etcd's
+/// default. An election timeout covers ten round trips. The limit keeps a dead server from delaying the status for long.
+#[must_use]
+pub fn for_peer(usual: Duration, election_millis: u32) -> Duration {
+    const DEFAULT_ELECTION_MILLIS: u32 = 1000;
+    const MAX_EXTENSION_MILLIS: u32 = 4000;
+    let extension = election_millis.saturating_sub(DEFAULT_ELECTION_MILLIS).min(MAX_EXTENSION_MILLIS);
+    usual.saturating_add(Duration::from_millis(extension.into()))
 }
 
 /// Returns how long a command waits for a server that does not respond at all. That is under a minute, plus the time

@@ -18,7 +18,7 @@ use quorate_plan::cluster_health;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::disk_space::disk_in_last_words;
 use quorate_plan::health::{
-    CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess, is_of_open_files,
+    CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess,
 };
 use quorate_snapshot::manifest::Manifest;
 
@@ -88,6 +88,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         is_running: child.state.is_alive(),
         alarms: health.facts().map(|facts| facts.alarms.clone()).unwrap_or_default(),
         db_size: state.context.db_size().map_or(0, |size| size.file),
+        db_reusable: state.space.reusable_bytes(),
+        reclaim_obstacle: state.space.outlook().postponed.map(|postponed| postponed.obstacle),
         db_full_in: state.space.full_in_seconds(),
         db_quota: state.context.quota(),
         recent_exits: state.recent_exits.lock().count_unexplained(&child, &storage),
@@ -231,7 +233,7 @@ impl LoggedProblems {
             .into_iter()
             .partition(|logged| found.problems.iter().all(|problem| !problem.is_same(&logged.problem)));
         let (hidden, resolved): (Vec<_>, Vec<_>) =
-            resolved.into_iter().partition(|logged| !found.knows_files && is_of_open_files(logged.problem.code));
+            resolved.into_iter().partition(|logged| found.cannot_observe(logged.problem.code));
         for LoggedProblem { problem, is_reported, .. } in resolved {
             if is_reported {
                 events.send_problem_event(EventKind::ProblemEnded, &problem);

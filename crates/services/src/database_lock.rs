@@ -1,11 +1,19 @@
 //! The database lock, which prevents operations such as snapshot saves and defragmentations from overlapping.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_base::error::diagnostic;
 use quorate_base::job::JobControl;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
+
+/// An announced compaction is forgotten after this time, in case its server has failed.
+const MAX_COMPACTION_TTL: Duration = Duration::from_secs(600);
+/// How long a snapshot waits for a compaction.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Another operation holds the lock. The string describes that operation.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +32,10 @@ pub struct DatabaseLock {
     operation: Mutex<&'static str>,
     /// Cloned while a snapshot is being saved.
     saving: Arc<()>,
+    /// Cloned while the database's contents are being measured.
+    surveying: Arc<()>,
+    /// When the early compaction that a server has announced ends at the latest.
+    compaction_end: Mutex<Option<Instant>>,
     /// The job that holds the lock, if it gives way to other operations.
     background: Mutex<Option<JobControl>>,
 }
@@ -73,6 +85,32 @@ impl DatabaseLock {
 
     pub(crate) fn is_saving_snapshot(&self) -> bool {
         Arc::strong_count(&self.saving) > 1
+    }
+
+    /// Notes that the holder of the lock is measuring the database, until the result is dropped.
+    pub(crate) fn begin_survey(&self) -> Arc<()> {
+        self.surveying.clone()
+    }
+
+    pub(crate) fn is_surveying(&self) -> bool {
+        Arc::strong_count(&self.surveying) > 1
+    }
+
+    /// Notes that a server is compacting for at most `duration`. An open snapshot would make the file grow meanwhile.
+    pub(crate) fn expect_compaction(&self, duration: Duration) {
+        *self.compaction_end.lock() = Some(Instant::now() + duration.min(MAX_COMPACTION_TTL));
+    }
+
+    pub(crate) fn expects_compaction(&self) -> bool {
+        *self.compaction_end.lock() > Some(Instant::now())
+    }
+
+    /// Waits until the announced compaction has ended, or `job` is cancelled.
+    pub(crate) async fn wait_for_compaction(&self, job: &JobControl) {
+        let deadline = Instant::now() + COMPACTION_TIMEOUT;
+        while self.expects_compaction() && !job.is_cancelled() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until the lock is free.

@@ -69,6 +69,21 @@ pub(crate) fn sync_totals(page: &str) -> Option<SyncTotals> {
     Some(SyncTotals { count, time: Duration::try_from_secs_f64(value("_sum ")?).ok()? })
 }
 
+/// Returns the number of snapshots that etcd is sending to clients and to other members.
+///
+/// `etcd_mvcc_db_open_read_transactions` cannot be used, because it includes short reads, and is only updated at a
+/// commit, which a full database never makes.
+pub(crate) fn open_snapshots(page: &str) -> u64 {
+    let sum = |name: &str, label: &str| {
+        let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
+        let count = |line: &str| Duration::try_from_secs_f64(line.rsplit_once(' ')?.1.parse().ok()?).ok();
+        lines.filter_map(count).map(|count| count.as_secs()).sum::<u64>()
+    };
+    let calls = |name| sum(name, "grpc_method=\"Snapshot\"");
+    calls("grpc_server_started_total{").saturating_sub(calls("grpc_server_handled_total{"))
+        + sum("etcd_network_snapshot_send_inflights_total{", "")
+}
+
 #[derive(Debug)]
 struct Sample {
     page: Arc<str>,
@@ -157,6 +172,16 @@ mod tests {
         assert_eq!(read(5, Some("after a restart")).await.as_deref(), Some("after a restart"));
         child.send_modify(|child| child.state = ChildState::Backoff);
         assert_eq!(read(5, None).await, None);
+    }
+
+    #[test]
+    fn snapshots_for_clients_and_members_are_counted_until_they_end() {
+        let page = "grpc_server_started_total{grpc_method=\"Snapshot\"} 1.000003e+06\n\
+                    grpc_server_started_total{grpc_method=\"Watch\"} 7\n\
+                    grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Snapshot\"} 1e+06\n\
+                    grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Snapshot\"} 2\n\
+                    etcd_network_snapshot_send_inflights_total{To=\"1f\"} 1\n";
+        assert_eq!([page, ""].map(open_snapshots), [2, 0]);
     }
 
     #[test]

@@ -48,6 +48,7 @@ pub mod maintenance_mode;
 pub mod members;
 pub mod on_event;
 pub mod own_faults;
+pub mod reclaim_readiness;
 pub mod recovery;
 pub mod rescue;
 pub mod restore_all;

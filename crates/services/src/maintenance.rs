@@ -1,7 +1,7 @@
 //! Compacts and defragments the local database.
 //!
 //! The steps run on request, or when `space` finds that they are due. The NOSPACE alarm is disarmed once there is room
-//! again. A defragmentation never overlaps with a snapshot, or with the disruption of another member.
+//! again. A defragmentation never begins during a snapshot, from any client, or while another member is disrupted.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_api::maintenance::{DefragResult, ReclaimResult};
+use quorate_api::space::ReadinessRequest;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::format_bytes;
 use quorate_base::{clock, host};
@@ -27,6 +28,7 @@ use crate::database_lock::{DatabaseGuard, DatabaseLock};
 use crate::disruption::{DisruptionPermit, DisruptionService};
 use crate::etcd_health::{EtcdHealth, MonitorSignals};
 use crate::maintenance_mode::MaintenanceModeService;
+use crate::reclaim_readiness;
 use crate::snapshots::save::ServerSnapshotError;
 
 /// Disk space that must remain free during a defragmentation, because etcd's WAL grows on the same disk.
@@ -36,6 +38,9 @@ const NOSPACE_ALARM: &str = "NOSPACE";
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a defragmentation waits for its result to appear in the status.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a requested operation waits for another client's snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a compaction or defragmentation failed or could not start.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +50,8 @@ pub enum MaintenanceError {
     Space { needed: u64, free: u64 },
     #[error("cannot reclaim database space now: {0}")]
     NotReady(String),
+    #[error("a snapshot is being read from etcd on {0}, so reclaiming space now would block etcd or fill its database")]
+    SnapshotOpen(String),
     #[error("cannot count the database pages that are in use")]
     Count(#[source] ReadError),
     #[error("the server and etcd are stopping; the outcome is unknown")]
@@ -56,6 +63,9 @@ pub enum MaintenanceError {
 diagnostic! { MaintenanceError {
     Self::Space { .. } => NoSpace("free some space on that disk, for example by deleting older snapshots. To list \
          them: quorate etcd-snapshot ls"),
+    Self::SnapshotOpen(_) => Busy(
+        "wait for the snapshot, or stop the program that is reading it, such as etcdctl snapshot save. Then try again"
+    ),
     Self::NotReady(_) => EtcdUnreachable("see quorate status"),
     Self::Count(_) => DatabaseDamaged(
         "check the whole database by saving a snapshot: quorate etcd-snapshot save. Then check the log: journalctl -u \
@@ -137,9 +147,10 @@ impl Drop for DefragGuard<'_> {
 pub async fn defragment(service: Arc<MaintenanceService>, wait: bool) -> Result<DefragResult, AppError> {
     // Wait outside the detached task, so that the client can still cancel.
     let (permit, turn) = acquire_permit_and_lock(&service, wait).await?;
+    wait_for_snapshots(&service, SnapshotScope::Member, wait).await?;
     detach(Box::pin(async move {
         let _turn = turn;
-        prepare_for_defrag(&service, &permit).await?;
+        prepare_for_defrag(&service, &permit, wait).await?;
         defragment_now(&service).await
     }))
     .await
@@ -159,7 +170,7 @@ pub(crate) async fn defragment_automatically(
         disruption.acquire_permit(None, false).await?
     };
     let _turn = lock_database(service, false).await?;
-    prepare_for_defrag(service, &permit).await?;
+    prepare_for_defrag(service, &permit, false).await?;
     announce();
     defragment_now(service).await
 }
@@ -168,10 +179,11 @@ pub(crate) async fn defragment_automatically(
 /// [`defragment`].
 pub async fn compact_and_defrag(service: Arc<MaintenanceService>, wait: bool) -> Result<ReclaimResult, AppError> {
     let (permit, turn) = acquire_permit_and_lock(&service, wait).await?;
+    wait_for_snapshots(&service, SnapshotScope::Cluster, wait).await?;
     detach(Box::pin(async move {
         let _turn = turn;
         let (compact_revision, is_compacted) = compact(&service).await?;
-        prepare_for_defrag(&service, &permit).await?;
+        prepare_for_defrag(&service, &permit, wait).await?;
         Ok(ReclaimResult { compact_revision, is_compacted, defragmented: defragment_now(&service).await? })
     }))
     .await
@@ -185,18 +197,55 @@ pub async fn defragment_with_permit(
     compacts: bool,
 ) -> Result<DefragResult, AppError> {
     let _turn = lock_database(service, true).await?;
+    wait_for_snapshots(service, if compacts { SnapshotScope::Cluster } else { SnapshotScope::Member }, true).await?;
     if compacts {
         compact(service).await?;
     }
-    prepare_for_defrag(service, permit).await?;
+    prepare_for_defrag(service, permit, true).await?;
     defragment_now(service).await
 }
 
 /// Checks that the disk has room for a defragmentation, and only then moves leadership away.
-async fn prepare_for_defrag(service: &MaintenanceService, permit: &DisruptionPermit) -> Result<(), AppError> {
+async fn prepare_for_defrag(
+    service: &MaintenanceService,
+    permit: &DisruptionPermit,
+    wait: bool,
+) -> Result<(), AppError> {
     let size = database_size(service).await?;
     require_room(service, size.in_use).await?;
-    permit.hand_over_leadership().await
+    permit.hand_over_leadership().await?;
+    Ok(wait_for_snapshots(service, SnapshotScope::Member, wait).await?)
+}
+
+/// The members whose snapshots an operation must not overlap with. A compaction runs on all members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SnapshotScope {
+    Member,
+    Cluster,
+}
+
+/// Checks that no snapshot is open. If `wait` is true, it waits for open snapshots to end.
+async fn wait_for_snapshots(
+    service: &MaintenanceService,
+    scope: SnapshotScope,
+    wait: bool,
+) -> Result<(), MaintenanceError> {
+    let (context, begun) = (&service.context, clock::monotonic());
+    loop {
+        let node = if reclaim_readiness::has_open_snapshot(context, &service.lock).await {
+            Some(context.config.node_name.clone())
+        } else if scope == SnapshotScope::Cluster {
+            let others = Box::pin(reclaim_readiness::others(context, &[], ReadinessRequest::default())).await;
+            others.into_iter().find(|other| other.has_open_snapshot).map(|other| other.node)
+        } else {
+            None
+        };
+        match node {
+            None => return Ok(()),
+            Some(_) if wait && begun.elapsed() < SNAPSHOT_TIMEOUT => tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await,
+            Some(node) => return Err(MaintenanceError::SnapshotOpen(node)),
+        }
+    }
 }
 
 /// Compacts up to the current revision, and waits until the local member has finished. Returns the revision, and false

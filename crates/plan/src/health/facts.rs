@@ -15,6 +15,7 @@ use crate::command::CliInvocation;
 use crate::disk_space::DiskContents;
 use crate::external::problems::ExternalFacts;
 use crate::rejoin::DivergedCluster;
+use crate::space::obstacle::ReclaimObstacle;
 
 /// The server is degraded once the database reaches this percentage of its quota.
 pub const QUOTA_WARNING_PERCENT: u64 = 90;
@@ -132,6 +133,10 @@ pub struct ServerFacts {
     pub alarms: Vec<String>,
     /// The size of the database file in bytes, or 0 if it is unknown.
     pub db_size: u64,
+    /// The free pages in bytes, if this server defragments automatically. etcd reuses them, so they need no attention.
+    pub db_reusable: u64,
+    /// Why space is not being reclaimed, although that is due.
+    pub reclaim_obstacle: Option<ReclaimObstacle>,
     /// The database quota in bytes, or 0 if there is no limit.
     pub db_quota: u64,
     /// The seconds until the database reaches its quota, if it is growing.

@@ -90,6 +90,16 @@ pub struct HealthAssessment {
 }
 
 impl HealthAssessment {
+    /// Checks whether a problem with this code could not be observed, and so must not be treated as resolved.
+    #[must_use]
+    pub fn cannot_observe(&self, code: ErrorCode) -> bool {
+        use ErrorCode::{AlarmCorrupt, AlarmNoSpace, AlarmOther, EtcdNotServing, NoQuorum, QuotaFilling, QuotaNear};
+        if matches!(code, AlarmNoSpace | AlarmCorrupt | AlarmOther | QuotaNear | QuotaFilling) {
+            return self.problems.iter().any(|problem| matches!(problem.code, EtcdNotServing | NoQuorum));
+        }
+        !self.knows_files && is_of_open_files(code)
+    }
+
     /// Returns the message of the most severe problem.
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
@@ -234,7 +244,8 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             ),
             other => (ErrorCode::AlarmOther, other, seen.invocation.etcdctl_action(&["alarm", "list"]).into()),
         };
-        let message = format!("etcd has raised an alarm: {what}");
+        let postponed = if code == ErrorCode::AlarmNoSpace { quota::obstacle_sentence(seen) } else { String::new() };
+        let message = format!("etcd has raised an alarm: {what}{postponed}");
         problem(HealthCondition::Unhealthy, code, message, next)
     };
     seen.alarms.iter().map(alarm).collect()
@@ -490,6 +501,7 @@ mod tests {
             (|o| o.alarms = vec!["NOSPACE".into()], Unhealthy, &["alarm-nospace"]),
             (|o| (o.db_size, o.db_quota) = (85 << 20, 100 << 20), Healthy, &[]),
             (|o| (o.db_size, o.db_quota) = (95 << 20, 100 << 20), Degraded, &["quota-near"]),
+            (|o| (o.db_size, o.db_reusable, o.db_quota) = (95 << 20, 10 << 20, 100 << 20), Healthy, &[]),
             (|o| (o.db_size, o.db_quota) = (95 << 20, 0), Healthy, &[]),
             (|o| o.recent_exits = 1, Healthy, &[]),
             (|o| o.recent_exits = 2, Degraded, &["etcd-restarting"]),
@@ -552,6 +564,14 @@ mod tests {
             (facts.storage.database, facts.storage.log) = files;
             assert_eq!(assess(&facts).knows_files, expected, "{:?}", facts.storage);
         }
+    }
+
+    /// Regression test. The alarm was logged as resolved when a defragmentation made the health check fail.
+    #[test]
+    fn alarm_is_not_resolved_while_etcd_does_not_respond() {
+        let silent = ServerFacts { not_serving: Some("defragmenting".into()), ..ServerFacts::default() };
+        assert!(assess(&silent).cannot_observe(ErrorCode::AlarmNoSpace));
+        assert!(!assess(&ServerFacts::default()).cannot_observe(ErrorCode::AlarmNoSpace));
     }
 
     #[test]

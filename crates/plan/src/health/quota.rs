@@ -8,6 +8,7 @@ use quorate_base::text::format_bytes;
 use crate::command::advise;
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::health::facts::{ServerFacts, is_near_quota};
+use crate::space::obstacle::ObstacleReason;
 use crate::space::outlook::rough_duration;
 
 /// A database that is at least half full is a problem if it will be full within this many seconds.
@@ -17,7 +18,8 @@ pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
     if seen.alarms.iter().any(|alarm| alarm == "NOSPACE") {
         return None;
     }
-    let (code, next) = if is_near_quota(seen.db_size, seen.db_quota) {
+    let used = seen.db_size.saturating_sub(seen.db_reusable);
+    let (code, next) = if is_near_quota(used, seen.db_quota) {
         (ErrorCode::QuotaNear, reclaim_space_step(seen))
     } else if seen.db_size >= seen.db_quota / 2 && seen.db_full_in? < MAX_FILLING_SECONDS {
         let text = "stop the growth, or raise the quota. To see what is growing";
@@ -27,12 +29,19 @@ pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
     };
     let forecast = seen.db_full_in.map(|seconds| format!(", and will be full in about {}", rough_duration(seconds)));
     let message = format!(
-        "the database is using {} of its {} quota{}; etcd rejects writes once the quota is reached",
-        format_bytes(seen.db_size),
+        "the database is using {} of its {} quota{}; etcd rejects writes once the quota is reached{}",
+        format_bytes(used),
         format_bytes(seen.db_quota),
-        forecast.unwrap_or_default()
+        forecast.unwrap_or_default(),
+        obstacle_sentence(seen)
     );
     Some(problem(HealthCondition::Degraded, code, message, next))
+}
+
+/// Returns the text to append to a problem if the automatic repair is postponed.
+pub(super) fn obstacle_sentence(seen: &ServerFacts) -> String {
+    let obstacle = seen.reclaim_obstacle.as_ref();
+    obstacle.map(|obstacle| format!(". Space is not being reclaimed, because {}", obstacle.cause())).unwrap_or_default()
 }
 
 /// Returns the next step for a database that has reached, or is close to, its quota.
@@ -41,8 +50,19 @@ pub(super) fn reclaim_space_step(seen: &ServerFacts) -> Advice {
     if seen.external.is_some() {
         return advise("see what is using the space, and how to reclaim it", look);
     }
-    let text = format!(
-        "see what is using the space: {look}. Delete any keys that are not needed, and reclaim the space: {free}"
-    );
+    let text = match seen.reclaim_obstacle.as_ref().map(|obstacle| obstacle.reason) {
+        Some(ObstacleReason::OpenSnapshot) => {
+            return "wait for the snapshot, or stop the program that is reading it, such as etcdctl snapshot save. \
+                    The space is then reclaimed automatically"
+                .into();
+        }
+        Some(_) => format!(
+            "see which keys fill the database: {look}. Stop the client that writes them, because it could otherwise \
+             crash etcd. Then reclaim the space: {free}"
+        ),
+        None => format!(
+            "see what is using the space: {look}. Delete any keys that are not needed, and reclaim the space: {free}"
+        ),
+    };
     Advice::new(text, [look, free])
 }

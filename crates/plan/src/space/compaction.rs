@@ -1,7 +1,8 @@
 //! Decides when to compact ahead of etcd's own schedule, and up to which revision.
 //!
 //! etcd does not report how much space each revision takes. A compaction therefore discards the oldest eighth of the
-//! history, and a larger share only if that was not enough. etcd reuses the pages, so the file stops growing.
+//! history, and a larger share only if that has freed some space, but not enough. etcd reuses the pages, so the file
+//! stops growing.
 
 use super::series::SpaceSeries;
 
@@ -27,14 +28,14 @@ pub struct CompactionFacts {
     pub is_leader: bool,
     /// True if the NOSPACE alarm is active, and this member has no room.
     pub is_full: bool,
-    /// True while a snapshot is being saved, which keeps etcd from reusing the pages that a compaction frees.
-    pub is_saving: bool,
 }
 
 /// A compaction that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DueCompaction {
     eighths: i64,
+    /// The share is counted from this revision, because discarding earlier revisions has freed nothing.
+    oldest: i64,
     /// The newest revision that leaves watchers enough history.
     newest: i64,
     /// True if writes are being rejected, or are about to be.
@@ -52,18 +53,28 @@ impl DueCompaction {
     /// that can be read. `archived` is the newest revision that any server has archived, or `None` without an archive.
     #[must_use]
     pub fn revision(&self, compacted: i64, archived: Option<i64>) -> Option<i64> {
-        let wanted = self.newest - (self.newest - compacted).max(0) / 8 * (8 - self.eighths);
+        let wanted = self.newest - (self.newest - compacted.max(self.oldest)).max(0) / 8 * (8 - self.eighths);
         // The archive compares its last revision with etcd when it resumes, so that revision must stay complete.
         let limit = archived.filter(|_| !self.is_emergency).map_or(wanted, |archived| archived - 1);
         Some(wanted.min(limit)).filter(|revision| *revision > compacted)
     }
 }
 
+/// A compaction, and the state of the database before it.
+#[derive(Clone, Copy, Debug)]
+struct PastCompaction {
+    revision: i64,
+    in_use: u64,
+    written: u64,
+}
+
 /// Remembers how much the earlier compactions have helped.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CompactionPacer {
-    /// The number of compactions since the database was last clearly below the limit.
+    /// The number of compactions that have freed space since the database was last clearly below the limit.
     attempts: usize,
+    /// The last compaction, until it is seen to have freed space.
+    fruitless: Option<PastCompaction>,
     /// The fewest bytes in use since the last compaction.
     low: Option<u64>,
     last_seconds: u64,
@@ -80,16 +91,23 @@ impl CompactionPacer {
         let meanwhile = series.fill_rate(2000 * self.last_seconds) * 2 * self.last_seconds;
         let limit = if facts.is_leader { LEADER_PERCENT } else { FOLLOWER_PERCENT };
         let expected = percent_after(rate * LEAD_SECONDS + meanwhile);
-        if expected + 2 < limit {
-            self.attempts = 0;
+        let written_since = |past: &PastCompaction| series.written().saturating_sub(past.written);
+        if self.fruitless.take_if(|past| in_use + facts.quota / 200 < past.in_use + written_since(past)).is_some() {
+            self.attempts = self.attempts.saturating_add(1);
         }
+        if expected + 2 < limit {
+            (self.attempts, self.fruitless) = (0, None);
+        }
+        // The pages that a compaction itself has taken must not cause another compaction. Pages can be half empty.
+        let growth = (in_use - low).min(self.fruitless.map_or(u64::MAX, |past| 2 * written_since(&past)));
         // A database that is nearly full of live data keeps its history for as long as that fits.
-        let has_grown = in_use - low > facts.quota.saturating_sub(in_use) / 8;
+        let has_grown = growth > facts.quota.saturating_sub(low + growth) / 8;
         let is_emergency = facts.is_full || percent_after(rate * EMERGENCY_LEAD_SECONDS) >= EMERGENCY_PERCENT;
         let eighths = EIGHTHS.get(self.attempts).copied().filter(|_| !is_emergency && expected < 100).unwrap_or(8);
         let newest = series.revision_aged(MIN_HISTORY_MS)?;
-        (facts.is_full || (expected >= limit && has_grown && (is_emergency || !facts.is_saving)))
-            .then_some(DueCompaction { eighths, newest, is_emergency })
+        let oldest = self.fruitless.and_then(|past| series.start_of_history(past.revision, facts.quota / 100));
+        let due = DueCompaction { eighths, oldest: oldest.unwrap_or(0), newest, is_emergency };
+        (facts.is_full || (expected >= limit && has_grown)).then_some(due)
     }
 
     /// Waits for further growth beyond `in_use` bytes, instead of making the compaction that was due.
@@ -97,8 +115,14 @@ impl CompactionPacer {
         self.low = Some(in_use);
     }
 
-    /// Records a compaction that began with `in_use` bytes in use, and took `seconds`.
-    pub fn record(&mut self, in_use: u64, seconds: u64) {
-        *self = Self { attempts: self.attempts.saturating_add(1), low: Some(in_use), last_seconds: seconds };
+    /// Records that a compaction up to `revision` begins after the latest sample.
+    pub fn begin(&mut self, series: &SpaceSeries, revision: i64) {
+        self.low = series.latest().map(|reading| reading.in_use);
+        self.fruitless = self.low.map(|in_use| PastCompaction { revision, in_use, written: series.written() });
+    }
+
+    /// Records how long that compaction has taken.
+    pub fn finish(&mut self, seconds: u64) {
+        self.last_seconds = seconds;
     }
 }

@@ -49,6 +49,20 @@ pub fn forecast(series: &SpaceSeries, facts: &ForecastFacts) -> Option<SpaceFore
     if facts.reclaims_space { live.or(used) } else { earliest([live, used]).or_else(|| of_free_pages(series, facts)) }
 }
 
+/// Returns the key or prefix that has received most of the last writes, which add up to a quarter of the quota.
+#[must_use]
+pub fn busiest_prefix(series: &SpaceSeries, quota: u64) -> Option<String> {
+    let mut traffic = WriteTraffic::default();
+    for sample in series.samples.iter().rev() {
+        traffic.merge(&sample.traffic);
+        if traffic.total.bytes >= quota / 4 {
+            break;
+        }
+    }
+    let prefix = culprit(&traffic, |counts| counts.bytes).0.filter(|_| traffic.total.bytes >= quota / 100)?;
+    Some(escape_control(&String::from_utf8_lossy(prefix)))
+}
+
 fn trend_of(series: &SpaceSeries, quota: u64, size_and_peak: impl Fn(&SpaceSample) -> [u64; 2]) -> Option<GrowthTrend> {
     let point = |sample: &SpaceSample| {
         let [size, peak] = size_and_peak(sample);

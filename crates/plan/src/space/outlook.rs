@@ -5,6 +5,8 @@
 use quorate_base::text::format_bytes;
 use serde::{Deserialize, Serialize};
 
+use super::obstacle::ReclaimObstacle;
+
 /// Why the database is growing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -55,6 +57,15 @@ pub struct ShortenedHistory {
     pub kept_seconds: u64,
 }
 
+/// An automatic compaction, defragmentation or disarming that is due, but would do harm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PostponedReclaim {
+    #[serde(flatten)]
+    pub obstacle: ReclaimObstacle,
+    /// The prefix or key that has received most of the recent writes, if one stands out.
+    pub prefix: Option<String>,
+}
+
 /// Everything that is known about the growth and the contents of the database.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceOutlook {
@@ -65,6 +76,7 @@ pub struct SpaceOutlook {
     pub leases: Option<LeaseUsage>,
     /// Set for an hour after an early compaction.
     pub shortened: Option<ShortenedHistory>,
+    pub postponed: Option<PostponedReclaim>,
 }
 
 fn counted(count: u64, noun: &str) -> String {
@@ -129,10 +141,11 @@ impl SpaceOutlook {
                 rough_duration(history.kept_seconds)
             )
         });
-        [self.forecast.as_ref().and_then(SpaceForecast::explanation), leases, largest, shortened]
-            .into_iter()
-            .flatten()
-            .collect()
+        let postponed = self.postponed.as_ref();
+        let busiest = || Some(format!("Most of the recent writes went to {}.", postponed?.prefix.as_ref()?));
+        let cause = self.forecast.as_ref().and_then(SpaceForecast::explanation).or_else(busiest);
+        let postponed = postponed.map(|one| format!("Space is not being reclaimed, because {}.", one.obstacle.cause()));
+        [cause, postponed, leases, largest, shortened].into_iter().flatten().collect()
     }
 
     /// Returns all findings as one paragraph, which is empty if there are none.

@@ -51,6 +51,7 @@ pub struct SpaceSeries {
     /// The size of the records that were written between compactions, and of the pages that they have filled.
     record_bytes: i64,
     page_bytes: i64,
+    written: u64,
 }
 
 impl SpaceSeries {
@@ -61,6 +62,8 @@ impl SpaceSeries {
             self.record_bytes += traffic.total.bytes.cast_signed();
             self.page_bytes += filled;
         }
+        self.written +=
+            if traffic.observed_ms > 0 { traffic.total.bytes } else { filled.unwrap_or(0).max(0).unsigned_abs() };
         let change = traffic.total.created_bytes.cast_signed() - traffic.total.deleted_bytes.cast_signed();
         let gained = self.samples.last().map_or(0, |last| last.gained) + change;
         self.samples.push(SpaceSample { reading, peak: reading.in_use, gained, peak_gained: gained, traffic });
@@ -129,6 +132,26 @@ impl SpaceSeries {
             bytes += writes.bytes - writes.created_bytes + writes.deleted_bytes;
         }
         bytes
+    }
+
+    /// Returns the bytes that clients have written since the series began. While the writes are not observed, any
+    /// growth counts.
+    pub(super) fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// Returns the last sampled revision up to which less than `bytes` of history was observed after `revision`.
+    /// Returns `None` if that is true of all samples.
+    pub(super) fn start_of_history(&self, revision: i64, bytes: u64) -> Option<i64> {
+        let (mut start, mut history) = (revision, 0);
+        for sample in self.samples.iter().filter(|sample| sample.reading.revision > revision) {
+            history += sample.traffic.total.history_bytes();
+            if history >= bytes {
+                return Some(start);
+            }
+            start = sample.reading.revision;
+        }
+        None
     }
 
     /// Adds a measurement of the live data.

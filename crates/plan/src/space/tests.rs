@@ -13,7 +13,7 @@ use super::traffic::{WriteCounter, WriteKind};
 
 const QUOTA: u64 = 100_000_000;
 const PERCENT: u64 = QUOTA / 100;
-const LEADER: CompactionFacts = CompactionFacts { quota: QUOTA, is_leader: true, is_full: false, is_saving: false };
+const LEADER: CompactionFacts = CompactionFacts { quota: QUOTA, is_leader: true, is_full: false };
 
 #[derive(Default)]
 struct ModelDatabase {
@@ -64,7 +64,7 @@ impl ModelDatabase {
         if let Some(revision) = due.and_then(|due| due.revision(self.compacted, None)) {
             let (written_ms, _) = self.history[usize::try_from(revision - self.compacted - 1).unwrap()];
             assert!(self.now.at_ms - written_ms >= MIN_HISTORY_MS);
-            self.pacer.record(self.now.in_use, 0);
+            self.pacer.begin(&self.series, revision);
             self.compact(revision);
         }
     }
@@ -224,9 +224,9 @@ fn long_import_keeps_the_history_and_its_forecast_ends_soon() {
 }
 
 #[test]
-fn neither_a_brief_burst_nor_a_snapshot_discards_history() {
+fn brief_burst_discards_no_history() {
     let mut database = ModelDatabase::new(20, false);
-    database.pacer.record(20 * PERCENT, 120);
+    database.pacer.finish(120);
     for (percent, ms) in [(20, 1_000_000), (0, 300_000), (1, 3000)] {
         database.write("/hot", percent * PERCENT + 1);
         database.wait(ms);
@@ -234,8 +234,37 @@ fn neither_a_brief_burst_nor_a_snapshot_discards_history() {
     assert_eq!(database.pacer.observe(&database.series, &LEADER), None);
     database.write("/hot", 45 * PERCENT);
     database.wait(1_000_000);
-    assert_eq!(database.pacer.observe(&database.series, &CompactionFacts { is_saving: true, ..LEADER }), None);
     assert!(database.pacer.observe(&database.series, &LEADER).is_some());
+}
+
+/// Regression test. A compaction during a snapshot took 11% of the quota, and quorate then discarded all history.
+#[test]
+fn compaction_that_takes_space_causes_no_further_compaction() {
+    let mut database = ModelDatabase::new(40, true);
+    while database.compacted == 0 {
+        database.write("/hot", PERCENT);
+        database.wait(60_000);
+    }
+    let first = database.compacted;
+    for percent in 95..100 {
+        database.now.in_use = percent * PERCENT;
+        database.write("/lock", 1);
+        database.wait(5000);
+    }
+    assert_eq!(database.compacted, first);
+}
+
+#[test]
+fn history_behind_many_live_keys_is_reached_without_an_emergency() {
+    let mut database = ModelDatabase::new(0, true);
+    for key in 0..5000 {
+        database.write(&format!("/import/{key}"), PERCENT / 100);
+    }
+    for _ in 0..400 {
+        database.wait(5000);
+        database.write("/hot", PERCENT / 4);
+    }
+    assert!(database.now.file < 90 * PERCENT, "{:?}", database.now);
 }
 
 #[test]

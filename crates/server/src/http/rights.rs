@@ -143,6 +143,7 @@ fn server_table() -> Vec<Route<ServerState>> {
         route(endpoints::ACCEPT_ROLLING, routes::rolling::accept),
         route(endpoints::WITHDRAW_ROLLING, routes::rolling::withdraw),
         route(endpoints::ROLLING_STEP, routes::rolling::step),
+        route(endpoints::RECLAIM_READINESS, routes::maintenance::reclaim_readiness),
         route(endpoints::ALLOW_DISRUPTION, routes::rolling::allow_disruption),
         route(endpoints::END_DISRUPTION, routes::rolling::end_disruption),
         route(endpoints::PREPARE_CAS, routes::rolling::prepare_ca),

@@ -280,6 +280,10 @@ pub const EVENTS: &[(&str, &str)] = &[
         "Maintenance mode was turned on or off for the cluster. If it is on, `until` is the time at which it ends.",
     ),
     ("history-shortened", "The database is close to its quota, so quorate has compacted it up to `compact_revision`."),
+    (
+        "reclaim-postponed",
+        "Database space is not being reclaimed, because a snapshot is open or a server is short of disk space or memory.",
+    ),
     ("defragment-due", "The database is close to its quota and has free space, so quorate is defragmenting it."),
     ("defragmented", "The database was defragmented."),
     ("alarm-cleared", "The NOSPACE alarm was disarmed, and etcd is accepting writes again."),

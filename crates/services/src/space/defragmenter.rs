@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_api::space::ReadinessRequest;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode};
 use quorate_base::text::format_bytes;
 use quorate_etcd::client::MemberHealth;
 use quorate_plan::defrag::{self, DatabaseStats, DefragAction};
 use quorate_plan::membership::Member;
+use quorate_plan::space::obstacle::{ReclaimObstacle, ReclaimStep};
 use quorate_plan::timeout;
 use tokio::time::Instant;
 
@@ -17,15 +19,13 @@ use crate::space::service::SpaceService;
 const FAILURE_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a measurement, after disarming, or if the other members cannot spare this member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// While writes are accepted, the pause after a defragmentation is this many times as long as the defragmentation.
-const PAUSE_FACTOR: u32 = 20;
 
 #[derive(Default)]
 pub(super) struct AutoDefragmenter {
     /// Nothing is attempted before this time.
     retry_at: Option<Instant>,
-    /// Before this time, only a full database is defragmented.
-    rested_at: Option<Instant>,
+    /// Why the last step was postponed.
+    pub(super) obstacle: Option<ReclaimObstacle>,
     measured: Option<PackedSize>,
     /// The packed size at which the last defragmentation has made no room.
     futile_size: Option<u64>,
@@ -45,6 +45,7 @@ impl AutoDefragmenter {
         let Some(member) = service.context.facts().ok().filter(|_| self.retry_at <= Some(Instant::now())) else {
             return Ok(());
         };
+        self.obstacle = None;
         let mut seen = DatabaseStats {
             size: member.db_size.unsigned_abs(),
             in_use: member.db_in_use.unsigned_abs(),
@@ -55,7 +56,7 @@ impl AutoDefragmenter {
         };
         if seen.is_alarmed && defrag::has_room(seen.size, seen.quota) {
             self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
-            return disarm(service).await;
+            return if self.is_harmless(service, ReclaimStep::Disarm).await { disarm(service).await } else { Ok(()) };
         }
         if !seen.is_alarmed {
             (self.measured, self.futile_size) = (None, None);
@@ -69,10 +70,19 @@ impl AutoDefragmenter {
         let is_due = match defrag::decide(&seen) {
             DefragAction::Nothing | DefragAction::Disarm => false,
             _ if seen.is_alarmed => true,
-            DefragAction::NearQuota => self.rested_at <= Some(Instant::now()) && can_be_spared(service, &member),
+            DefragAction::NearQuota => can_be_spared(service, &member),
             DefragAction::Worth => true,
         };
-        if is_due && !service.is_paused().await { self.defragment(service, &seen).await } else { Ok(()) }
+        let step = if seen.is_alarmed { ReclaimStep::Repair } else { ReclaimStep::Defragment };
+        if is_due && !service.is_paused().await && self.is_harmless(service, step).await {
+            self.defragment(service, &seen).await?;
+        }
+        Ok(())
+    }
+
+    async fn is_harmless(&mut self, service: &SpaceService, step: ReclaimStep) -> bool {
+        self.obstacle = service.find_obstacle(step, ReadinessRequest::default()).await;
+        self.obstacle.is_none()
     }
 
     async fn defragment(&mut self, service: &SpaceService, seen: &DatabaseStats) -> Result<(), AppError> {
@@ -91,7 +101,6 @@ impl AutoDefragmenter {
         let now = Instant::now();
         match &done {
             Ok(done) => {
-                self.rested_at = Some(now + Duration::from_millis(done.took_ms) * PAUSE_FACTOR);
                 self.futile_size = Some(seen.in_use).filter(|_| !defrag::has_room(done.after.file, seen.quota));
                 self.retry_at = None;
             }

@@ -94,7 +94,8 @@ async fn update_forecast(service: &SpaceService, member: &MemberHealth) {
     let unmanaged = forecast(&service.series.borrow(), &facts);
     let managed = forecast(&service.series.borrow(), &ForecastFacts { reclaims_space: true, ..facts });
     // Reading the maintenance mode takes a request, so only do that if it makes a difference.
-    let found = if managed != unmanaged && service.may_compact().await { managed } else { unmanaged };
+    let is_postponed = service.postponed.lock().is_some();
+    let found = if managed != unmanaged && !is_postponed && service.may_compact().await { managed } else { unmanaged };
     *service.forecast.lock() = found.filter(|_| !has_nospace_alarm(member));
 }
 

@@ -31,6 +31,9 @@ pub async fn run(service: Arc<SpaceService>, decided: impl Future<Output = ()>) 
         if service.may_repair() && !*service.context.stopping.borrow() {
             report(Box::pin(compactor.step(&service)).await);
             report(Box::pin(defragmenter.step(&service)).await);
+            service.note_obstacle(compactor.obstacle.clone().or_else(|| defragmenter.obstacle.clone()));
+        } else {
+            service.note_obstacle(None);
         }
     }
 }

@@ -126,6 +126,7 @@ pub async fn measure(database: MeasuredDatabase<'_>, limits: SpaceLimits, top: u
         leases,
         forecast: None,
         shortened: None,
+        postponed: None,
     })
 }
 

@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_api::space::SpaceReport;
+use quorate_api::space::{ReadinessRequest, SpaceReport};
 use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::health::is_near_quota;
-use quorate_plan::space::outlook::{GrowthCause, ShortenedHistory, SpaceForecast, SpaceOutlook};
+use quorate_plan::space::forecast::busiest_prefix;
+use quorate_plan::space::obstacle::{self, ObstacleReason, ReclaimObstacle, ReclaimStep};
+use quorate_plan::space::outlook::{GrowthCause, PostponedReclaim, ShortenedHistory, SpaceForecast, SpaceOutlook};
 use quorate_plan::space::series::SpaceSeries;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -18,12 +20,15 @@ use tokio::time::Instant;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 use crate::maintenance::{MaintenanceService, has_nospace_alarm};
+use crate::reclaim_readiness;
 use crate::snapshots::archive::writer::reserved_bytes;
 use crate::snapshots::service::SnapshotService;
 use crate::space::report::{self, MeasuredDatabase, SpaceLimits};
 
 /// How long an early compaction is reported. After that time, the history has its usual length again.
 const SHORTENED_TTL: Duration = Duration::from_secs(3600);
+/// How long a snapshot may postpone a step before that is reported.
+const OPEN_SNAPSHOT_GRACE: Duration = Duration::from_secs(10);
 
 /// What a server knows about the growth of its database.
 #[derive(Debug)]
@@ -40,8 +45,9 @@ pub struct SpaceService {
     /// not show what has filled it.
     pub(super) is_measured_near_quota: AtomicBool,
     pub(super) shortened: Mutex<Option<(Instant, ShortenedHistory)>>,
-    /// Held during an early compaction, whose pages could not be reused during a measurement.
-    pub(super) compacting: tokio::sync::Mutex<()>,
+    /// Since when a step has been postponed.
+    postponed_since: Mutex<Option<Instant>>,
+    pub(super) postponed: Mutex<Option<PostponedReclaim>>,
 }
 
 impl SpaceService {
@@ -57,7 +63,8 @@ impl SpaceService {
             contents: Mutex::default(),
             is_measured_near_quota: AtomicBool::new(false),
             shortened: Mutex::default(),
-            compacting: tokio::sync::Mutex::default(),
+            postponed_since: Mutex::default(),
+            postponed: Mutex::default(),
         }
     }
 
@@ -67,8 +74,40 @@ impl SpaceService {
         self.forecast.lock().as_ref().map(|forecast| forecast.full_in_seconds)
     }
 
+    /// Returns the size of the free pages that need no attention, because this server removes them if necessary.
+    pub(crate) fn reusable_bytes(&self) -> u64 {
+        self.context.db_size().filter(|_| self.may_repair()).map_or(0, |size| size.file.saturating_sub(size.in_use))
+    }
+
     pub(super) fn is_near_quota(&self) -> bool {
-        self.context.db_size().is_some_and(|size| is_near_quota(size.file, self.context.quota()))
+        let file = self.context.db_size().unwrap_or_default().file;
+        is_near_quota(file.saturating_sub(self.reusable_bytes()), self.context.quota())
+    }
+
+    /// Sends `request` to all servers that are up, and returns the reason to postpone `step`.
+    pub(super) async fn find_obstacle(&self, step: ReclaimStep, request: ReadinessRequest) -> Option<ReclaimObstacle> {
+        let view = self.view.latest();
+        let down =
+            view.iter().flat_map(|view| view.members().filter(|one| !view.statuses.contains_key(&one.listed.id)));
+        let down: Vec<_> = down.filter(|member| !member.serves()).map(|member| member.listed.id.clone()).collect();
+        let (own, others) = tokio::join!(
+            Box::pin(reclaim_readiness::own(&self.context, &self.snapshots.lock, request)),
+            Box::pin(reclaim_readiness::others(&self.context, &down, request))
+        );
+        obstacle::find(step, &own, &others)
+    }
+
+    /// Records why the last round has postponed a step, for the status and the log.
+    pub(super) fn note_obstacle(&self, obstacle: Option<ReclaimObstacle>) {
+        let mut since = self.postponed_since.lock();
+        *since = obstacle.as_ref().map(|_| since.unwrap_or_else(Instant::now));
+        let has_lasted = since.is_some_and(|since| since.elapsed() >= OPEN_SNAPSHOT_GRACE);
+        let reported = obstacle.filter(|obstacle| has_lasted || obstacle.reason != ObstacleReason::OpenSnapshot);
+        if let Some(obstacle) = reported.as_ref().filter(|_| self.postponed.lock().is_none()) {
+            tracing::warn!(event = "reclaim-postponed", "not reclaiming database space, because {}", obstacle.cause());
+        }
+        let prefix = || busiest_prefix(&self.series.borrow(), self.context.quota());
+        *self.postponed.lock() = reported.map(|obstacle| PostponedReclaim { obstacle, prefix: prefix() });
     }
 
     /// Returns this server's own findings.
@@ -84,6 +123,7 @@ impl SpaceService {
             leases: (are_leases_growing || (is_near && are_leases_largest)).then_some(contents.leases),
             largest: contents.largest.filter(|_| is_near),
             shortened: self.shortened.lock().filter(|(at, _)| at.elapsed() < SHORTENED_TTL).map(|(_, history)| history),
+            postponed: self.postponed.lock().clone(),
         }
     }
 
@@ -117,6 +157,10 @@ impl SpaceService {
     pub(super) async fn measure_contents(&self) -> Result<Option<SpaceReport>, AppError> {
         let (context, job) = (&self.context, JobControl::default());
         let Some(_turn) = self.snapshots.lock.acquire_in_background(&job) else { return Ok(None) };
+        if self.snapshots.lock.expects_compaction() {
+            return Ok(None);
+        }
+        let _surveying = self.snapshots.lock.begin_survey();
         let url = ListenAddresses::local_client_url(&context.config);
         let database = match &context.external {
             Some(external) => MeasuredDatabase::External { etcd: &external.etcd, scratch_dir: context.data.root() },
@@ -142,7 +186,15 @@ impl SpaceService {
 
     async fn wait_until_database_is_needed(&self, job: &JobControl) {
         const POLL_INTERVAL: Duration = Duration::from_millis(50);
-        while !job.is_cancelled() && self.compacting.try_lock().is_ok() {
+        // etcd reuses no pages during the measurement, which must not fill the database.
+        let in_use = || self.context.db_size().unwrap_or_default().in_use;
+        let limit = in_use() + self.context.quota().saturating_sub(in_use()) / 4;
+        let is_filling = || {
+            self.context.binary.datastore.is_etcd()
+                && self.context.facts().is_ok_and(|member| !has_nospace_alarm(&member))
+                && in_use() > limit
+        };
+        while !job.is_cancelled() && !self.snapshots.lock.expects_compaction() && !is_filling() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -8,13 +8,14 @@ use quorate_api::maintenance::{
     DefragRequest, DefragResult, MaintenanceMode, MaintenanceModeRequest, ReclaimResult, UpgradeCheckRequest,
     UpgradeCheckResult,
 };
-use quorate_api::space::{SpaceReport, SpaceRequest};
+use quorate_api::space::{ReadinessRequest, SpaceReport, SpaceRequest};
 use quorate_base::error::ErrorReport;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::space::obstacle::ReclaimReadiness;
 use quorate_services::maintenance::MaintenanceError;
 use quorate_services::space::report::{self, MeasuredDatabase, SpaceLimits};
 use quorate_services::state::ServerState;
-use quorate_services::{maintenance, upgrade};
+use quorate_services::{maintenance, reclaim_readiness, upgrade};
 
 use crate::http::route::{JsonResponse, StreamResponse};
 use crate::http::routes::stream;
@@ -72,6 +73,14 @@ pub async fn space(
         let database = MeasuredDatabase::Local { data: &context.data, client_url: &url };
         Ok(report::measure(database, limits, top.min(MAX_PREFIXES)).await?.with_outlook(state.space.outlook()))
     })
+}
+
+/// `POST /v1/space/readiness`: reports whether reclaiming space would harm this member.
+pub async fn reclaim_readiness(
+    State(state): State<Arc<ServerState>>,
+    JsonBody(request): JsonBody<ReadinessRequest>,
+) -> JsonResponse<ReclaimReadiness> {
+    stream::respond(Ok(reclaim_readiness::own(&state.context, &state.snapshots.lock, request).await))
 }
 
 const ON_CHECK_DISCONNECT: OnDisconnect = OnDisconnect { gone: "the upgrade check is cancelled", stopping: None };
