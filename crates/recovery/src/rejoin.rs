@@ -113,7 +113,7 @@ pub(crate) async fn retire_for_others(
     let own = survey::own_member_lenient(data, &record, true).await?;
     let mut servers = survey::other_servers(config, Some(&record));
     servers.extend(survey::former_servers(&record));
-    let mut survey = ClusterSurvey::default();
+    let mut survey = ClusterSurvey::new(config);
     survey.query(data, &servers, &[], &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let mut answers = survey.answers();
     answers.retain(|answer| answer.has_quorum && answer.cluster_id != own.cluster_id);

@@ -111,9 +111,16 @@ pub struct ClusterSurvey {
     pub newer_cas: Option<RemoteError>,
     /// True if a server did not answer in time. It may be busy or gone.
     pub is_incomplete: bool,
+    /// The time that is added to [`RESPONSE_TIMEOUT`], because the cluster has a long election timeout.
+    extension: Duration,
 }
 
 impl ClusterSurvey {
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        Self { extension: config.peer_timeout(Duration::ZERO), ..Self::default() }
+    }
+
     /// Returns the successful answers.
     pub fn answers(&self) -> Vec<SurveyAnswer> {
         self.heard.values().flatten().cloned().collect()
@@ -197,14 +204,14 @@ impl ClusterSurvey {
         request: &SurveyRequest,
         is_decisive: impl Fn(&SurveyAnswer) -> bool,
     ) {
-        let mut asked = FuturesUnordered::new();
+        let (mut asked, limit) = (FuturesUnordered::new(), RESPONSE_TIMEOUT + self.extension);
         for url in urls.iter().chain(former).filter(|url| !self.heard.contains_key(url)).cloned() {
             let is_probably_gone = !urls.contains(&url) || self.unreachable.contains(&url);
             asked.push(async move {
                 if is_probably_gone && !host_responds(&url).await {
                     return (url, None);
                 }
-                let answer = tokio::time::timeout(RESPONSE_TIMEOUT, query_server(&url, credentials, request)).await;
+                let answer = tokio::time::timeout(limit, query_server(&url, credentials, request)).await;
                 (url, answer.ok())
             });
         }

@@ -84,6 +84,7 @@ impl SurveyResult {
 
 /// Asks the servers at `urls` and the former servers in `record`, with this server's CAs and with the backup's CAs.
 async fn ask(
+    config: &Config,
     data: &DataDir,
     record: &ClusterRecord,
     backup: RestoredData<'_>,
@@ -108,7 +109,7 @@ async fn ask(
         && !record.lives.iter().any(|life| life.cluster_id == cluster_id);
     result.has_credentials = backup_tls.is_some() || (own_tls.is_some() && !is_foreign);
     for tls in own_tls.into_iter().chain(backup_tls) {
-        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::default());
+        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::new(config));
         survey.query_with(&credentials, urls, &former, &request, |_| false).await;
         if survey.is_incomplete {
             survey.query_with(&credentials, urls, &former, &request, |_| false).await;
@@ -189,7 +190,7 @@ pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String
     urls.extend(backup.servers.iter().map(|server| &server.control_url).filter(|url| !config.is_own(url)).cloned());
     urls.sort();
     urls.dedup();
-    let result = ask(data, &record, backup, &urls).await?;
+    let result = ask(config, data, &record, backup, &urls).await?;
     if let Some(url) = result.rejected_by.as_ref().filter(|url| backup.is_newest && result.is_silent(url)) {
         return Err(NewerCas(url.clone()).into());
     }

@@ -50,7 +50,7 @@ pub(super) struct DoctorArgs {
     probe_fsync: Option<PathBuf>,
 }
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The offset of the table's second column, in characters.
 const SECOND_COLUMN_OFFSET: usize = 14;
 

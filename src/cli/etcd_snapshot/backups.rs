@@ -26,7 +26,7 @@ use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
 use crate::cli::status::fetch_fresh;
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Show what can be restored
 ///

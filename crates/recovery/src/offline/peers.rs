@@ -191,7 +191,7 @@ impl PeerCheck {
         let request = SurveyRequest { with_last_entry: true, ..SurveyRequest::of(&record.member_id, &own) };
         let begun = clock::monotonic();
         let mut survey = loop {
-            let mut survey = ClusterSurvey::default();
+            let mut survey = ClusterSurvey::new(config);
             survey.query(data, &servers, &former, &request, |_| false).await;
             // If enough servers are running for a quorum, they may be electing a new leader because this server has
             // just been stopped.

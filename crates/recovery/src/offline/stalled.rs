@@ -32,7 +32,7 @@ pub(super) async fn find(config: &Config, data: &DataDir) -> Result<Option<Stall
     let Some(record) = VoteRecord::read(data)?.filter(|record| record.voter.decided.is_none()) else { return Ok(None) };
     let others = record.participants.into_iter().filter(|(node, _)| *node != config.node_name);
     let request = VoteRequest { operation: record.operation, message: VoteMessage::Report };
-    let answers = post_to_all(data, others, endpoints::VOTE, &request, REQUEST_TIMEOUT).await?;
+    let answers = post_to_all(data, others, endpoints::VOTE, &request, config.peer_timeout(REQUEST_TIMEOUT)).await?;
     let voters = || answers.values().flatten();
     if voters().count() + 1 >= quorum(record.members) || voters().any(|answer| answer.voter.decided.is_some()) {
         return Ok(None);

@@ -31,11 +31,13 @@ use crate::cluster::service::ClusterService;
 use crate::etcd_metrics;
 use crate::members::MembershipView;
 
-/// Timeout for all requests to one launcher during a poll.
+/// The usual timeout for connecting to a launcher, and for each request to it.
 const LAUNCHER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of round trips that are timed per poll. Only the shortest counts, because slower ones include scheduling
 /// delays on a busy machine.
 const ROUND_TRIP_SAMPLES: usize = 5;
+/// Only two round trips are timed if they take longer than this, so that a slow link does not delay the poll.
+const SAMPLING_TIMEOUT: Duration = Duration::from_millis(700);
 /// Maximum length of a message that is taken from another server, in characters.
 const MAX_TEXT_CHARS: usize = 600;
 /// Timeout for fetching etcd's metrics page, which normally takes milliseconds.
@@ -276,16 +278,19 @@ async fn poll_launchers(
     service: &ClusterService,
     ids: Vec<String>,
 ) -> BTreeMap<String, Result<LauncherReport, LauncherReachability>> {
-    let late = || LauncherReachability::Silent(format!("no response within {} ms", LAUNCHER_TIMEOUT.as_millis()));
     let asked = ids.into_iter().map(|id| async move {
         let url = service.context.directory.control_url(&id)?;
-        let report = tokio::time::timeout(LAUNCHER_TIMEOUT, poll_launcher(service, &url)).await;
-        Some((id, report.unwrap_or_else(|_| Err(late()))))
+        Some((id, poll_launcher(service, &url).await))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn poll_launcher(service: &ClusterService, url: &ServerUrl) -> Result<LauncherReport, LauncherReachability> {
+/// Awaits one step of polling a launcher.
+async fn within<T>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, RemoteError>>,
+) -> Result<T, LauncherReachability> {
+    let late = |_| LauncherReachability::Silent(format!("no response within {} ms", limit.as_millis()));
     let silent = |error: RemoteError| match &error {
         RemoteError::NotTrusted { why, .. } => LauncherReachability::Foreign(why.clone()),
         RemoteError::NotReady { .. } => LauncherReachability::Waits,
@@ -293,11 +298,16 @@ async fn poll_launcher(service: &ClusterService, url: &ServerUrl) -> Result<Laun
             causes(&error).last().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")),
         ),
     };
-    let mut connection = service.connect(url).await.map_err(silent)?;
-    let (mut round_trip, mut offset, mut all) = (LAUNCHER_TIMEOUT, None, Vec::with_capacity(ROUND_TRIP_SAMPLES));
-    for _ in 0..ROUND_TRIP_SAMPLES {
+    tokio::time::timeout(limit, step).await.map_err(late)?.map_err(silent)
+}
+
+async fn poll_launcher(service: &ClusterService, url: &ServerUrl) -> Result<LauncherReport, LauncherReachability> {
+    let limit = service.context.config.peer_timeout(LAUNCHER_TIMEOUT);
+    let mut connection = within(limit, service.connect(url)).await?;
+    let (mut round_trip, mut offset, mut all) = (limit, None, Vec::with_capacity(ROUND_TRIP_SAMPLES));
+    while all.len() < 2 || (all.len() < ROUND_TRIP_SAMPLES && all.iter().sum::<Duration>() < SAMPLING_TIMEOUT) {
         let (sent, begun) = (clock::now(), clock::monotonic());
-        let answer: ServerTime = connection.get(endpoints::TIME).await.map_err(silent)?;
+        let answer: ServerTime = within(limit, connection.get(endpoints::TIME)).await?;
         let taken = begun.elapsed();
         all.push(taken);
         if taken < round_trip {
@@ -305,7 +315,7 @@ async fn poll_launcher(service: &ClusterService, url: &ServerUrl) -> Result<Laun
         }
     }
     // This route omits the server's own view of the other servers.
-    let status = connection.get(endpoints::POLLED_STATUS).await.map_err(silent)?;
+    let status = within(limit + round_trip, connection.get(endpoints::POLLED_STATUS)).await?;
     let late = all.into_iter().map(|taken| taken >= round_trip + LATE_THRESHOLD).collect();
     Ok(LauncherReport { status, round_trip, late, clock: offset })
 }

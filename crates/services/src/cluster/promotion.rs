@@ -112,7 +112,7 @@ async fn promote_or_evict_learners(
 async fn fetch_copied_bytes(service: &ClusterService, learner: &ListedMember) -> u64 {
     let Some(url) = service.context.directory.control_url(&learner.id) else { return 0 };
     let asked = async { service.connect(&url).await?.get(endpoints::COPY_PROGRESS).await };
-    match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
+    match tokio::time::timeout(service.context.config.peer_timeout(STATUS_TIMEOUT), asked).await {
         Ok(Ok(progress)) => progress.copied,
         _ => 0,
     }
@@ -131,7 +131,8 @@ async fn evict_if_stalled(
         return;
     }
     progress.asked = Some(now);
-    let report = members::report_of(&service.context.data, learner, STATUS_TIMEOUT).await;
+    let report =
+        members::report_of(&service.context.data, learner, service.context.config.peer_timeout(STATUS_TIMEOUT)).await;
     let applied = report.map_or(0, |report| report.raft_applied_index);
     let copied = fetch_copied_bytes(service, learner).await;
     let (before, bytes_before) = progress.reached;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_etcd::client::EtcdClient;
 use quorate_plan::member_faults::{MemberFaults, MemberStall};
 use quorate_plan::membership::Member;
+use tokio::time::{Instant, timeout};
 
 use crate::context::ServerContext;
 
@@ -17,15 +18,25 @@ pub(crate) fn unreported(context: &ServerContext, member: &Member) -> MemberFaul
     MemberFaults { is_unreported, ..MemberFaults::default() }
 }
 
-/// Reports a stall if a linearizable read succeeds on the local member, but times out on `member`.
+/// Reports a stall if a linearizable read succeeds on the local member, but times out on `member`, which applies
+/// nothing meanwhile.
 pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> MemberFaults {
     let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
     let Some(url) = member.listed.client_urls.first().filter(|_| is_checked) else { return MemberFaults::default() };
+    let limit = context.config.peer_timeout(READ_TIMEOUT);
     let theirs = async {
-        let mut client = EtcdClient::connect_for(&context.data, url, READ_TIMEOUT * 2).await.ok()?;
-        Some(tokio::time::timeout(READ_TIMEOUT, client.revision()).await.is_err())
+        let (begun, mut client) = (Instant::now(), EtcdClient::connect_for(&context.data, url, limit * 4).await.ok()?);
+        // A stalled member still reports its status at once, so this request only measures the link and the load.
+        let before = timeout(limit, client.report()).await.ok()?.ok()?;
+        if timeout(limit + begun.elapsed(), client.revision())
+            .await
+            .is_ok_and(|read| !read.is_err_and(|why| why.is_timeout()))
+        {
+            return Some(false);
+        }
+        Some(timeout(limit, client.report()).await.ok()?.ok()?.raft_applied_index == before.raft_applied_index)
     };
-    let own = tokio::time::timeout(READ_TIMEOUT / 2, async { context.etcd().await?.revision().await });
+    let own = timeout(limit / 2, async { context.etcd().await?.revision().await });
     let is_stalled = matches!(tokio::join!(Box::pin(theirs), Box::pin(own)), (Some(true), Ok(Ok(_))));
     MemberFaults { stall: is_stalled.then_some(MemberStall::Raft), ..unreported(context, member) }
 }

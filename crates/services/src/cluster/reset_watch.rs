@@ -307,7 +307,7 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
     if !has_quorum && faults::point("survey::wal_read").is_err() {
         return IncarnationState::Present;
     }
-    let mut survey = ClusterSurvey::default();
+    let mut survey = ClusterSurvey::new(&service.context.config);
     survey.query(data, &servers, &former, &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let answers = survey.answers();
     let other = DivergedCluster::of(&own, &answers);

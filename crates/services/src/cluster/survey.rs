@@ -147,7 +147,10 @@ pub async fn answer(
         Ok::<_, AppError>(ConfirmedMembership { is_member, removal, committed })
     };
     let listed = match &facts {
-        Some(_) => tokio::time::timeout(QUORUM_TIMEOUT, listed).await.ok().and_then(Result::ok),
+        Some(_) => tokio::time::timeout(service.context.config.peer_timeout(2 * QUORUM_TIMEOUT) / 2, listed)
+            .await
+            .ok()
+            .and_then(Result::ok),
         // The local etcd has just started, or is waiting for a quorum.
         None => None,
     };

@@ -33,6 +33,8 @@ const MAX_FRESH_AGE: Duration = Duration::from_secs(2);
 /// How long a status request waits for a new poll. An unreachable server takes two seconds to time out, and the
 /// previous poll may still be running.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long any other request waits for a new poll. Some commands only wait five seconds for the response.
+const RECENT_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Delay before polling again if there is a leader but too few voters respond.
 const REPOLL_DELAY: Duration = Duration::from_millis(300);
 /// How long a poll waits for a new member to publish its name and URLs.
@@ -116,20 +118,25 @@ impl ViewService {
     pub async fn recent(&self) -> Option<Arc<ServersView>> {
         let members = self.cluster.context.health.borrow().facts().ok().map(|facts| facts.member_list.clone());
         let Some(members) = members else { return self.latest() };
-        let oldest = staleness_cutoff();
-        self.wait_for_view(|view| match view {
+        let oldest = self.staleness_cutoff();
+        let polled = self.wait_for_view(|view| match view {
             None => members.len() < 2,
             Some(view) => view.matches_members(&members) && Some(view.taken) >= oldest,
-        })
-        .await;
+        });
+        let _ = tokio::time::timeout(RECENT_TIMEOUT, polled).await;
         self.latest()
+    }
+
+    /// Returns the time before which a view counts as stale.
+    fn staleness_cutoff(&self) -> Option<SystemTime> {
+        clock::now().checked_sub(self.cluster.context.config.peer_timeout(MAX_AGE))
     }
 
     async fn wait_for_view(&self, is_fresh: impl Fn(&Option<Arc<ServersView>>) -> bool) {
         let mut view = self.view.subscribe();
         if !is_fresh(&view.borrow()) {
             self.look_now.notify_one();
-            let _ = tokio::time::timeout(FRESH_TIMEOUT, view.wait_for(is_fresh)).await;
+            let _ = view.wait_for(is_fresh).await;
         }
     }
 
@@ -162,7 +169,8 @@ impl ViewService {
                 self.wait_for_view(|view| view.as_ref().is_none_or(|view| view.taken >= now)).await;
             }
         };
-        let _ = tokio::time::timeout(FRESH_TIMEOUT, new).await;
+        // A poll can wait for a launcher, and then for a test read.
+        let _ = tokio::time::timeout(2 * context.config.peer_timeout(FRESH_TIMEOUT / 2), new).await;
         self.latest()
     }
 
@@ -181,7 +189,7 @@ impl ViewService {
 
     /// Triggers a poll if the latest view is stale, without waiting for it.
     pub fn refresh_if_stale(&self) {
-        if self.latest().is_some_and(|view| Some(view.taken) < staleness_cutoff()) {
+        if self.latest().is_some_and(|view| Some(view.taken) < self.staleness_cutoff()) {
             self.look_now.notify_one();
         }
     }
@@ -257,9 +265,4 @@ pub async fn run(service: Arc<ViewService>) {
             },
         }
     }
-}
-
-/// Returns the time before which a view counts as stale.
-fn staleness_cutoff() -> Option<SystemTime> {
-    clock::now().checked_sub(MAX_AGE)
 }

@@ -104,7 +104,8 @@ fn log_moved(moved: &LeaderTransfer) {
 
 /// Moves leadership away before etcd is stopped, so that clients need not wait for an election.
 ///
-/// Returns within [`MOVE_TIMEOUT`], and immediately on a single server. A failure is only logged, so it never prevents
+/// With the default election timeout, it returns within [`MOVE_TIMEOUT`].
+/// It returns immediately on a single server. A failure is only logged, so it never prevents
 /// the shutdown.
 pub async fn move_before_stop(context: &ServerContext) {
     // Do not rely on the last health check to tell who leads, because it may be seconds old. Query the members whenever
@@ -113,11 +114,12 @@ pub async fn move_before_stop(context: &ServerContext) {
     if !leads || !context.child.borrow().state.is_alive() {
         return;
     }
-    match tokio::time::timeout(MOVE_TIMEOUT, try_move_before_stop(context)).await {
+    let limit = 2 * context.config.peer_timeout(MOVE_TIMEOUT / 2);
+    match tokio::time::timeout(limit, try_move_before_stop(context)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => log_failure!(warn, ErrorReport::of(&error), "cannot move leadership before stopping"),
         Err(_) => tracing::warn!(
-            timeout_ms = MOVE_TIMEOUT.as_millis(),
+            timeout_ms = limit.as_millis(),
             "cannot move leadership before stopping, because the members did not respond"
         ),
     }
@@ -130,13 +132,15 @@ async fn try_move_before_stop(context: &ServerContext) -> Result<(), MembersErro
     if view.leader != view.own {
         return Ok(());
     }
-    view.load_faults_within(context, FAULTS_BEFORE_STOP_TIMEOUT).await;
+    view.load_faults_within(context, context.config.peer_timeout(2 * FAULTS_BEFORE_STOP_TIMEOUT) / 2).await;
     let mut candidates = view.members.clone();
     loop {
         let Some(target) = membership::successor(&candidates, view.own).cloned() else {
             return Err(MembersError::NoSuccessor);
         };
-        if let Ok(Ok(())) = tokio::time::timeout(TAKE_OVER_TIMEOUT, client.move_leader(target.id())).await {
+        if let Ok(Ok(())) =
+            tokio::time::timeout(context.config.peer_timeout(TAKE_OVER_TIMEOUT), client.move_leader(target.id())).await
+        {
             let own = view.member(view.own).map(member_ref);
             log_moved(&LeaderTransfer {
                 from: own.unwrap_or_else(|| member_ref(&target)),

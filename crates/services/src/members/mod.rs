@@ -119,11 +119,11 @@ pub async fn list(service: &MembersService) -> Result<MemberList, MembersError> 
 }
 
 impl MembershipView {
-    /// Queries the status of `listed` concurrently, for at most `timeout`. `own` is this server's member ID. Works even
-    /// if the local etcd is down.
+    /// Queries the status of `listed` concurrently. `timeout` grows with the election timeout, and `own` is this
+    /// server's member ID. Works even if the local etcd is down.
     pub async fn query(context: &ServerContext, own: u64, listed: Vec<ListedMember>, timeout: Duration) -> Self {
         let ask = |listed: ListedMember| async move {
-            let report = members::report_of(&context.data, &listed, timeout).await;
+            let report = members::report_of(&context.data, &listed, context.config.peer_timeout(timeout)).await;
             let is_self = listed.number() == own;
             Member {
                 // A new member has no name in etcd yet.
@@ -163,7 +163,12 @@ impl MembershipView {
                 let (url, credentials) = (context.directory.control_url(&member.listed.id)?, credentials.as_ref()?);
                 let get =
                     async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
-                Some(with_timeout(members::STATUS_TIMEOUT, &url, get).await.ok()?.member_faults)
+                Some(
+                    with_timeout(context.config.peer_timeout(members::STATUS_TIMEOUT), &url, get)
+                        .await
+                        .ok()?
+                        .member_faults,
+                )
             };
             match from_launcher.await {
                 Some(faults) => Some(faults),

@@ -66,7 +66,7 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
     let urls: Vec<ServerUrl> = others.iter().filter_map(control_url).collect();
     let own = LocalMemberState { cluster_id: record.cluster_id.clone(), ..LocalMemberState::default() };
     let request = SurveyRequest::of(&record.member_id, &own);
-    let mut survey = ClusterSurvey::default();
+    let mut survey = ClusterSurvey::new(&state.context.config);
     survey.query(&state.context.data, &urls, &[], &request, |_| false).await;
     let answering = survey.urls_in_cluster(&record.cluster_id);
     let known = others.into_iter().map(|other| {
@@ -123,7 +123,7 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
 /// Tests for a quorum with a linearizable read, because the quorum may have been lost since the last health check.
 async fn has_quorum(state: &ServerState) -> bool {
     let read = async { state.context.etcd().await?.revision().await };
-    matches!(tokio::time::timeout(QUORUM_TIMEOUT, read).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(state.context.config.peer_timeout(QUORUM_TIMEOUT), read).await, Ok(Ok(_)))
 }
 
 /// The member name, peer URLs and control URL of a member that responded.

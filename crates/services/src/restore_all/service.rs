@@ -449,7 +449,8 @@ impl RestoreService {
         request: &R,
     ) -> Result<BTreeMap<String, Result<T, RemoteError>>, AppError> {
         let others = other_participants(participants, &self.context.config.node_name);
-        post_to_all(&self.context.data, others, endpoint, request, REQUEST_TIMEOUT).await
+        post_to_all(&self.context.data, others, endpoint, request, self.context.config.peer_timeout(REQUEST_TIMEOUT))
+            .await
     }
 }
 
@@ -467,7 +468,7 @@ pub async fn learn_decision(config: &Config, data: &DataDir) -> Result<bool, App
     let Some(mut record) = VoteRecord::read(data)?.filter(VoteRecord::is_undecided) else { return Ok(false) };
     let request = VoteRequest { operation: record.operation.clone(), message: VoteMessage::Report };
     let others = other_participants(&record.participants, &config.node_name);
-    let answers = post_to_all(data, others, endpoints::VOTE, &request, REQUEST_TIMEOUT).await?;
+    let answers = post_to_all(data, others, endpoints::VOTE, &request, config.peer_timeout(REQUEST_TIMEOUT)).await?;
     let decided = answers.into_values().filter_map(Result::ok).find_map(|answer| answer.voter.decided);
     if let Some(decision) = decided {
         record.receive(data, &VoteMessage::Decided(decision))?;

@@ -114,7 +114,7 @@ impl RejoinCheck<'_> {
         self.store_last_quorum(&own).await?;
         let mut waiting = LogThrottle::default();
         let mut history = SurveyHistory::default();
-        let mut survey = ClusterSurvey::default();
+        let mut survey = ClusterSurvey::new(self.config);
         let begun = clock::monotonic();
         let timeout = own.answer_timeout(clock::unix_seconds(clock::now()));
         loop {
@@ -161,7 +161,7 @@ impl RejoinCheck<'_> {
             report_wait(&why, next, &mut waiting);
             tokio::time::sleep(random::with_jitter(RETRY_INTERVAL)).await;
             // Survey all servers again, and reload the announcement in case it was withdrawn.
-            survey = ClusterSurvey::default();
+            survey = ClusterSurvey::new(self.config);
             own.announced = record_file::load(self.data)?.and_then(|record| record.announced);
         }
     }
