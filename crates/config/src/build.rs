@@ -46,7 +46,10 @@ pub(super) fn build(
     let mut builder = OptionParser { resolved, problems };
     let data_dir = builder.path(&options::DATA_DIR)?;
     let node_name = node_name(&mut builder, host);
-    let node_ips = node_ips(&mut builder, host);
+    let recorded_address = crate::node_address::recorded(&DataDir::new(&data_dir));
+    let address = crate::node_address::choose(recorded_address, host);
+    let is_offline = address.is_none() && resolved.all(&options::NODE_IP).is_empty();
+    let node_ips = node_ips(&mut builder, host, address);
     let args = etcd_args(&mut builder);
     let token_file = builder.path(&options::TOKEN_FILE);
     // Only a starting server waits for the token file. Commands and cluster resets fail immediately.
@@ -88,7 +91,8 @@ pub(super) fn build(
         log_format: if is_json { LogFormat::Json } else { LogFormat::Text },
         node_name,
         host_name: host.hostname.to_lowercase(),
-        is_offline: host.default_address.is_none() && resolved.all(&options::NODE_IP).is_empty(),
+        is_offline,
+        awaited_address: recorded_address.filter(|_| is_offline),
         node_ips,
         advertise_host: builder.parse_single(&options::ADVERTISE_HOST, |text| Some(text.to_ascii_lowercase())),
         node_external_ips: builder.list(&options::NODE_EXTERNAL_IP, |text| text.parse().ok()),
@@ -301,8 +305,8 @@ fn node_name(builder: &mut OptionParser<'_>, host: &HostFacts) -> String {
     name
 }
 
-/// Returns `node-ip` or, if it is not set, the address of the default route or 127.0.0.1.
-fn node_ips(builder: &mut OptionParser<'_>, host: &HostFacts) -> Vec<IpAddr> {
+/// Returns `node-ip` or, if it is not set, the `chosen` address or 127.0.0.1.
+fn node_ips(builder: &mut OptionParser<'_>, host: &HostFacts, chosen: Option<IpAddr>) -> Vec<IpAddr> {
     let given: Vec<(IpAddr, OptionOrigin)> = builder
         .resolved
         .all(&options::NODE_IP)
@@ -314,7 +318,7 @@ fn node_ips(builder: &mut OptionParser<'_>, host: &HostFacts) -> Vec<IpAddr> {
     }
     if given.is_empty() {
         // A host without a default route can still run a server, but only on loopback.
-        return vec![host.default_address.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST))];
+        return vec![chosen.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST))];
     }
     given.into_iter().map(|(address, _)| address).collect()
 }

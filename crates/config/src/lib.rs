@@ -52,6 +52,7 @@ pub mod layers;
 mod load;
 mod merge;
 mod model;
+mod node_address;
 mod normalize;
 pub mod options;
 pub mod overridden;

@@ -239,6 +239,8 @@ pub struct Config {
     pub host_name: String,
     /// True if `node-ip` is not set and the host has no default route, so that only loopback is available.
     pub is_offline: bool,
+    /// The server's recorded address, if it has fallen back to loopback because the host is offline.
+    pub awaited_address: Option<IpAddr>,
     /// The addresses of this node. There is always at least one, and etcd uses the first.
     pub node_ips: Vec<IpAddr>,
     /// The DNS name that replaces the first address in the URLs that this server advertises.

@@ -3,14 +3,11 @@
 //! This module collects the observations of the other services and passes them to `quorate_plan::health`, which
 //! contains the rules. It uses their cached results and sends no requests to etcd or to other servers.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Local};
 use quorate_base::error::{ErrorCode, verbatim};
-use quorate_base::{clock, faults};
-use quorate_config::Config;
+use quorate_base::{clock, faults, host};
 use quorate_config::encryption::EncryptionMode;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::log_line;
@@ -124,7 +121,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         separate_cluster: state.context.separate_cluster.lock().clone(),
         copied: state.context.copied.lock().clone(),
         host_not_switched: state.context.host_not_switched.clone(),
-        lost_address: lost_address(&state.context.config),
+        lost_address: Some(state.context.config.node_ip()).filter(|own| !is_external && !host::can_listen_on(*own)),
+        awaited_address: state.context.config.awaited_address,
         root_setup_failure: state.context.root_setup_failure.lock().clone(),
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
@@ -135,15 +133,6 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         data_dir: state.context.data.root().to_path_buf(),
         invocation: state.context.config.invocation.clone(),
     }
-}
-
-/// Returns the address of a server with `advertise-host` if the host no longer has it, for example after a DHCP lease
-/// has ended. Without a name, the other servers already report the address that they cannot reach.
-fn lost_address(config: &Config) -> Option<IpAddr> {
-    let is_gone = |address: &IpAddr| {
-        UdpSocket::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
-    };
-    config.advertise_host.as_ref().map(|_| config.node_ip()).filter(is_gone)
 }
 
 fn is_backup_key_only_here(state: &ServerState) -> bool {

@@ -123,6 +123,12 @@ impl DataDir {
         self.server().join("cluster.json")
     }
 
+    /// Returns the file with the IP address at which this server has last served.
+    #[must_use]
+    pub fn address(&self) -> PathBuf {
+        self.server().join("address")
+    }
+
     /// Returns the path of the record of an external etcd. It exists only if this server has monitored such an etcd.
     #[must_use]
     pub fn external(&self) -> PathBuf {

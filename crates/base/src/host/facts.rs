@@ -24,19 +24,7 @@ impl HostFacts {
     /// Collects the facts about this host, without sending any network packets.
     #[must_use]
     pub fn observe() -> Self {
-        let addresses = nix::ifaddrs::getifaddrs()
-            .map(|interfaces| {
-                interfaces
-                    .filter_map(|interface| {
-                        let address = interface.address?;
-                        address
-                            .as_sockaddr_in()
-                            .map(|v4| IpAddr::V4(v4.ip()))
-                            .or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
-                    })
-                    .collect()
-            })
-            .unwrap_or_default();
+        let addresses = interface_addresses();
         let hostname = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         // The path may be a symbolic link to this server's own snapshot directory.
         let rke1_snapshots = std::fs::canonicalize(RKE1_SNAPSHOT_DIR).ok().filter(|dir| dir.is_dir());
@@ -48,6 +36,31 @@ impl HostFacts {
     pub fn has_address(&self, address: IpAddr) -> bool {
         address.is_loopback() || self.addresses.contains(&address)
     }
+}
+
+fn interface_addresses() -> Vec<IpAddr> {
+    nix::ifaddrs::getifaddrs()
+        .map(|interfaces| {
+            interfaces
+                .filter_map(|interface| {
+                    let address = interface.address?;
+                    address
+                        .as_sockaddr_in()
+                        .map(|v4| IpAddr::V4(v4.ip()))
+                        .or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+                })
+                .collect()
+        })
+        .unwrap_or_default()
+}
+
+/// Checks whether a server could listen on `address` now.
+#[must_use]
+pub fn can_listen_on(address: IpAddr) -> bool {
+    // A new IPv6 address is listed before it can be used, and `ip_nonlocal_bind` allows binding to any address.
+    let listed = interface_addresses();
+    (address.is_loopback() || listed.is_empty() || listed.contains(&address))
+        && !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
 /// Returns the source address of the default route. Connecting a UDP socket sends nothing, but makes the kernel choose

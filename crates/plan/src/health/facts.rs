@@ -205,8 +205,10 @@ pub struct ServerFacts {
     pub separate_cluster: Option<ErrorReport>,
     /// Set if a change of `advertise-host` was not applied.
     pub host_not_switched: Option<ErrorReport>,
-    /// The address that this server listens on, if it advertises a name and the host no longer has that address.
+    /// The address that this server listens on, if the host no longer has it.
     pub lost_address: Option<IpAddr>,
+    /// This server's usual address, if it has started on loopback because the host was offline.
+    pub awaited_address: Option<IpAddr>,
     /// Why authentication cannot be enabled with `root-password-file`.
     pub root_setup_failure: Option<ErrorReport>,
     /// True if the other servers have a quorum without this server.

@@ -185,8 +185,17 @@ fn lost_certificate_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     ))
 }
 
-/// Reports that the host has a new address, on which this server does not listen until it is restarted.
+/// Reports that clients on other hosts cannot reach this server at its address.
 fn lost_address_problem(seen: &ServerFacts) -> Option<HealthProblem> {
+    if let Some(address) = seen.awaited_address {
+        let message = format!("only local clients can connect, because the host lacks this server's address {address}");
+        let next = advise(
+            "check the network: ip address. The server returns to that address automatically. To use another address, \
+             set node-ip, and restart this server",
+            AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured),
+        );
+        return Some(problem(HealthCondition::Degraded, ErrorCode::AddressUnavailable, message, next));
+    }
     let message = format!("this server listens on {}, but the host no longer has that address", seen.lost_address?);
     let next = advise(
         "correct node-ip if it is set, and restart this server",

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
-use quorate_base::durable::WriteError;
+use quorate_base::durable::{PRIVATE_FILE_MODE, WriteError};
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::blocking;
 use quorate_base::{durable, log_failure};
+use quorate_config::Config;
 use quorate_etcd::child::handle::SupervisorHandle;
 use quorate_etcd::client::MemberHealth;
 use quorate_etcd::cluster::record_file;
@@ -231,6 +232,17 @@ impl EffectRunner {
             }
             // Ignore the result. The server may already be shutting down, and a failed start shows up in etcd's state.
             let _ = handle.restart(None).await;
+            EffectOutcome::Done
+        });
+    }
+
+    /// Records the address that the server keeps at its next start. A fallback to loopback does not replace it.
+    pub(crate) fn record_address(&mut self, config: &Config) {
+        let (path, address) = (config.data().address(), config.awaited_address.unwrap_or(config.node_ip()));
+        self.spawn_blocking(move || {
+            if let Err(error) = durable::write_if_changed(&path, format!("{address}\n").as_bytes(), PRIVATE_FILE_MODE) {
+                log_failure!(warn, ErrorReport::of(&error), "cannot record this server's address");
+            }
             EffectOutcome::Done
         });
     }

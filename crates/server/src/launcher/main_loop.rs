@@ -10,7 +10,7 @@ use quorate_base::error::{
     ActionCondition, Advice, AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error,
 };
 use quorate_base::secret::Secret;
-use quorate_base::{clock, faults, log_failure, systemd};
+use quorate_base::{clock, faults, host, log_failure, systemd};
 use quorate_config::{Config, MaintenanceConfig, SnapshotConfig};
 use quorate_etcd::binary;
 use quorate_etcd::child::handle::{ChildState, ChildStatus, RaftRole, SupervisorHandle};
@@ -187,7 +187,7 @@ impl Launcher {
                 }
                 _ = assessment.tick() => {
                     self.problems.update(&condition::assess_now(&self.state), &self.state.context.events);
-                    ShutdownAction::None
+                    self.return_to_address()
                 }
             };
             if self.perform_shutdown_action(action) {
@@ -250,6 +250,15 @@ impl Launcher {
         // shutdown.
         self.starts_again |= !self.stop.has_begun();
         self.stop.handle_event(ShutdownEvent::Failure)
+    }
+
+    /// Restarts a server that has fallen back to loopback, once the host has its address again.
+    fn return_to_address(&mut self) -> ShutdownAction {
+        let may_restart = self.is_ready && !self.stop.has_begun() && !self.state.restore.is_undecided();
+        let returned = self.config.awaited_address.take_if(|address| may_restart && host::can_listen_on(*address));
+        let Some(address) = returned else { return ShutdownAction::None };
+        (self.config.node_ips, self.config.is_offline) = (vec![address], false);
+        self.start_again(&format!("the host has the address {address} again"))
     }
 
     fn on_signal(&mut self, signal: &'static str) -> ShutdownAction {
@@ -515,6 +524,7 @@ impl Launcher {
         systemd::ready(&self.ready_status_line());
         if !self.is_ready {
             self.is_ready = true;
+            self.effects.record_address(&self.config);
             let keep = self.state.context.config.etcd_old_retention;
             self.effects.clean_up_when_recorded(&self.state.context.data, keep);
         }
