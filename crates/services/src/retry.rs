@@ -7,6 +7,8 @@ use tokio::sync::watch;
 
 use crate::etcd_health::EtcdHealth;
 
+/// The pauses after a snapshot, or another read of the whole database, has failed.
+pub(crate) const SNAPSHOT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3600));
 const POSTPONED_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,9 +20,11 @@ pub(crate) enum AttemptOutcome {
     Failed,
 }
 
-/// Calls `attempt` until it returns [`AttemptOutcome::Done`], or until the health monitor has ended.
-pub(crate) async fn retry_while_serving<F: Future<Output = AttemptOutcome>>(
+/// Calls `attempt` until it returns [`AttemptOutcome::Done`], or until the health monitor has ended. A
+/// reload of `settings` ends the pause after a failure.
+pub(crate) async fn retry_while_serving<S, F: Future<Output = AttemptOutcome>>(
     mut health: watch::Receiver<EtcdHealth>,
+    mut settings: Option<watch::Receiver<S>>,
     mut backoff: Backoff,
     mut attempt: impl FnMut() -> F,
 ) {
@@ -28,7 +32,10 @@ pub(crate) async fn retry_while_serving<F: Future<Output = AttemptOutcome>>(
         match Box::pin(attempt()).await {
             AttemptOutcome::Done => return,
             AttemptOutcome::Postponed => tokio::time::sleep(POSTPONED_INTERVAL).await,
-            AttemptOutcome::Failed => backoff.wait().await,
+            AttemptOutcome::Failed => tokio::select! {
+                () = backoff.wait() => {}
+                Some(()) = async { settings.as_mut()?.changed().await.ok() } => {}
+            },
         }
     }
 }
@@ -52,7 +59,13 @@ mod tests {
             times.push(begun.elapsed().as_secs());
             std::future::ready(outcomes[times.len() - 1])
         };
-        retry_while_serving(health, Backoff::new(Duration::from_secs(10), Duration::from_secs(30)), attempt).await;
+        retry_while_serving::<(), _>(
+            health,
+            None,
+            Backoff::new(Duration::from_secs(10), Duration::from_secs(30)),
+            attempt,
+        )
+        .await;
         times
     }
 
@@ -61,6 +74,21 @@ mod tests {
         let health = watch::Sender::new(serving());
         let times = attempt_times(health.subscribe(), &[Failed, Postponed, Failed, Failed, Failed, Done]).await;
         assert_eq!(times, [0, 10, 12, 32, 62, 92]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reload_ends_the_pause() {
+        let (health, settings, begun) = (watch::Sender::new(serving()), watch::Sender::new(()), Instant::now());
+        let attempt = || std::future::ready(if begun.elapsed().as_secs() < 100 { Failed } else { Done });
+        let reload = async {
+            sleep(Duration::from_secs(100)).await;
+            settings.send_replace(());
+        };
+        tokio::join!(
+            retry_while_serving(health.subscribe(), Some(settings.subscribe()), SNAPSHOT_BACKOFF, attempt),
+            reload
+        );
+        assert_eq!(begun.elapsed().as_secs(), 100);
     }
 
     #[tokio::test(start_paused = true)]

@@ -51,7 +51,13 @@ pub async fn run(context: Arc<ServerContext>, decided: impl Future<Output = ()>)
         *context.root_setup_failure.lock() = failure.as_ref().map(|failure| ErrorReport::of(failure));
         if failure.is_some() { AttemptOutcome::Failed } else { AttemptOutcome::Done }
     };
-    retry_while_serving(context.health.clone(), Backoff::constant(RETRY_INTERVAL).with_jitter(), attempt).await;
+    retry_while_serving::<(), _>(
+        context.health.clone(),
+        None,
+        Backoff::constant(RETRY_INTERVAL).with_jitter(),
+        attempt,
+    )
+    .await;
 }
 
 async fn enable_if_disabled(context: &ServerContext, path: &Path) -> Result<(), RootSetupError> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_api::client::socket::{self, LocalSocket};
 use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
+use quorate_base::backoff::Backoff;
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
 use quorate_base::host::files::{FileId, file_id};
@@ -21,6 +22,7 @@ use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
 use quorate_services::recovery::{PendingRecovery, RecoveryService};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -30,6 +32,8 @@ use crate::launcher::start::ports;
 
 /// How long a server with `wait-on-refusal` waits before it tries to start again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause grows to this if `restore-if-new` keeps failing, because each attempt may download the backup.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Serves `server/recovery.sock` from the moment when this process first holds the lock until it exits.
 pub(crate) struct RecoveryListener {
@@ -127,10 +131,12 @@ async fn stay_alive<T>(config: &Config, signals: &mut SignalListener, work: impl
     done
 }
 
-/// Shows `refusal` in the status until a request arrives or the next attempt is due.
+/// Shows `refusal` in the status until a request or a reload arrives, or the next attempt is due. `failed_restores`
+/// counts the earlier failures of `restore-if-new`.
 pub(super) async fn wait_after_refusal(
     config: &Config,
     refusal: &ErrorReport,
+    failed_restores: u32,
     listener: &RecoveryListener,
     requests: &mut mpsc::Receiver<PendingRecovery>,
     signals: &mut SignalListener,
@@ -141,12 +147,15 @@ pub(super) async fn wait_after_refusal(
     }
     let status = format!("refusing to start ({}): {}", refusal.code, refusal.message_with_causes());
     systemd::waiting_with_advice(&status, refusal.advice());
-    let waiting = tokio::time::timeout(faults::tunable("QUORATE_TEST_REFUSAL_MS", RETRY_INTERVAL), requests.recv());
-    match stay_alive(config, signals, waiting).await {
-        None => NextStep::Exit,
-        Some(Ok(Some(pending))) => NextStep::Recover(Box::new(pending)),
-        Some(_) => NextStep::Start,
-    }
+    let backoff = Backoff::new(faults::tunable("QUORATE_TEST_REFUSAL_MS", RETRY_INTERVAL), MAX_RETRY_INTERVAL);
+    let waiting = async {
+        tokio::select! {
+            Some(pending) = requests.recv() => NextStep::Recover(Box::new(pending)),
+            Some(()) = async { signal(SignalKind::hangup()).ok()?.recv().await } => NextStep::Start,
+            () = tokio::time::sleep(backoff.nth_delay(failed_restores)) => NextStep::Start,
+        }
+    };
+    stay_alive(config, signals, waiting).await.unwrap_or(NextStep::Exit)
 }
 
 /// Runs a recovery, and sends its result to the command. The data directory must not be locked.

@@ -87,6 +87,7 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
     }
     let (listener, mut requests) = RecoveryListener::new(&reloader.given, &config);
     let (mut logged, mut creates_cluster) = (ReportDeduplicator::default(), false);
+    let mut failed_restores = 0;
     loop {
         let asked = config.new_cluster;
         let of_run = Config { new_cluster: asked || std::mem::take(&mut creates_cluster), ..config.clone() };
@@ -118,7 +119,17 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 match Box::pin(handover::restore_new_cluster(&config, backup, &mut signals)).await {
                     Ok(next) => next,
                     Err(failure) if config.waits_on_refusal => {
-                        wait_after(&failure, &config, &mut logged, &listener, &mut requests, &mut signals).await
+                        failed_restores += 1;
+                        wait_after(
+                            &failure,
+                            failed_restores - 1,
+                            &config,
+                            &mut logged,
+                            &listener,
+                            &mut requests,
+                            &mut signals,
+                        )
+                        .await
                     }
                     Err(failure) => return Err(failure),
                 }
@@ -128,7 +139,7 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 if !config.waits_on_refusal || !handover::needs_operator(&failure) {
                     return Err(failure);
                 }
-                wait_after(&failure, &config, &mut logged, &listener, &mut requests, &mut signals).await
+                wait_after(&failure, 0, &config, &mut logged, &listener, &mut requests, &mut signals).await
             }
         };
         reloader.read_for_start(&mut config).await;
@@ -149,6 +160,7 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
 /// recovery.
 async fn wait_after(
     failure: &AppError,
+    failed_restores: u32,
     config: &Config,
     logged: &mut ReportDeduplicator,
     listener: &RecoveryListener,
@@ -160,7 +172,7 @@ async fn wait_after(
         log_failure!(error, refusal.clone(), event = "refusal-waiting", "refusing to start; waiting");
     }
     wait_for_own_lock(&config.data()).await;
-    handover::wait_after_refusal(config, &refusal, listener, requests, signals).await
+    handover::wait_after_refusal(config, &refusal, failed_restores, listener, requests, signals).await
 }
 
 /// Stores the refusals that a later command needs to know about.

@@ -2,19 +2,15 @@
 //! has nothing that shows whether this machine's backups work.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use quorate_base::backoff::Backoff;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::{durable, log_failure};
 use quorate_plan::snapshot_name::NamePrefix;
 
-use crate::retry::{AttemptOutcome, retry_while_serving};
+use crate::retry::{AttemptOutcome, SNAPSHOT_BACKOFF, retry_while_serving};
 use crate::snapshots::after_rotation::back_up;
 use crate::snapshots::service::{RESTORE_REASON, SnapshotService};
-
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Takes the snapshot if it is due.
 pub async fn run(service: Arc<SnapshotService>) {
@@ -28,7 +24,8 @@ pub async fn run(service: Arc<SnapshotService>) {
             AttemptOutcome::Failed
         })
     };
-    retry_while_serving(service.context.health.clone(), Backoff::constant(RETRY_INTERVAL), attempt).await;
+    retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), SNAPSHOT_BACKOFF, attempt)
+        .await;
 }
 
 async fn back_up_and_remove_marker(service: &Arc<SnapshotService>) -> Result<AttemptOutcome, AppError> {

@@ -22,7 +22,7 @@ use crate::snapshots::service::{DRILL_REASON, ROTATION_REASON, SnapshotService, 
 use crate::token::{ReplacedSeals, TokenService};
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long the snapshot waits for the archive after a restart of etcd, so that it can serve as a base.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,7 +34,10 @@ pub async fn run(service: Arc<SnapshotService>, tokens: Arc<TokenService>, decid
     seal.mark_changed();
     while seal.changed().await.is_ok() {
         let backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
-        retry_while_serving(service.context.health.clone(), backoff, || attempt(&service, &tokens)).await;
+        retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), backoff, || {
+            attempt(&service, &tokens)
+        })
+        .await;
     }
 }
 

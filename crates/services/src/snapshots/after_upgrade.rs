@@ -4,9 +4,7 @@
 //! would therefore bring back the version from before the upgrade or downgrade.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use quorate_base::backoff::Backoff;
 use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_etcd::data_state::data_version;
@@ -14,18 +12,18 @@ use quorate_plan::snapshot_name::NamePrefix;
 use quorate_recovery::offline_snapshot::DataChange;
 use quorate_snapshot::list;
 
-use crate::retry::{AttemptOutcome, retry_while_serving};
+use crate::retry::{AttemptOutcome, SNAPSHOT_BACKOFF, retry_while_serving};
 use crate::snapshots::after_rotation::back_up;
 use crate::snapshots::service::{SnapshotService, UPGRADE_REASON, dir};
-
-const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Takes the snapshot if it is due. `decided` completes once this server's data is no longer a restore on trial.
 pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
     decided.await;
     if service.context.binary.datastore.is_etcd() && has_just_changed_version(&service).await {
-        retry_while_serving(service.context.health.clone(), Backoff::constant(RETRY_INTERVAL), || attempt(&service))
-            .await;
+        retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), SNAPSHOT_BACKOFF, || {
+            attempt(&service)
+        })
+        .await;
     }
 }
 

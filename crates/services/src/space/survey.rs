@@ -9,11 +9,11 @@ use quorate_base::log_failure;
 use quorate_plan::space::forecast::is_growing;
 use quorate_plan::space::outlook::GrowthCause;
 use quorate_plan::space::series::{ContentsReading, SizeReading};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use crate::retry::SNAPSHOT_BACKOFF;
 use crate::space::service::SpaceService;
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a measurement is at least this many times as long as the measurement.
 const PAUSE_FACTOR: u32 = 20;
 /// A measurement stays valid for this many times its duration, unless the size changes by a twentieth of the quota.
@@ -24,7 +24,8 @@ const EXTERNAL_TTL: Duration = Duration::from_secs(86_400);
 
 pub(super) async fn run(service: &SpaceService) {
     let mut series = service.series.subscribe();
-    let (mut last, mut is_failing) = (None, false);
+    let (mut last, mut is_failing, mut backoff) = (None, false, SNAPSHOT_BACKOFF);
+    let mut settings = service.snapshots.settings.clone();
     while series.changed().await.is_ok() {
         let Some(now) = series.borrow().latest() else { continue };
         let is_current = |(then, expiry): (SizeReading, Instant)| {
@@ -43,6 +44,7 @@ pub(super) async fn run(service: &SpaceService) {
                 let ttl =
                     if service.context.external.is_some() { EXTERNAL_TTL } else { MIN_TTL.max(took * TTL_FACTOR) };
                 (last, is_failing) = (Some((now, began + ttl)), false);
+                backoff.reset();
                 let key_bytes = report.key_bytes + report.own_key_bytes;
                 let reading = ContentsReading { at_ms: now.at_ms, key_bytes, lease_bytes: report.leases.bytes };
                 service.series.send_modify(|series| series.push_contents(reading));
@@ -52,7 +54,10 @@ pub(super) async fn run(service: &SpaceService) {
                 if !std::mem::replace(&mut is_failing, true) {
                     log_failure!(warn, failure.to_report(), "cannot measure what fills the database");
                 }
-                sleep(RETRY_INTERVAL).await;
+                tokio::select! {
+                    () = backoff.wait() => {}
+                    Ok(()) = settings.changed() => {}
+                }
             }
         }
         // An operator who is looking at a nearly full database must not wait long for the first result.

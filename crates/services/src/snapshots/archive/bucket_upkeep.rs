@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::log_failure;
 use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot};
 use quorate_plan::archive::name::Timeline;
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
@@ -67,13 +68,17 @@ pub(super) async fn survey(
     Ok(BucketSurvey { index, is_enforced: catalog.is_enforced, prune_failure })
 }
 
-/// Uploads `base`. A multipart upload is recorded, so that its parts are removed if it is interrupted.
+/// Uploads `base`. A multipart upload is recorded, so that its parts are removed if it is interrupted. Until the upload
+/// queue's backoff has ended, this only repeats the last failure.
 pub(super) async fn send_base(
     service: &SnapshotService,
     bucket: &BucketArchive,
     local: &LocalArchive,
     base: &BaseSnapshot,
 ) -> Result<BaseSnapshot, AppError> {
+    if let Some((failure, _)) = service.uploads.base_failure().filter(|(_, wait)| !wait.is_zero()) {
+        return Err(failure.into());
+    }
     abort_left_uploads(service, &bucket.0.bucket).await;
     let key = bucket.base_key(base);
     let _active = service.uploads.mark_active(&key);
@@ -85,5 +90,13 @@ pub(super) async fn send_base(
             file.left.extend((state != MultipartState::Over).then_some(begun));
         });
     };
-    Box::pin(bucket.write_base(local, base, notify)).await.inspect(|_| service.bucket.request_check())
+    let sent = Box::pin(bucket.write_base(local, base, notify)).await;
+    if let Err(failure) = &sent {
+        let pause = service.uploads.back_off_base(&local.bases_dir(), &base.name, failure.to_report());
+        log_failure!(warn, failure.to_report(), again_in_s = pause.as_secs(), "cannot upload the archive's base");
+    } else {
+        service.uploads.forget_failed_base();
+        service.bucket.request_check();
+    }
+    sent
 }

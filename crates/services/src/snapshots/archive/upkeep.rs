@@ -24,6 +24,7 @@ use quorate_snapshot::store::SnapshotStore as _;
 use quorate_snapshot::store::local::LocalStore;
 use tokio::time::{Instant, sleep};
 
+use crate::retry::SNAPSHOT_BACKOFF;
 use crate::snapshots::archive::writer::{check_space, reserved_bytes};
 use crate::snapshots::save::save_archive_base;
 use crate::snapshots::service::SnapshotService;
@@ -35,8 +36,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two bases of one timeline, so that repeated gaps do not keep the disk busy.
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
-/// The time until a base that has failed is attempted again.
-const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the files outside the index are checked for expiry. While the archive is off, that applies to all files.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -53,8 +52,10 @@ struct BaseTarget {
 struct Upkeep {
     /// The last attempt to take a base, and the earliest time for another attempt with the same target.
     next_base: Option<(BaseTarget, Instant)>,
-    /// Like the time in `next_base`, but for a base that is needed because users or roles have changed.
-    next_users_base: Option<Instant>,
+    /// Like the time in `next_base`, but for a base that is needed because of changed users or the size limit.
+    next_urgent_base: Option<Instant>,
+    /// The number of bases in a row that could not be saved.
+    failures: u32,
     /// The users and roles for which the last base was taken.
     saved_users: Option<AuthVersion>,
     /// Why the files in the index could not be pruned in the last round.
@@ -71,7 +72,7 @@ struct Upkeep {
 /// Checks the archive after each change to it, until the server stops.
 pub(super) async fn run(service: &Arc<SnapshotService>) {
     let (mut upkeep, mut changes) = (Upkeep::default(), service.archive.state.subscribe());
-    let mut timelines = service.timelines.subscribe();
+    let (mut timelines, mut settings) = (service.timelines.subscribe(), service.settings.clone());
     let mut expired: Option<Instant> = None;
     let mut expiry_failure: Option<ErrorReport> = None;
     loop {
@@ -111,6 +112,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
             biased;
             () = service.context.wait_for_shutdown() => return,
             _ = changes.changed() => {}
+            Ok(()) = settings.changed() => upkeep.next_base = upkeep.next_base.filter(|_| upkeep.failures == 0),
             _ = timelines.changed() => expired = None,
             () = sleep(if is_pending { PENDING_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
@@ -241,12 +243,18 @@ impl Upkeep {
         let is_overdue = is_missing && self.was_paused && disk.shortfall().is_none();
         let is_early =
             !is_overdue && self.next_base.as_ref().is_some_and(|(last, next)| *last == place && Instant::now() < *next);
+        if is_early && self.failures > 0 {
+            return Ok(());
+        }
+        let has_rested = self.next_urgent_base.is_none_or(|next| Instant::now() >= next);
+        // The size limit deletes the changes after the newest base, without which no later change can be restored.
+        let is_outrun =
+            reason == Some(BaseReason::ManyChanges) || (is_missing && archive.state.borrow().is_limited_by_size);
+        let is_early = is_early && !(is_outrun && has_rested);
         let users = archive.state.borrow().unsaved_users;
         // The members of an external etcd can disagree about the version, so one base for each version has to suffice.
-        let has_new_users = users.is_some()
-            && users != self.saved_users
-            && (is_newly_enabled(users, self.saved_users)
-                || self.next_users_base.is_none_or(|next| Instant::now() >= next));
+        let has_new_users =
+            users.is_some() && users != self.saved_users && (is_newly_enabled(users, self.saved_users) || has_rested);
         let for_users = has_new_users.then_some(BaseReason::UsersChanged);
         let Some(reason) = reason.filter(|_| !is_early).or(for_users) else { return Ok(()) };
         // Waiting for a base that is being saved is not a problem, however long a large database takes.
@@ -259,12 +267,13 @@ impl Upkeep {
         let pause = match &saved {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => MIN_BASE_INTERVAL,
-            Err(_) => BASE_RETRY_INTERVAL,
+            Err(_) => SNAPSHOT_BACKOFF.nth_delay(self.failures).min(MIN_BASE_INTERVAL),
         };
+        self.failures = if saved.is_ok() { 0 } else { self.failures.saturating_add(1) };
         self.was_paused = disk.shortfall().is_some();
         self.next_base = Some((place, Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause)));
         let pause = pause_after_base(begun.elapsed()).min(MIN_BASE_INTERVAL);
-        self.next_users_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
+        self.next_urgent_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
         let revision = saved?;
         self.saved_users = users;
         refresh_bases(service, local).await?;

@@ -107,6 +107,9 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, list_interval() / 2);
     let mut logged = ReportDeduplicator::default();
     loop {
+        if settings.has_changed().unwrap_or(false) {
+            service.uploads.retry_base_now();
+        }
         let config = settings.borrow_and_update().clone();
         let has_position = changes.borrow_and_update().position.is_some();
         let (mut pause, checked) = (PRUNE_INTERVAL, service.bucket.next_check());
@@ -115,13 +118,14 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
                 archive.comparison.send_replace(BucketComparison::Missing);
             }
             archive.note(|state| (state.bucket, state.is_uploading) = Default::default());
+            service.uploads.forget_failed_base();
         } else if has_position {
             match Box::pin(round(service, view, &config, uploader)).await {
                 Ok(next) => {
                     pause = next;
                     backoff.reset();
                     logged.clear();
-                    archive.note(|state| state.bucket.failure = None);
+                    archive.note(|state| state.bucket.failure = service.uploads.base_failure().map(|(why, _)| why));
                 }
                 Err(failure) => {
                     let report = failure.to_report();
@@ -132,7 +136,10 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
                         state.bucket.failure = Some(report);
                         state.bucket.behind_since_ms.get_or_insert(clock::unix_millis(clock::now()));
                     });
-                    backoff.wait().await;
+                    tokio::select! {
+                        () = backoff.wait() => {}
+                        Ok(()) = settings.changed() => settings.mark_changed(),
+                    }
                     continue;
                 }
             }
@@ -143,7 +150,7 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
         };
         tokio::select! {
             _ = changes.changed() => {}
-            Ok(()) = settings.changed() => {}
+            Ok(()) = settings.changed() => settings.mark_changed(),
             () = finished => {}
             () = checked => {}
             Ok(()) = views.changed() => {}

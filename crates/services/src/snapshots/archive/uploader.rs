@@ -167,7 +167,6 @@ pub(super) struct Uploader {
     is_uploading: bool,
     /// The upload of a base, which runs beside the uploads of segments.
     sending_base: JoinSet<Result<BaseSnapshot, AppError>>,
-    base_failure: Option<AppError>,
 }
 
 impl Uploader {
@@ -203,7 +202,6 @@ impl Uploader {
             before_survey: (0, Vec::new()),
             is_uploading: false,
             sending_base: JoinSet::new(),
-            base_failure: None,
         };
         uploader.forget_unlisted_bases();
         Ok(uploader)
@@ -288,13 +286,16 @@ impl Uploader {
         if self.surveying.is_empty() && Instant::now() >= next_survey {
             self.start_survey(service, timeline.clone(), prunes);
         }
-        self.base_failure.take().map_or(Ok(()), Err)?;
+        if self.missing(service, true).base.is_none() && service.archive.state.borrow().users_upload.is_none() {
+            service.uploads.forget_failed_base();
+        }
+        let until_retry = service.uploads.base_failure().map(|(_, wait)| wait.max(upload_grace() / 5));
         let until_listing = self.next_listing(service, &timeline, true).map(|wait| wait.max(upload_grace() / 5));
         let until_survey = self.surveying.is_empty().then(|| next_survey.saturating_duration_since(Instant::now()));
         Ok(if has_backlog {
             Duration::ZERO
         } else {
-            until_listing.into_iter().chain(until_survey).min().unwrap_or(PRUNE_INTERVAL)
+            until_listing.into_iter().chain(until_survey).chain(until_retry).min().unwrap_or(PRUNE_INTERVAL)
         })
     }
 
@@ -303,16 +304,18 @@ impl Uploader {
     pub(super) async fn upload_everything(&mut self, service: &Arc<SnapshotService>) -> Result<Option<i64>, AppError> {
         let position = service.archive.state.borrow().position.clone();
         let Some(ArchivePoint { timeline, .. }) = position else { return Ok(None) };
+        service.uploads.retry_base_now();
         if self.missing(service, true) != MissingFiles::default() {
-            self.base_failure = None;
             // The other servers may have uploaded most of it, and may still be uploading.
             self.list(service, &timeline).await?;
             self.start_base(service).await?;
             self.upload_segments(service, self.missing(service, true).segments, MAX_CONCURRENT_UPLOADS).await?;
             while let Some(sent) = self.sending_base.join_next().await {
-                self.record_base(sent);
+                self.record_base(service, sent);
             }
-            self.base_failure.take().map_or(Ok(()), Err)?;
+            if let Some((failure, _)) = self.missing(service, true).base.and(service.uploads.base_failure()) {
+                return Err(failure.into());
+            }
         }
         Ok(self.index.all_windows(&timeline).pop().map(|window| window.last_revision))
     }
@@ -431,9 +434,10 @@ impl Uploader {
     /// Starts to upload a base beside the segments, if the bucket needs one.
     async fn start_base(&mut self, service: &Arc<SnapshotService>) -> Result<(), AppError> {
         while let Some(sent) = self.sending_base.try_join_next() {
-            self.record_base(sent);
+            self.record_base(service, sent);
         }
-        let is_free = self.sending_base.is_empty() && self.base_failure.is_none();
+        let is_free =
+            self.sending_base.is_empty() && service.uploads.base_failure().is_none_or(|(_, wait)| wait.is_zero());
         let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
         if let Some(base) = self.missing(service, true).base.filter(|base| is_free && is_allowed(base)) {
             self.publish_key_file().await?;
@@ -503,19 +507,21 @@ impl Uploader {
     /// Waits until the upload of a base or a survey ends. It never returns if there is neither.
     pub(super) async fn wait_for_work(&mut self, service: &SnapshotService) {
         tokio::select! {
-            Some(sent) = self.sending_base.join_next() => self.record_base(sent),
+            Some(sent) = self.sending_base.join_next() => self.record_base(service, sent),
             Some(done) = self.surveying.join_next() => self.finish_survey(service, done),
             else => std::future::pending().await,
         }
     }
 
-    fn record_base(&mut self, sent: Result<Result<BaseSnapshot, AppError>, JoinError>) {
-        match sent.unwrap_or_else(|_| Err(WorkerPanicked.into())) {
-            Ok(base) => {
+    fn record_base(&mut self, service: &SnapshotService, sent: Result<Result<BaseSnapshot, AppError>, JoinError>) {
+        match sent {
+            Ok(Ok(base)) => {
                 self.index.bases.push(base);
                 self.learned = Instant::now();
             }
-            Err(failure) => self.base_failure = Some(failure),
+            // `send_base` has already scheduled the retry.
+            Ok(Err(_)) => {}
+            Err(_) => _ = service.uploads.back_off_base("".as_ref(), "", AppError::from(WorkerPanicked).to_report()),
         }
     }
 

@@ -56,13 +56,14 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut previous = settings.borrow().s3.clone();
     loop {
         service.uploads.retry_load(&service.context.data);
+        let uploads = &service.uploads;
+        // An operator may have corrected the bucket's policy or a file, so even unchanged settings end the backoff.
+        if settings.has_changed().unwrap_or(false) {
+            uploads.retry_now();
+        }
         let config = settings.borrow_and_update().s3.clone();
         let now = clock::monotonic();
-        let uploads = &service.uploads;
         if config != previous {
-            // Retry immediately, so that an operator who has corrected the settings does not have to wait out a long
-            // backoff.
-            uploads.retry_now();
             uploads.forget_outdated_check(&service.context.data, &config);
             previous = config.clone();
         }
@@ -100,8 +101,9 @@ pub async fn run(service: Arc<SnapshotService>) {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = uploads.wake.notified() => {}
-            changed = settings.changed() => if changed.is_err() {
-                return;
+            changed = settings.changed() => match changed {
+                Ok(()) => settings.mark_changed(),
+                Err(_) => return,
             },
         }
     }
@@ -186,9 +188,8 @@ async fn upload_one(
             let is_deleted = matches!(error, UploadError::NotFound(_));
             let cause = error.cause_code();
             let report = AppError::from(error).to_report();
-            let failures = pending.failures + 1;
-            let first = faults::tunable("QUORATE_TEST_UPLOAD_MS", uploads::MIN_RETRY_DELAY);
-            let pause = uploads::pause(failures, first, quorate_base::random::jitter());
+            let mut failed = pending.clone();
+            let pause = failed.back_off(&report);
             log_failure!(
                 error,
                 report.clone(),
@@ -196,7 +197,6 @@ async fn upload_one(
                 again_in_s = (!is_over).then_some(pause.as_secs()),
                 "cannot upload a snapshot"
             );
-            let due = clock::monotonic() + pause;
             service.uploads.change_or_log(&service.context.data, |file| {
                 if is_over {
                     file.remove_pending(&pending);
@@ -206,15 +206,14 @@ async fn upload_one(
                 } else if let Some(entry) = file.pending.iter_mut().find(|other| other.is_same_snapshot(&pending)) {
                     let since = entry.missing_since.take().or_else(|| Some(clock::rfc3339(clock::now())));
                     entry.missing_since = since.filter(|_| is_missing);
-                    entry.failures = failures;
-                    entry.last_failure = Some(report.to_string());
-                    entry.due = Some(due);
+                    (entry.failures, entry.due) = (failed.failures, failed.due);
+                    entry.last_failure = failed.last_failure.take();
                 }
             });
             uploads.answer_waiters(&pending, &Err(report.clone()));
             // Retries are unlimited, so only run the operator's command for the first failure and for a permanent
             // failure.
-            if failures == 1 || is_over {
+            if failed.failures == 1 || is_over {
                 service::run_on_failure(service, report);
             }
         }
@@ -239,6 +238,7 @@ async fn record_completed_upload(
     });
     if pending.options.is_empty() {
         service.uploads.record_check(&service.context.data, config, None);
+        service.uploads.retry_base_now();
         service.bucket.request_check();
     }
     delete_local_copies(service).await;

@@ -16,8 +16,9 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{PRIVATE_FILE_MODE, WriteError};
 use quorate_base::error::ErrorReport;
-use quorate_base::{clock, durable, log_failure};
+use quorate_base::{clock, durable, faults, log_failure};
 use quorate_config::S3Config;
+use quorate_plan::uploads;
 use quorate_snapshot::manifest;
 use quorate_snapshot::manifest::Manifest;
 use serde::{Deserialize, Serialize};
@@ -62,6 +63,15 @@ impl PendingUploadEntry {
     fn new(dir: &Path, name: &str) -> Self {
         let since = clock::rfc3339(clock::now());
         Self { name: name.to_owned(), dir: dir.to_path_buf(), since, ..Self::default() }
+    }
+
+    /// Counts a failed attempt, and schedules the next attempt. Returns the time until then.
+    pub(crate) fn back_off(&mut self, failure: &ErrorReport) -> Duration {
+        let first = faults::tunable("QUORATE_TEST_UPLOAD_MS", uploads::MIN_RETRY_DELAY);
+        self.failures = self.failures.saturating_add(1);
+        let pause = uploads::pause(self.failures, first, quorate_base::random::jitter());
+        (self.last_failure, self.due) = (Some(failure.to_string()), Some(clock::monotonic() + pause));
+        pause
     }
 
     /// Returns false while the upload is paused because `etcd-s3` is off. An upload with its own S3 options is never
@@ -193,6 +203,8 @@ pub struct UploadQueue {
     under_way: Mutex<Option<(PathBuf, String)>>,
     /// The keys of the archive's bases that are being uploaded. Their multipart uploads must not be aborted.
     active_bases: Mutex<Vec<String>>,
+    /// The archive's base whose last upload has failed. It is not stored, because the archive decides which base to send.
+    failed_base: Mutex<Option<(PendingUploadEntry, ErrorReport)>>,
     /// The settings with which the bucket was last checked. They contain secrets, so they are not stored on disk.
     checked_with: Mutex<Option<S3Config>>,
     /// The metric for the duration of uploads, labelled by result.
@@ -210,6 +222,7 @@ impl Default for UploadQueue {
             progress: (Arc::default(), AtomicU64::new(0)),
             under_way: Mutex::default(),
             active_bases: Mutex::default(),
+            failed_base: Mutex::default(),
             checked_with: Mutex::default(),
             seconds: Family::new_with_constructor(duration_histogram),
         }
@@ -294,13 +307,45 @@ impl UploadQueue {
         self.file.lock().pending.clone()
     }
 
-    /// Returns the pending snapshots that still exist and are not currently left to other servers. Deleted snapshots
-    /// stay in the queue until their next attempt.
+    /// Returns the pending snapshots that still exist and are not currently left to other servers, and any base whose
+    /// upload has failed. Deleted snapshots stay in the queue until their next attempt.
     #[must_use]
     pub fn active(&self) -> Vec<PendingUploadEntry> {
         let now = clock::now();
         let is_here = |pending: &PendingUploadEntry| !pending.is_gone() && pending.remaining_deferral(now).is_none();
-        self.pending().into_iter().filter(is_here).collect()
+        let base = self.failed_base.lock().as_ref().map(|(entry, _)| entry.clone());
+        let mut all: Vec<_> = self.pending().into_iter().filter(is_here).collect();
+        all.extend(base.filter(|base| all.iter().all(|other| other.name != base.name)));
+        all
+    }
+
+    /// Records that the base `name` was not uploaded. A newer base inherits the backoff, because it would probably
+    /// fail in the same way. Returns the time until the next attempt.
+    pub(crate) fn back_off_base(&self, dir: &Path, name: &str, failure: ErrorReport) -> Duration {
+        let mut failed = self.failed_base.lock();
+        let earlier = failed.take().map_or_else(|| PendingUploadEntry::new(dir, name), |(entry, _)| entry);
+        let mut entry = PendingUploadEntry { name: name.to_owned(), ..earlier };
+        let pause = entry.back_off(&failure);
+        *failed = Some((entry, failure));
+        pause
+    }
+
+    /// Returns why the last upload of a base has failed, and the time until the next attempt.
+    pub(crate) fn base_failure(&self) -> Option<(ErrorReport, Duration)> {
+        let (entry, failure) = self.failed_base.lock().clone()?;
+        Some((failure, entry.due.map_or(Duration::ZERO, |due| due.saturating_duration_since(clock::monotonic()))))
+    }
+
+    /// Ends the backoff, because the bucket no longer lacks a base.
+    pub(crate) fn forget_failed_base(&self) {
+        *self.failed_base.lock() = None;
+    }
+
+    /// Makes the upload of a base due now.
+    pub(crate) fn retry_base_now(&self) {
+        if let Some((entry, _)) = &mut *self.failed_base.lock() {
+            entry.due = None;
+        }
     }
 
     /// Returns why an upload was abandoned, unless another upload has succeeded since.
