@@ -55,10 +55,11 @@ pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) ->
     Ok(config)
 }
 
-/// Applies the settings that hold for the whole process, which are the flags in suggested commands and the directory
-/// for temporary files.
+/// Applies the settings that hold for the whole process, which are the flags in suggested commands and the
+/// directories for snapshots and temporary files.
 pub(super) fn configure_process(config: &Config) {
     repeat_flags(&config.invocation.common, &config.invocation.server_flags());
+    quorate_snapshot::share::configure(config);
     host::set_temp_dir_fallback(config.data().db());
 }
 

@@ -6,9 +6,11 @@ use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{oneshot, watch};
 
 use crate::error::diagnostic;
@@ -46,13 +48,32 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     result.await.map_err(|_| WorkerPanicked)
 }
 
+/// Runs `work`, which may hang on a dead file server, on its own thread. Returns `None` if it takes longer than `limit`,
+/// and leaves that thread behind. This blocks.
+pub fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Clone + Send + 'static) -> Option<T> {
+    let ((done, result), on_thread) = (std::sync::mpsc::channel(), work.clone());
+    match std::thread::Builder::new().spawn(move || drop(done.send(on_thread()))) {
+        Ok(_) => wait_off_runtime(limit, |limit| result.recv_timeout(limit).ok()),
+        Err(_) => Some(work()),
+    }
+}
+
+/// Blocks in `wait` for up to `limit`. If that takes long on a worker thread, its other tasks move to another thread.
+pub fn wait_off_runtime<T>(limit: Duration, mut wait: impl FnMut(Duration) -> Option<T>) -> Option<T> {
+    const BRIEF_WAIT: Duration = Duration::from_millis(20);
+    wait(limit.min(BRIEF_WAIT)).or_else(|| match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) if limit > BRIEF_WAIT => tokio::task::block_in_place(|| wait(limit)),
+        _ => wait(limit),
+    })
+}
+
 /// Runs a future that is not `Send`, such as a request of the etcd client, on the blocking thread pool.
 ///
 /// If the returned future is dropped, the [`JobControl`] that was passed to `work` is cancelled.
 pub async fn blocking_future<T: Send + 'static, F: Future<Output = T>>(
     work: impl FnOnce(JobControl) -> F + Send + 'static,
 ) -> Result<T, WorkerPanicked> {
-    let (job, runtime) = (JobControl::default(), tokio::runtime::Handle::current());
+    let (job, runtime) = (JobControl::default(), Handle::current());
     let _cancel = CancelOnDrop(job.clone());
     let run = move || {
         let mut result = None;

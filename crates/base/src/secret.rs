@@ -26,11 +26,10 @@ pub fn names_secret_file(name: &str) -> bool {
 #[must_use]
 pub fn is_secret_instead_of_file(name: &str, value: &str) -> bool {
     let (path, upper) = (Path::new(value), value.to_ascii_uppercase());
-    if matches!(value.trim(), "" | "-") || path.symlink_metadata().is_ok() {
+    let has_marker = ["AGE-SECRET-KEY-", "PRIVATE KEY-", "::SERVER:"].iter().any(|marker| upper.contains(marker));
+    // Other paths must not be touched, because they may be on a share that hangs.
+    if !(has_marker || names_secret_file(name)) || matches!(value.trim(), "" | "-") || path.symlink_metadata().is_ok() {
         return false;
-    }
-    if ["AGE-SECRET-KEY-", "PRIVATE KEY-", "::SERVER:"].iter().any(|marker| upper.contains(marker)) {
-        return true;
     }
     // A random secret has neither an extension nor a directory that exists, although base64 may contain slashes.
     let is_word = |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || "-_/".contains(c));
@@ -38,7 +37,7 @@ pub fn is_secret_instead_of_file(name: &str, value: &str) -> bool {
     let has_directory = path.ancestors().skip(1).any(|dir| dir != Path::new("/") && dir.is_dir());
     let last = value.rsplit('/').next().unwrap_or(value);
     let is_usual = is_word(value) && value.contains('/') || ["token", "key", "password", "identity"].contains(&last);
-    names_secret_file(name) && !(has_extension || has_directory || is_usual || value.starts_with("~/"))
+    has_marker || !(has_extension || has_directory || is_usual || value.starts_with("~/"))
 }
 
 /// A secret string, such as a password or a token. Its `Debug` output is masked. `==` does not take constant time, so

@@ -33,7 +33,7 @@ fn remove_temporary_files(data: &DataDir, snapshots: &Path) -> Result<(), DataDi
             tracing::info!(file = %name.to_string_lossy(), dir = %dir.display(), "removed a temporary file left by an interrupted write");
         }
     };
-    for dir in data.written_to(snapshots) {
+    for dir in data.written_to(snapshots).into_iter().filter(|dir| quorate_snapshot::share::check(dir).is_ok()) {
         removed(&dir, durable::sweep(&dir));
     }
     if let Some(etcd) = data.open_etcd()? {

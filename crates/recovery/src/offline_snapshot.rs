@@ -46,6 +46,11 @@ impl DataChange {
     }
 }
 
+/// Returns the snapshot directory, or the default directory if a share is not available. This blocks.
+fn usable_dir(config: &Config, data: &DataDir) -> PathBuf {
+    config.snapshot.dir.clone().filter(|dir| save::prepare_dir(dir).is_ok()).unwrap_or_else(|| data.snapshots())
+}
+
 /// Takes a snapshot of a stopped etcd's database and returns its path. Writes that exist only in the WAL are not
 /// included.
 ///
@@ -60,7 +65,7 @@ pub async fn save(
 ) -> Result<PathBuf, AppError> {
     let sealed = data.clone();
     let request = SaveRequest {
-        dir: config.snapshot.place(data),
+        dir: usable_dir(config, data),
         base: change.prefix(),
         node: config.node_name.clone(),
         packing: config.snapshot.packing,
@@ -96,7 +101,7 @@ pub async fn save(
 /// Deletes older safety snapshots of the same kind. It keeps as many as the configured number of retired data
 /// directories.
 pub async fn prune(change: DataChange, config: &Config, data: &DataDir) {
-    let local = LocalStore(config.snapshot.place(data));
+    let local = LocalStore(usable_dir(config, data));
     let policy = RetentionPolicy { last: Some(config.etcd_old_retention), ..RetentionPolicy::default() };
     let owner = quorate_etcd::cluster::record_file::snapshot_owner(data, &config.node_name, None);
     match local.list().await {

@@ -239,7 +239,7 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
         group.bytes += listed.size;
     }
     let of_snapshots = DiskContents {
-        mount: mount_of(snapshots),
+        mount: quorate_snapshot::share::check(snapshots).ok().and_then(|()| mount_of(snapshots)),
         snapshots: groups.into_values().collect(),
         ..DiskContents::default()
     };

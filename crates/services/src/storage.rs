@@ -138,7 +138,11 @@ impl SnapshotDisk {
             return;
         }
         let place = dir.clone();
-        let look = tokio::task::spawn_blocking(move || dir.is_dir().then(|| watched_disk(dir)));
+        let look = tokio::task::spawn_blocking(move || {
+            // This also notices a hang early, so that other tasks fail at once instead of waiting.
+            let is_usable = quorate_snapshot::share::check(&dir).is_ok();
+            dir.is_dir().then(|| watched_disk(dir)).filter(|_| is_usable)
+        });
         self.looking = Some((place, clock::monotonic(), look));
     }
 

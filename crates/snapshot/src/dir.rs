@@ -15,6 +15,7 @@ use quorate_base::durable::{PathContext as _, WriteError};
 /// Returns the paths of the snapshots in `dir`, sorted by name. Hidden files, directories and aliases are ignored. The
 /// list is empty if `dir` does not exist.
 pub fn snapshots(dir: &Path) -> Result<Vec<PathBuf>, WriteError> {
+    crate::share::check(dir)?;
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.on("read", dir)?,

@@ -50,6 +50,7 @@ pub mod pinned_database;
 mod progress;
 pub mod protection;
 pub mod save;
+pub mod share;
 pub mod status;
 pub mod store;
 pub mod trailer;

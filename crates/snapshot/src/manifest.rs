@@ -296,6 +296,7 @@ impl Manifest {
 
     /// Writes this manifest for its snapshot in `dir`, preserving any fields that a newer version has added.
     pub fn write(&self, dir: &Path) -> Result<(), WriteError> {
+        crate::share::check(dir)?;
         durable::create_dir(&dir.join(METADATA_DIR), PRIVATE_DIR_MODE)?;
         let path = manifest_path(dir, &self.name);
         let before: Option<Map<String, Value>> =
@@ -327,6 +328,7 @@ pub fn remove(dir: &Path, name: &str) -> Result<(), WriteError> {
 /// Returns the names of the snapshots in `dir` that no longer exist but still have a manifest.
 pub fn orphans(dir: &Path) -> Result<Vec<String>, WriteError> {
     let metadata = dir.join(METADATA_DIR);
+    crate::share::check(dir)?;
     let entries = match fs::read_dir(&metadata) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.on("read", &metadata)?,

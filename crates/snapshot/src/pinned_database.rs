@@ -78,7 +78,7 @@ pub struct PinnedDatabase {
     size: u64,
     page_size: u64,
     /// The open stream, which stops etcd from reusing the pages, and the data directory that contains the file.
-    held: Option<(SnapshotStreaming, DataDir)>,
+    held: Option<(Option<SnapshotStreaming>, DataDir)>,
 }
 
 impl std::fmt::Debug for PinnedDatabase {
@@ -155,7 +155,7 @@ impl PinnedDatabase {
         if file.metadata().map_err(unreadable)?.len() < size {
             return Err(PinnedDatabaseError::Replaced(path.clone()));
         }
-        let held = Some((stream, data.clone()));
+        let held = Some((Some(stream), data.clone()));
         let live = Self { path: path.clone(), file, begun, size, page_size, held };
         live.check()?;
         Ok(live)
@@ -229,6 +229,11 @@ impl PinnedDatabase {
         self.held.is_some()
     }
 
+    /// Hands the stream that pins the pages to the caller. Whatever is read after it has been dropped is invalid.
+    pub(crate) fn take_pin(&mut self) -> Option<SnapshotStreaming> {
+        self.held.as_mut()?.0.take()
+    }
+
     /// Checks whether a running etcd has just written to its database, on the same file system as `other`.
     pub(crate) fn is_writing_beside(&self, other: &File) -> bool {
         let (Ok(database), Ok(other)) = (self.file.metadata(), other.metadata()) else { return false };
@@ -240,7 +245,7 @@ impl PinnedDatabase {
     /// comparison with a direct copy.
     pub async fn received(self) -> Result<Vec<u8>, PinnedDatabaseError> {
         let mut all = self.begun;
-        let Some((mut stream, _)) = self.held else { return Ok(all) };
+        let Some((Some(mut stream), _)) = self.held else { return Ok(all) };
         while let Some(message) = next_message(&mut stream).await? {
             all.extend_from_slice(message.blob());
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Diagnostic, ErrorCode};
+use crate::error::{Diagnostic, ErrorCode, ErrorReport};
 
 /// A file operation that failed, such as a write, a rename or a removal.
 #[derive(Debug, thiserror::Error)]
@@ -23,21 +23,25 @@ impl Diagnostic for WriteError {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorCode::NoSpace,
             io::ErrorKind::ReadOnlyFilesystem => ErrorCode::ReadOnlyFileSystem,
             io::ErrorKind::PermissionDenied => ErrorCode::PermissionDenied,
-            _ => ErrorCode::WriteFailed,
+            _ => self.diagnosis().map_or(ErrorCode::WriteFailed, |report| report.code),
         }
     }
 
     fn next_step(&self) -> Option<String> {
+        if let Some(report) = self.diagnosis() {
+            return report.next.clone();
+        }
         let advice = match self.source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 "free some space on that file system (df -h), then try again"
             }
             io::ErrorKind::ReadOnlyFilesystem => {
                 "the file system is mounted read-only, so check dmesg for disk errors. If there are any, repair the \
-                 file system before you remount it read-write. Otherwise, remount it or choose another --data-dir"
+                 file system before you remount it read-write. Otherwise, remount it or choose another directory"
             }
             io::ErrorKind::PermissionDenied => {
-                "run quorate as the user that owns the data directory (usually root), or choose another --data-dir"
+                "run quorate as the user that owns that directory (usually root), or choose another directory. On a \
+                 network share, also check what the file server allows"
             }
             io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => {
                 let path = crate::shell::quote_path(&self.path);
@@ -55,6 +59,11 @@ impl Diagnostic for WriteError {
 }
 
 impl WriteError {
+    /// Returns the cause if it has its own code and next step.
+    fn diagnosis(&self) -> Option<&ErrorReport> {
+        self.source.get_ref()?.downcast_ref()
+    }
+
     /// Appends a note to the message of the cause.
     pub(super) fn with_note(self, more: &str) -> Self {
         Self { source: io::Error::new(self.source.kind(), format!("{}; {more}", self.source)), ..self }

@@ -69,6 +69,16 @@ pub fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     })
 }
 
+/// Checks whether a file system is mounted at `point`, without touching it. An idle automount does not count.
+#[must_use]
+pub fn is_mounted(point: &Path) -> Option<bool> {
+    let all = Process::myself().and_then(|process| process.mountinfo()).ok()?;
+    Some(
+        all.into_iter()
+            .any(|mounted| mounted.fs_type != "autofs" && unescape_mount_path(&mounted.mount_point) == point),
+    )
+}
+
 /// Returns a `du` command that shows an operator what takes up the space on the file system of `path`.
 #[must_use]
 pub fn du_command(path: &Path) -> String {

@@ -7,6 +7,7 @@ use crate::host::files::read_small;
 
 /// The directory in which RKE1 stores its snapshots.
 pub const RKE1_SNAPSHOT_DIR: &str = "/opt/rke/etcd-snapshots";
+const RKE1_DIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The facts about this host that are needed to fill in defaults and validate a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,8 +27,9 @@ impl HostFacts {
     pub fn observe() -> Self {
         let addresses = interface_addresses();
         let hostname = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        // The path may be a symbolic link to this server's own snapshot directory.
-        let rke1_snapshots = std::fs::canonicalize(RKE1_SNAPSHOT_DIR).ok().filter(|dir| dir.is_dir());
+        // The path may be a symbolic link to this server's own snapshot directory, on a share that hangs.
+        let resolve = || std::fs::canonicalize(RKE1_SNAPSHOT_DIR).ok().filter(|dir| dir.is_dir());
+        let rke1_snapshots = crate::job::within(RKE1_DIR_TIMEOUT, resolve).unwrap_or(Some(RKE1_SNAPSHOT_DIR.into()));
         Self { hostname, addresses, default_address: default_address(), rke1_snapshots }
     }
 

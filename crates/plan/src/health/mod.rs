@@ -287,7 +287,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         ));
     }
     problems.extend(upload_problem(seen));
-    if let Some(why) = &seen.snapshots_unusable {
+    if let Some(why) = seen.snapshots_unusable.as_ref().filter(|_| seen.storage.snapshots_unanswered.is_none()) {
         problems.push(problem(
             HealthCondition::Degraded,
             ErrorCode::SnapshotsUnlisted,

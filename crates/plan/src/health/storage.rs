@@ -134,8 +134,8 @@ pub(super) fn disk_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             HealthCondition::Degraded,
             ErrorCode::SnapshotsUnlisted,
             format!("the file system that holds the snapshots has not responded for {} s", waited.as_secs()),
-            "if it is a network share, check its file server. Snapshots and pruning are blocked until it responds, \
-             but etcd is not affected"
+            "if it is a network share, check its file server. All backups, including uploads, are blocked until it \
+             responds, but etcd is not affected"
                 .to_owned(),
         ));
     }

@@ -37,6 +37,7 @@ use quorate_recovery::known_backups;
 use quorate_services::disk_sample::DiskBreakdown;
 use quorate_services::{auth_bypass, disk_sample};
 use quorate_snapshot::list::SnapshotStatus;
+use quorate_snapshot::share;
 use quorate_snapshot::{data_checks, list};
 
 use crate::launcher::doctor_encryption::check_encryption;
@@ -299,7 +300,7 @@ fn check_disks(config: &Config, data: &DataDir, is_read_only: bool) -> Vec<Check
         disk_sample::measure_breakdown(data, &snapshots);
     let storage = StorageFacts {
         data_disk: Some(data_disk),
-        snapshot_disk: snapshots.is_dir().then(|| look(snapshots)),
+        snapshot_disk: (share::check(&snapshots).is_ok() && snapshots.is_dir()).then(|| look(snapshots)),
         ..StorageFacts::default()
     };
     let free = storage.data_disk.as_ref().and_then(|disk| disk.usage).map(|usage| usage.free);
@@ -409,6 +410,9 @@ fn check_snapshots(config: &Config, data: &DataDir, running: Option<&ServerStatu
     let now = clock::now();
     let seconds = clock::unix_seconds(now);
     let dir = config.snapshot.place(data);
+    if let Err(error) = share::check(&dir) {
+        return vec![diagnostic_row("snapshots", &error)];
+    }
     let here = list::list(&dir).unwrap_or_default().into_iter();
     let newest_here = here.filter(|listed| listed.status == SnapshotStatus::Good).map(|listed| listed.created).max();
     let last = running.and_then(|status| status.snapshots.last_good.as_ref());

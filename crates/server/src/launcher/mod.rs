@@ -40,20 +40,16 @@ use assemble::{AssembledServer, StartupResult};
 use handover::{NextStep, RecoveryListener};
 use main_loop::{InProcessRestart, LoopExit};
 use quorate_base::datadir::{DataDir, lock, startup_status};
-use quorate_base::error::{AppError, ErrorCode, ErrorReport, ReportDeduplicator, system_error};
+use quorate_base::error::{AppError, ErrorCode, ReportDeduplicator, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::{clock, host, log_failure, systemd};
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::binary::{InstalledEtcd, stop_timeout};
-use quorate_etcd::data_state::data_state;
-use quorate_plan::start::DataState;
 use quorate_recovery::vote;
 use quorate_services::context::LauncherCommand;
 use quorate_services::recovery::PendingRecovery;
-use quorate_snapshot::save;
-use quorate_snapshot::save::SaveError;
 use reload::ConfigReloader;
 use signals::{SignalAction, SignalListener};
 pub use start::dry_run::check as check_start;
@@ -63,9 +59,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::http;
-
-/// How long to wait for the file system that holds the snapshot directory.
-const SNAPSHOT_DIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// What the process does after the server has shut down without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,32 +263,6 @@ async fn run_once(
     launcher.run(signals, requests).await
 }
 
-/// Prepares the configured snapshot directory, and returns whether it is usable now.
-///
-/// An unusable directory only fails a server that has no data yet, and only if it has no cluster to join or other users
-/// can write to the directory. In all other cases etcd starts without waiting for a network share that is not mounted
-/// yet.
-async fn prepare_snapshot_dir(config: &Config, data: &DataDir) -> Result<bool, AppError> {
-    let Some(dir) = config.snapshot.dir.clone() else { return Ok(true) };
-    let of_work = dir.clone();
-    let preparing = blocking(move || save::prepare_own_dir(&of_work));
-    let failure = match tokio::time::timeout(SNAPSHOT_DIR_TIMEOUT, preparing).await {
-        Ok(prepared) => match prepared? {
-            Ok(()) => return Ok(true),
-            Err(error) => error,
-        },
-        Err(_) => SaveError::Unusable { dir, why: "its file system is not responding" },
-    };
-    // Retrying does not help if other users can write to the directory. Even then, a server that has data must still
-    // start.
-    let has_data = data_state(data)? == DataState::Present;
-    if !has_data && (config.servers.is_empty() || matches!(failure, SaveError::Exposed { .. })) {
-        return Err(failure.into());
-    }
-    log_failure!(error, ErrorReport::of(&failure), "no snapshots can be saved until the snapshot directory is usable");
-    Ok(false)
-}
-
 /// Does everything that must happen before etcd starts. The etcd binary is checked before the data directory is
 /// changed. `config_file` is only used for the first log line, so it is `None` on a retry.
 async fn prepare(
@@ -313,14 +280,10 @@ async fn prepare(
     if let Some(config_file) = config_file {
         startup_log::log_versions(config, &config_file, found.version);
     }
-    let mut of_start = config.clone();
-    if !prepare_snapshot_dir(config, &data).await? {
-        // An unresponsive network share would also block the remaining steps.
-        of_start.snapshot.dir = None;
-    }
+    start::snapshot_dir::prepare(config, &data).await?;
     startup_log::warn_if_datastore_differs(config, &data);
     let monitoring = monitoring.and_then(|bound| bound.try_clone().ok());
-    let prepared = start::prepare(&of_start, &data, &found, stop_timeout(), monitoring, || recovery.listen(config));
+    let prepared = start::prepare(config, &data, &found, stop_timeout(), monitoring, || recovery.listen(config));
     let prepared = match prepared.await? {
         StartStep::Ready(prepared) => prepared,
         StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),

@@ -11,8 +11,8 @@ use quorate_config::{Config, ConfigProblem, LoadedConfig, RawOptions, ResolvedOp
 use quorate_etcd::binary::BinaryError;
 use quorate_etcd::rehearsal;
 use quorate_snapshot::protection::keyring;
-use quorate_snapshot::save;
 use quorate_snapshot::save::SaveError;
+use quorate_snapshot::{save, share};
 
 use crate::logging::LogControl;
 
@@ -59,6 +59,7 @@ impl ConfigReloader {
                 (*config, self.running, self.pending_restart) = (wanted, loaded.resolved, Vec::new());
                 self.warnings = loaded.warnings;
                 keyring::configure_server(config);
+                share::configure(config);
                 self.logging.set(config.log_format, config.debug);
             }
             Ok(_) => {}
@@ -72,8 +73,15 @@ impl ConfigReloader {
         let runtime = tokio::runtime::Handle::current();
         move || {
             let loaded = quorate_config::load(&given, &HostFacts::observe());
-            let dir = loaded.config.as_ref().ok().and_then(|config| config.snapshot.dir.clone());
-            let is_new = compare(&running, &loaded.resolved).iter().any(|change| change.key == options::ETCD_ARG.name);
+            let changes = compare(&running, &loaded.resolved);
+            let has_changed = |key: &str| changes.iter().any(|change| change.key == key);
+            // A share that is down must not block the reload of other settings.
+            let moved = loaded.config.as_ref().ok().filter(|_| has_changed(options::ETCD_SNAPSHOT_DIR.name));
+            let dir = moved.and_then(|config| config.snapshot.dir.as_deref()).map_or(Ok(()), |dir| {
+                share::check_response(dir, 1)?;
+                save::prepare_own_dir(dir)
+            });
+            let is_new = has_changed(options::ETCD_ARG.name);
             let arguments = loaded.config.as_ref().ok().filter(|config| is_new && config.external.is_none()).map_or(
                 Ok(()),
                 |config| {
@@ -83,7 +91,7 @@ impl ConfigReloader {
                     })
                 },
             );
-            ReloadedConfig { loaded, dir: dir.as_deref().map_or(Ok(()), save::prepare_own_dir), arguments }
+            ReloadedConfig { loaded, dir, arguments }
         }
     }
 
@@ -142,6 +150,7 @@ impl ConfigReloader {
         let has_new_keys = config.snapshot.encryption != wanted.snapshot.encryption;
         config.snapshot = wanted.snapshot;
         keyring::configure_server(config);
+        share::configure(config);
         config.maintenance = wanted.maintenance;
         self.logging.set(config.log_format, config.debug);
         self.pending_restart = changes.iter().filter(|change| !change.is_live).map(|change| change.key).collect();

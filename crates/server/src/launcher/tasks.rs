@@ -62,9 +62,10 @@ impl BackgroundTasks {
         TaskEnded { name: self.names.get(&id).copied().unwrap_or("unknown"), why }
     }
 
-    /// Aborts all tasks and waits for them to end.
+    /// Aborts all tasks and waits for them to end, unless a task is stuck on a file system.
     pub(crate) async fn shut_down(&mut self) {
-        self.set.shutdown().await;
+        const ABORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.set.shutdown()).await;
     }
 }
 

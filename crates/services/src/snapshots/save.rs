@@ -12,7 +12,7 @@ use quorate_api::snapshots::{SAVING_STEP, SaveSnapshotResponse};
 use quorate_base::compression::Compression;
 use quorate_base::datadir::Datastore;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
-use quorate_base::job::{CancelOnDrop, JobControl};
+use quorate_base::job::{CancelOnDrop, JobControl, blocking, blocking_future};
 use quorate_base::{clock, host, log_failure};
 use quorate_config::options::DEFAULT_DATA_DIR;
 use quorate_etcd::child::handle::ChildState;
@@ -22,7 +22,7 @@ use quorate_plan::timeout;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::save::SaveError;
 use quorate_snapshot::save::request::{LiveSource, SaveRequest};
-use quorate_snapshot::{dir, save};
+use quorate_snapshot::{dir, save, share};
 use quorate_sql::datastore;
 
 use crate::snapshots::service::{
@@ -35,6 +35,9 @@ use crate::token;
 /// The base name, and the `reason` in the manifest, of a snapshot that is taken for the archive.
 const ARCHIVE_BASE: &str = "archive-base";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A directory may take this many times as long to respond while a snapshot is being written to it.
+const SHARE_PATIENCE: u32 = 3;
 /// How long a save waits for a restarting etcd, in addition to the time that etcd needs to read its database.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -171,7 +174,7 @@ async fn save_exclusive(
     service: &SnapshotService,
     command: SaveCommand,
     job: JobControl,
-    progress: impl FnMut(u64, u64),
+    progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<SavedSnapshotFile, AppError> {
     let begun = clock::monotonic();
     let limit = service.settings.borrow().timeout;
@@ -242,17 +245,55 @@ async fn save_exclusive(
     done
 }
 
+/// Saves a snapshot, and abandons it if its directory stops responding, because it would block defragmentations.
 async fn save_to_directory(
     service: &SnapshotService,
     command: SaveCommand,
     job: &JobControl,
-    progress: impl FnMut(u64, u64),
+    progress: impl FnMut(u64, u64) + Send + 'static,
+) -> Result<SavedSnapshotFile, AppError> {
+    let place = command.dir.clone().unwrap_or_else(|| dir(service));
+    let hangs = async {
+        loop {
+            tokio::time::sleep(SHARE_CHECK_INTERVAL).await;
+            let place = place.clone();
+            blocking(move || share::check_response(&place, SHARE_PATIENCE)).await??;
+        }
+    };
+    tokio::select! {
+        saved = Box::pin(write_snapshot(service, command, job, Box::new(progress))) => saved,
+        failure = hangs => failure,
+    }
+}
+
+/// Runs a save on a thread that may hang. The save is cancelled with `request`, or if this future is dropped.
+async fn on_own_thread<F: Future<Output = Result<Manifest, AppError>>>(
+    request: &SaveRequest,
+    save: impl FnOnce(SaveRequest) -> F + Send + 'static,
+) -> Result<Manifest, AppError> {
+    let own = CancelOnDrop(JobControl::default());
+    let detached = SaveRequest { job: own.0.clone(), ..request.clone() };
+    let mut saving = std::pin::pin!(blocking_future(move |_| save(detached)));
+    tokio::select! {
+        biased;
+        () = request.job.cancelled() => own.0.cancel(),
+        saved = &mut saving => return saved?,
+    }
+    saving.await?
+}
+
+async fn write_snapshot(
+    service: &SnapshotService,
+    command: SaveCommand,
+    job: &JobControl,
+    progress: Box<dyn FnMut(u64, u64) + Send>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let _saving = service.lock.begin_snapshot();
     // The request can specify another directory with `--dir`.
     let is_own_dir = command.dir.is_none();
     if is_own_dir {
-        tokio::task::block_in_place(|| save::prepare_own_dir(&dir(service)))?;
+        let own = dir(service);
+        blocking(move || save::prepare_own_dir(&own)).await??;
     }
     let external = service.context.external.as_ref();
     let request = SaveRequest {
@@ -275,8 +316,11 @@ async fn save_to_directory(
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),
     };
-    let manifest = match external {
-        Some(external) => quorate_snapshot::external::save(&external.etcd, request.clone(), progress).await?,
+    let manifest = match external.cloned() {
+        Some(external) => {
+            let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
+            on_own_thread(&request, save).await?
+        }
         None => save_from_child(service, &request, progress).await?,
     };
     if manifest.lacks_quorum() {
@@ -296,7 +340,7 @@ async fn save_to_directory(
 async fn save_from_child(
     service: &SnapshotService,
     request: &SaveRequest,
-    progress: impl FnMut(u64, u64),
+    progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<Manifest, AppError> {
     service.lock.wait_for_compaction(&request.job).await;
     let (mut client, facts) = match connect_to_source(service).await {
@@ -314,7 +358,7 @@ async fn save_from_child(
             "taking a snapshot although etcd has active alarms"
         );
     }
-    save::save(request, &mut client, &facts, progress).await
+    on_own_thread(request, async move |request| save::save(&request, &mut client, &facts, progress).await).await
 }
 
 /// Connects to the local etcd for a snapshot. There is deliberately no health check, because a snapshot during an alarm

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Local};
+use quorate_base::job::blocking;
 use quorate_base::text::duration;
 use quorate_base::{clock, faults};
 use quorate_config::SnapshotConfig;
@@ -33,10 +34,12 @@ pub async fn run(service: Arc<SnapshotService>) {
     if health.wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await.is_err() {
         return;
     }
-    tokio::task::block_in_place(|| {
-        sweep_manifests(&service);
-        log_renamed_snapshots(&service);
-    });
+    let in_directory = async |work: fn(&SnapshotService)| {
+        let service = service.clone();
+        let _ = blocking(move || work(&service)).await;
+    };
+    in_directory(sweep_manifests).await;
+    in_directory(log_renamed_snapshots).await;
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
     let mut settings = service.settings.clone();
@@ -48,7 +51,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut known_voters = VoterRanking::default();
     loop {
         let config = settings.borrow_and_update().clone();
-        tokio::task::block_in_place(|| refresh_history_if_changed(&service));
+        in_directory(refresh_history_if_changed).await;
         if announced.as_ref() != Some(&config) {
             log_rke1_startup_line(&config);
             announced = Some(config.clone());

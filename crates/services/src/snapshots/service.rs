@@ -29,7 +29,7 @@ use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::signature::ListingTrust;
 use quorate_snapshot::store::s3::index;
 use quorate_snapshot::store::s3::store::cache_path;
-use quorate_snapshot::{list, manifest, save};
+use quorate_snapshot::{list, manifest, save, share};
 use tokio::sync::watch;
 
 use crate::context::ServerContext;
@@ -202,6 +202,13 @@ pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
     let base = service.settings.borrow().base.clone();
     let drills = service.context.data.drills();
     let paths = [Some(dir.clone()), Some(dir.join(manifest::METADATA_DIR)), bucket_cache_path(service), Some(drills)];
+    if let Err(error) = share::check(&dir) {
+        service.update_history(|history| history.unusable = Some(ErrorReport::of(&error)));
+        let encryption = EncryptionConfig::default();
+        *service.listed.lock() = Some(ListingInputs { dir: PathBuf::new(), base, encryption, modified: [None; 4] });
+        return;
+    }
+    service.uploads.note_deleted();
     let modified = paths.map(|path| std::fs::metadata(path?).ok().map(|found| manifest::modified(&found)));
     let encryption = service.settings.borrow().encryption.clone();
     let inputs = Some(ListingInputs { dir, base, encryption, modified });

@@ -47,6 +47,7 @@ const MAX_FILE_BYTES: u64 = MAX_SEGMENT_BYTES as u64 + (1 << 20);
 pub struct LocalArchive(pub PathBuf);
 
 pub(crate) fn entries(dir: &Path) -> Result<Vec<std::fs::DirEntry>, WriteError> {
+    crate::share::check(dir)?;
     match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries.and_then(Iterator::collect).on("read", dir),
@@ -139,6 +140,7 @@ impl LocalArchive {
     /// Writes a segment durably. The snapshot directory must exist.
     pub fn write(&self, ProtectedSegment { name, bytes }: &ProtectedSegment) -> Result<StoredSegment, WriteError> {
         let dir = self.root().join(name.timeline.to_string());
+        crate::share::check(&dir)?;
         if !dir.is_dir() {
             durable::create_dir(&self.root(), PRIVATE_DIR_MODE)?;
             durable::create_dir(&dir, PRIVATE_DIR_MODE)?;

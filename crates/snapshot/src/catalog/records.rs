@@ -102,6 +102,7 @@ impl RecordFile {
 
     /// Writes the record durably into the snapshot directory `dir`, which must exist. This blocks.
     pub fn write(&self, dir: &Path) -> Result<(), WriteError> {
+        crate::share::check(dir)?;
         let dir = dir.join(RECORDS_DIR);
         durable::create_dir(&dir, PRIVATE_DIR_MODE)?;
         durable::write_file(&dir.join(format!("{}.json", self.id)), &self.to_json(), PRIVATE_FILE_MODE)

@@ -94,6 +94,7 @@ impl SnapshotStores {
         if !self.is_local(local) {
             return Ok(None);
         }
+        crate::share::check(&self.dir)?;
         let is_missing =
             |path: &Path| std::fs::metadata(path).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
         let root = self.data.root();

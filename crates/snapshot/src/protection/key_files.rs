@@ -95,7 +95,12 @@ impl StoredKeyFiles {
 }
 
 fn read_dir(dir: &Path, token: &SigningToken) -> StoredKeyFiles {
-    let entries = std::fs::read_dir(dir.join(KEYS_DIR)).into_iter().flatten().flatten();
+    let entries = crate::share::check(dir)
+        .ok()
+        .and_then(|()| std::fs::read_dir(dir.join(KEYS_DIR)).ok())
+        .into_iter()
+        .flatten()
+        .flatten();
     let named = entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
     let (mut stored, paths) = StoredKeyFiles::select(token, named);
     let read = |path: &PathBuf| {
@@ -151,7 +156,8 @@ pub fn learn_from_dir(dir: &Path) {
 
 /// Like [`learn_from_dir`], but only if one of `manifests` needs another key.
 pub(crate) fn learn_from_dir_for<'a>(dir: &Path, manifests: impl Iterator<Item = &'a Manifest>) {
-    if let Some(token) = dir.join(KEYS_DIR).exists().then(|| token_if_keys_are_missing(manifests)).flatten() {
+    let has_keys = crate::share::check(dir).is_ok() && dir.join(KEYS_DIR).exists();
+    if let Some(token) = has_keys.then(|| token_if_keys_are_missing(manifests)).flatten() {
         read_dir(dir, &token);
     }
 }
@@ -181,6 +187,7 @@ fn token_to_publish(keys: &BackupKeys) -> Option<&SigningToken> {
 /// Makes sure that the snapshot directory `dir` has a key file for the current token, if it needs one.
 pub fn publish_in_dir(dir: &Path, keys: &BackupKeys) -> Result<(), AppError> {
     let Some(token) = token_to_publish(keys) else { return Ok(()) };
+    crate::share::check(dir)?;
     if let Some((name, bytes)) = read_dir(dir, token).missing_file(token)? {
         durable::create_dir(&dir.join(KEYS_DIR), PRIVATE_DIR_MODE)?;
         durable::write_file(&dir.join(KEYS_DIR).join(name), &bytes, PRIVATE_FILE_MODE)?;

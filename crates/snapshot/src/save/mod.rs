@@ -171,12 +171,12 @@ async fn try_direct_copy(
         );
         Ok(None)
     };
-    let held = match PinnedDatabase::pin(client, &source.data).await {
+    let (raw, mut sink) = open_outputs(request, false)?;
+    let mut held = match PinnedDatabase::pin(client, &source.data).await {
         Ok(held) => held,
         Err(why) => return fail(why.into()),
     };
-    let (raw, mut sink) = open_outputs(request, false)?;
-    let job = request.job.clone();
+    let (pin, job) = (held.take_pin(), request.job.clone());
     let copying = spawn_low_priority({
         let job = job.clone();
         move || copy::copy(&held, &mut sink, &job).map(|found| (sink, found))
@@ -185,9 +185,16 @@ async fn try_direct_copy(
     let done = loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut copying).await {
             Ok(done) => break done.unwrap_or(Err(CopyError::Cancelled)),
+            Err(_) if job.is_cancelled() => {
+                // The copy may be stuck on its destination, and etcd's database grows for as long as it is pinned.
+                drop(pin);
+                let _ = copying.await;
+                return Err(SaveError::Cancelled);
+            }
             Err(_) => progress(job.done(), expected.max(job.done())),
         }
     };
+    drop(pin);
     match done {
         Ok((sink, (inspection, sha256))) if (source.is_same)() => {
             Ok(Some(UnfinishedSnapshot { raw, sink, sha256, inspection: Some(inspection) }))

@@ -13,13 +13,13 @@ use quorate_etcd::client;
 use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::snapshot_name::{ENCRYPTED_EXTENSION, compose};
 
-use crate::manifest;
 use crate::manifest::{Manifest, VerificationResult};
 use crate::protection::signature;
 use crate::save::error::SaveError;
 use crate::save::request::{ProtectedRequest, step};
 use crate::status::SnapshotStatus;
 use crate::verify::VerifiedSnapshot;
+use crate::{manifest, share};
 
 /// A snapshot name that is at least this far in the future is assumed to come from a wrong clock.
 const MAX_CLOCK_AHEAD_SECONDS: u64 = 60;
@@ -112,6 +112,7 @@ pub(super) fn write_manifest(
 /// would hide an unmounted disk or a typo.
 pub fn prepare_dir(dir: &Path) -> Result<(), SaveError> {
     let place = |why| SaveError::Unusable { dir: dir.to_path_buf(), why };
+    share::check(dir)?;
     if dir.is_dir() {
         return Ok(());
     }
@@ -138,6 +139,7 @@ pub fn prepare_dir(dir: &Path) -> Result<(), SaveError> {
 pub fn prepare_own_dir(dir: &Path) -> Result<(), SaveError> {
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     prepare_dir(dir)?;
+    share::record_mount(dir);
     if host::file_system(dir) == FileSystemKind::Network {
         return Ok(());
     }

@@ -43,14 +43,14 @@ pub(super) async fn receive(
     while let Some(message) = next {
         received += message.blob().len() as u64;
         progress(received, (received + message.remaining_bytes()).max(expected));
-        if queue.send(message).await.is_err() {
-            // The writer has failed, and its error is returned below.
-            break;
-        }
+        let forward = async {
+            // If the writer has failed, its error is returned below.
+            if queue.send(message).await.is_ok() { pinned_database::next_message(&mut stream).await } else { Ok(None) }
+        };
         next = tokio::select! {
-            message = pinned_database::next_message(&mut stream) => message.map_err(broken(received))?,
+            message = forward => message.map_err(broken(received))?,
             () = job.cancelled() => {
-                drop(queue);
+                drop((stream, queue));
                 // Wait for the writer, so that the file is closed.
                 let _ = writer.await;
                 return Err(SaveError::Cancelled);

@@ -331,12 +331,15 @@ impl SnapshotLocator {
 /// are readable.
 #[must_use]
 pub fn with_rke1_dirs(own: PathBuf) -> Vec<PathBuf> {
-    let of_rke1 = [host::RKE1_SNAPSHOT_DIR, RKE1_BACKUP_DIR].map(PathBuf::from);
+    const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+    let first = own.clone();
     // Skip a directory that this process cannot read, so that it does not make the whole search fail.
-    let is_own = |dir: &PathBuf| *dir == own || host::files::file_id(dir).ok() == host::files::file_id(&own).ok();
-    let more = of_rke1.into_iter().filter(|dir| std::fs::read_dir(dir).is_ok() && !is_own(dir));
-    let more: Vec<PathBuf> = more.collect();
-    [own].into_iter().chain(more).collect()
+    let readable = move || {
+        let is_own = |dir: &PathBuf| *dir == own || host::files::file_id(dir).ok() == host::files::file_id(&own).ok();
+        let of_rke1 = [host::RKE1_SNAPSHOT_DIR, RKE1_BACKUP_DIR].map(PathBuf::from);
+        of_rke1.into_iter().filter(|dir| std::fs::read_dir(dir).is_ok() && !is_own(dir)).collect::<Vec<_>>()
+    };
+    [first].into_iter().chain(quorate_base::job::within(RESPONSE_TIMEOUT, readable).unwrap_or_default()).collect()
 }
 
 /// Returns the path in a `file://` URL, or `named` unchanged if it is not such a URL.
@@ -346,14 +349,15 @@ pub fn path_of(named: &str) -> &str {
 }
 
 /// Returns `path` if it exists.
-fn existing_path(path: &Path) -> Result<Option<PathBuf>, OpenError> {
+fn existing_path(path: &Path) -> Result<Option<PathBuf>, AppError> {
+    crate::share::check(path)?;
     match std::fs::metadata(path) {
         Ok(_) => Ok(Some(path.to_path_buf())),
         // A file cannot exist if its name is too long.
         Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidFilename) => {
             Ok(None)
         }
-        Err(source) => Err(OpenError::Read { path: path.to_path_buf(), source }),
+        Err(source) => Err(OpenError::Read { path: path.to_path_buf(), source }.into()),
     }
 }
 

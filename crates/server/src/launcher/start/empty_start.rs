@@ -71,6 +71,8 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
             log_failure!(warn, report.with_next(next), event = "bucket-waiting", "{what}");
         }
         backoff.wait().await;
+        // Other failures of the directory were reported before the first search.
+        let _ = super::snapshot_dir::require(config).await;
         known = known_backups::newest(config, data).await;
     }
     known
@@ -85,6 +87,7 @@ pub(super) async fn check_founder(
     if config.new_cluster {
         return Ok(NewClusterSource::Empty);
     }
+    super::snapshot_dir::require(config).await.map_err(|failure| failure.to_report())?;
     let known = known_backups::newest(config, data).await;
     let known = if facts.cluster.is_none() { wait_for_bucket(config, data, known).await } else { known };
     let facts = StartFacts { newest: known.newest.clone(), ..facts.clone() };

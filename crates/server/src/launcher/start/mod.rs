@@ -36,6 +36,7 @@ pub(in crate::launcher) mod rejoin;
 pub(in crate::launcher) mod remote_listener;
 pub(in crate::launcher) mod removed;
 pub(in crate::launcher) mod separate_cluster;
+pub(in crate::launcher) mod snapshot_dir;
 pub(in crate::launcher) mod start_mode;
 pub(in crate::launcher) mod token_file;
 
@@ -388,6 +389,9 @@ async fn decide_start(
     // A server that turns to other servers does not need the backups. A founder looks for them later.
     let decision = start::plan(&facts).map(|plan| plan.decision).ok();
     let needs_backups = is_without_data && !matches!(decision, Some(StartDecision::Join | StartDecision::Found));
+    if needs_backups {
+        snapshot_dir::require(config).await?;
+    }
     let mut known = if needs_backups { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
     if decision == Some(StartDecision::NewCluster)
         && found.remembered.is_none()

@@ -20,6 +20,7 @@ use quorate_plan::archive::trust;
 use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::store::LocalArchive;
+use quorate_snapshot::share;
 use quorate_snapshot::store::SnapshotStore as _;
 use quorate_snapshot::store::local::LocalStore;
 use tokio::time::{Instant, sleep};
@@ -124,7 +125,10 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
 async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<(), AppError> {
     let local = LocalArchive(config.place(&service.context.data));
     let here = local.clone();
-    let Some(listing) = blocking(move || here.root().is_dir().then(|| here.list()).transpose()).await?? else {
+    let Some(listing) =
+        blocking(move || (share::check(&here.0).is_ok() && here.root().is_dir()).then(|| here.list()).transpose())
+            .await??
+    else {
         return Ok(());
     };
     let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: u64::MAX };
@@ -153,10 +157,11 @@ pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchiv
 async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
     let (here, mut known) = (local.clone(), service.archive.state.borrow().index.segments.clone());
     let deleted = blocking(move || {
+        share::check(&here.0)?;
         known.retain(|segment| here.segment_path(&segment.name).try_exists().is_ok_and(|exists| !exists));
-        known.into_iter().map(|segment| segment.name).collect::<HashSet<_>>()
+        Ok::<_, AppError>(known.into_iter().map(|segment| segment.name).collect::<HashSet<_>>())
     });
-    let deleted = deleted.await?;
+    let deleted = deleted.await??;
     if !deleted.is_empty() {
         service.archive.update(|state| state.index.segments.retain(|segment| !deleted.contains(&segment.name)));
     }

@@ -104,6 +104,7 @@ fn read_for_upload(
     local: &LocalArchive,
     name: &SegmentName,
 ) -> Result<Result<ProtectedSegment, SegmentFault>, AppError> {
+    quorate_snapshot::share::check(&local.0)?;
     let file = match local.read_intact(name) {
         Ok(file) if !name.is_encrypted && keyring::settings().is_on() => file,
         read => return Ok(read),

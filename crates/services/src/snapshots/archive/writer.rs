@@ -35,9 +35,10 @@ pub(crate) fn reserved_bytes(service: &SnapshotService) -> u64 {
 }
 
 /// Checks that the disk of `dir` has `needed` free bytes. This blocks.
-pub(super) fn check_space(dir: &Path, needed: u64) -> Result<(), OutOfSpace> {
+pub(super) fn check_space(dir: &Path, needed: u64) -> Result<(), AppError> {
+    quorate_snapshot::share::check(dir)?;
     let remedy = "free up space on that disk, or move etcd-snapshot-dir to a larger disk";
-    OutOfSpace::check("the archive of changes", needed, host::free_bytes(dir), dir, remedy)
+    Ok(OutOfSpace::check("the archive of changes", needed, host::free_bytes(dir), dir, remedy)?)
 }
 
 /// Everything that is needed to store a segment.

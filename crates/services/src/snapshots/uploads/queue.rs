@@ -19,8 +19,8 @@ use quorate_base::error::ErrorReport;
 use quorate_base::{clock, durable, faults, log_failure};
 use quorate_config::S3Config;
 use quorate_plan::uploads;
-use quorate_snapshot::manifest;
 use quorate_snapshot::manifest::Manifest;
+use quorate_snapshot::{manifest, share};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
@@ -57,6 +57,9 @@ pub struct PendingUploadEntry {
     /// When the next retry is due. `None` means immediately.
     #[serde(skip)]
     pub(crate) due: Option<Instant>,
+    /// The last result of [`Self::is_gone`], for callers that must not wait for the disk.
+    #[serde(skip)]
+    pub(crate) is_deleted: bool,
 }
 
 impl PendingUploadEntry {
@@ -83,6 +86,9 @@ impl PendingUploadEntry {
     /// Returns true if the snapshot was deleted. If the manifest directory is missing too, the disk may just be
     /// unmounted, so the snapshot only counts as deleted after `ABSENCE_TIMEOUT`.
     pub(crate) fn is_gone(&self) -> bool {
+        if share::check_response(&self.dir, 1).and_then(|()| share::check(&self.dir)).is_err() {
+            return false;
+        }
         let path = self.dir.join(&self.name);
         let is_missing = std::fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
         let waited = || clock::now().duration_since(clock::parse_rfc3339(self.missing_since.as_ref()?)?).ok();
@@ -312,11 +318,19 @@ impl UploadQueue {
     #[must_use]
     pub fn active(&self) -> Vec<PendingUploadEntry> {
         let now = clock::now();
-        let is_here = |pending: &PendingUploadEntry| !pending.is_gone() && pending.remaining_deferral(now).is_none();
+        let is_here = |pending: &PendingUploadEntry| !pending.is_deleted && pending.remaining_deferral(now).is_none();
         let base = self.failed_base.lock().as_ref().map(|(entry, _)| entry.clone());
         let mut all: Vec<_> = self.pending().into_iter().filter(is_here).collect();
         all.extend(base.filter(|base| all.iter().all(|other| other.name != base.name)));
         all
+    }
+
+    /// Checks which pending snapshots have been deleted. This blocks.
+    pub(crate) fn note_deleted(&self) {
+        let deleted: Vec<_> = self.pending().into_iter().filter(PendingUploadEntry::is_gone).collect();
+        for entry in &mut self.file.lock().pending {
+            entry.is_deleted = deleted.iter().any(|other| other.is_same_snapshot(entry));
+        }
     }
 
     /// Records that the base `name` was not uploaded. A newer base inherits the backoff, because it would probably
