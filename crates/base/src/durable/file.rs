@@ -161,10 +161,13 @@ pub fn create_anonymous(dir: &Path) -> Result<File, WriteError> {
     }
 }
 
-/// Writes one byte to an unnamed file in `dir` and syncs it, to find out whether the disk responds.
+/// Writes one byte to a temporary file in `dir` and syncs it, to find out whether the disk responds. The file has a
+/// name, because ZFS does not sync a file without one.
 pub fn probe(dir: &Path) -> Result<(), WriteError> {
-    let file = create_anonymous(dir)?;
-    file.write_all_at(&[0], 0).and_then(|()| file.sync_data()).on("write to", dir)
+    let make = |name: &OsStr| create_file_new(&dir.join(name), PRIVATE_FILE_MODE);
+    let TemporaryEntry { name, file } = temporary::create(OsStr::new("probe"), make).on("write to", dir)?;
+    let synced = file.write_all_at(&[0], 0).and_then(|()| file.sync_data());
+    synced.and(fs::remove_file(dir.join(name))).on("write to", dir)
 }
 
 /// Removes a file durably. Returns true if it existed.
