@@ -59,8 +59,8 @@ diagnostic! { DataDirError [Write, Held] {
         "run the container as user {owner}, or give the files in its volume to user {wanted}"
     ),
     Self::ForeignOwner { path, owner, wanted } => WrongOwner(
-        "if etcd previously ran as user {owner}, set etcd-user to that user. Otherwise, change the owner: chown -R \
-         {wanted} {}",
+        "if quorate usually runs as user {owner}, run this command as that user. If only etcd did, set etcd-user to that \
+         user. Otherwise, change the owner: chown -R {wanted} {}",
         shell::quote_path(path)
     ),
     Self::Writable(path) => UntrustedPath("chmod go-w {}, or choose another --data-dir", shell::quote_path(path)),

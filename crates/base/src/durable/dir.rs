@@ -30,7 +30,7 @@ pub fn create_dir(path: &Path, mode: u32) -> Result<bool, WriteError> {
         done => done.on("create the directory", path)?,
     }
     // The umask may have cleared bits.
-    set_mode(path, mode)?;
+    set_mode(path, mode).or_else(|error| if has_bits(path.metadata(), mode) { Ok(()) } else { Err(error) })?;
     sync_parent(path).map_err(|error| error.with_power_loss_note(path, "exists, but may disappear"))?;
     Ok(true)
 }
@@ -41,6 +41,17 @@ pub fn create_dir_all(path: &Path, mode: u32) -> Result<(), WriteError> {
         create_dir_all(parent, mode)?;
     }
     create_dir(path, mode).map(|_| ())
+}
+
+/// Gives a new file the bits of `mode` that the umask has cleared.
+pub(super) fn undo_umask(file: &File, mode: u32) -> io::Result<()> {
+    let changed = file.set_permissions(fs::Permissions::from_mode(mode));
+    changed.or_else(|error| if has_bits(file.metadata(), mode) { Ok(()) } else { Err(error) })
+}
+
+/// Checks whether a new file is usable as it is. Some SMB shares have fixed modes, and reject chmod(2).
+fn has_bits(found: io::Result<fs::Metadata>, mode: u32) -> bool {
+    found.is_ok_and(|found| found.permissions().mode() & mode == mode)
 }
 
 /// Changes the mode of a file or directory.

@@ -7,11 +7,11 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
 use crate::durable::access::{FileAccess, PRIVATE_FILE_MODE};
-use crate::durable::dir::sync_parent;
+use crate::durable::dir::{sync_parent, undo_umask};
 use crate::durable::error::{PathContext as _, WriteError};
 use crate::durable::temporary::{self, TemporaryEntry};
 use crate::{faults, host};
@@ -71,8 +71,7 @@ pub(super) fn fill_and_rename(
     if owner.is_some() || group.is_some() {
         fchown(&file, owner, group).on("change the owner of", path)?;
     }
-    // The umask may have cleared bits.
-    file.set_permissions(fs::Permissions::from_mode(mode)).on("set the mode of", path)?;
+    undo_umask(&file, mode).on("set the mode of", path)?;
     faults::point("durable::fsync").on("fsync", path)?;
     file.sync_all().on("fsync", path)?;
     faults::point("durable::rename").on("rename a temporary file to", path)?;
@@ -275,6 +274,8 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]

@@ -8,11 +8,10 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::durable::access::PRIVATE_DIR_MODE;
-use crate::durable::dir::sync_parent;
+use crate::durable::dir::{sync_parent, undo_umask};
 use crate::durable::dir_error::DirError;
 use crate::durable::dir_handle::DirHandle;
 use crate::durable::error::{PathContext as _, WriteError};
@@ -40,7 +39,7 @@ impl PendingFile {
         let path = dir.join(name);
         let lock = file.try_clone().on("write", &path)?;
         let draft = Self { path, is_published: false, _lock: lock };
-        file.set_permissions(fs::Permissions::from_mode(mode)).on("set the mode of", &draft.path)?;
+        undo_umask(&file, mode).on("set the mode of", &draft.path)?;
         Ok((draft, file))
     }
 
