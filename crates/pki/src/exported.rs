@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PRIVATE_FILE_MODE};
 use quorate_base::{clock, host};
+use quorate_plan::check_row::EXPIRY_WARNING_DAYS;
+use quorate_plan::renewal::CLOCK_SKEW_TOLERANCE;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::authority::{CaSource, CertificateAuthority, SERVER_CA};
@@ -29,8 +31,20 @@ fn dir(data: &DataDir) -> PathBuf {
     data.server().join("exported-certificates")
 }
 
+/// Checks whether a certificate would be reported as expiring from its first day. It is meant for a single task.
+fn is_short_lived(pem: &[u8]) -> bool {
+    let all = der_certificates(&String::from_utf8_lossy(pem));
+    all.first().and_then(|der| X509Certificate::from_der(der).ok()).is_some_and(|(_, parsed)| {
+        let [from, until] = [parsed.validity().not_before, parsed.validity().not_after].map(to_system_time);
+        until < from + CLOCK_SKEW_TOLERANCE + Duration::from_secs(EXPIRY_WARNING_DAYS * 86_400)
+    })
+}
+
 /// Remembers `pem` as the certificate of the program `name`, which must be a valid program name.
 pub fn record(data: &DataDir, name: &str, pem: &[u8]) -> Result<(), PkiError> {
+    if is_short_lived(pem) {
+        return Ok(());
+    }
     durable::create_dir(&dir(data), DIR_MODE)?;
     Ok(durable::write_file(&dir(data).join(format!("{name}.crt")), pem, PRIVATE_FILE_MODE)?)
 }
@@ -43,7 +57,8 @@ pub fn list(data: &DataDir) -> Vec<ExportedCert> {
     let authority = CertificateAuthority::load(SERVER_CA, &data.certificate(SERVER_CA), CaSource::MustExist, now).ok();
     let read = |file: std::fs::DirEntry| {
         let name = file.file_name().to_str()?.strip_suffix(".crt")?.to_owned();
-        let all = der_certificates(&String::from_utf8_lossy(&host::read_small(&file.path()).ok()?));
+        let pem = host::read_small(&file.path()).ok().filter(|pem| !is_short_lived(pem))?;
+        let all = der_certificates(&String::from_utf8_lossy(&pem));
         let (_, parsed) = X509Certificate::from_der(all.first()?).ok()?;
         let not_after = to_system_time(parsed.validity().not_after);
         let is_trusted = authority.as_ref().is_none_or(|authority| authority.trusts_issuer_of(&parsed));
