@@ -6,6 +6,7 @@
 //! check began at most `MAX_CHECK_AGE` before the data arrived. A slow check therefore delays clients instead of
 //! letting them through.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,8 @@ pub struct ClientUrlService {
     restore: Arc<RestoreService>,
     password: UrlAdmission,
     open: UrlAdmission,
+    /// The last client that was rejected because of a connection limit, and when.
+    over_limit: parking_lot::Mutex<Option<(IpAddr, Instant)>>,
 }
 
 impl ClientUrlService {
@@ -116,7 +119,18 @@ impl ClientUrlService {
     #[must_use]
     pub fn new(context: Arc<ServerContext>, restore: Arc<RestoreService>) -> Self {
         let (password, open) = (UrlAdmission::new(ClientAccess::Password), UrlAdmission::new(ClientAccess::Open));
-        Self { context, restore, password, open }
+        Self { context, restore, password, open, over_limit: parking_lot::Mutex::default() }
+    }
+
+    /// Records that a connection limit has kept out the client at `address`.
+    pub fn note_over_limit(&self, address: IpAddr) {
+        *self.over_limit.lock() = Some((address, clock::monotonic()));
+    }
+
+    /// Returns a client that a connection limit has recently kept out.
+    pub(crate) fn over_limit(&self) -> Option<IpAddr> {
+        const OVER_LIMIT_TTL: Duration = Duration::from_secs(120);
+        self.over_limit.lock().filter(|(_, at)| at.elapsed() < OVER_LIMIT_TTL).map(|(address, _)| address)
     }
 
     #[must_use]

@@ -110,6 +110,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         certificate: first_expiring_certificate(state).filter(|_| !is_external),
         programs: failing_client_certs(state),
         refused_clients: log_line::refused_clients(),
+        client_over_limit: state.client_urls.over_limit(),
+        prune_failure: history.local_prune_failure.or(history.bucket_prune_failure.filter(|_| s3.is_on)),
         unserved_client_urls: state.client_urls.refusals(),
         data_contents,
         snapshot_contents,

@@ -768,7 +768,7 @@ codes! {
          changes are deleted if that lets it continue.",
         "Free up space on that disk, or move `etcd-snapshot-dir` to a larger disk.";
     ArchiveNotPruned "archive-not-pruned" Failed
-        "Old files could not be deleted from the archive on disk or in S3, so it keeps growing and keeps deleted keys.",
+        "Old snapshots or changes could not be deleted on disk or in S3, so the backups grow and keep deleted keys.",
         "Fix the cause that the message reports. The server keeps retrying.";
     BackupsAtRisk "backups-at-risk" Failed
         "For three minutes, the bucket has lacked much more data than the settings allow, or could not be checked.",
@@ -1092,7 +1092,8 @@ codes! {
         quorate-server`.";
     ClientsRefused "clients-refused" Failed
         "In the last 10 minutes, etcd has rejected clients whose certificates have expired. These are usually copies \
-        of `client.crt`, which are not renewed automatically.",
+        of `client.crt`, which are not renewed automatically. Alternatively, clients without a certificate have \
+        reached a connection limit in the last 2 minutes.",
         "Give each program its own certificate with `quorate certificate client NAME`. Add the program to \
         `client-certificates`, so that its certificate is renewed automatically.";
     RootNotSetUp "root-not-set-up" Failed

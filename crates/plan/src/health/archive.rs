@@ -27,15 +27,17 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
     let base = report(ErrorCode::ArchiveGap, &archive.base, baseless, save);
     // A failure to record also holds back the base and the bucket, so report only the cause.
     let delays = if local.is_some() { [local, None] } else { [base, bucket] };
-    let unpruned = |failure: &Option<ErrorReport>, place: &str, otherwise: Advice| {
-        let failure = failure.as_ref()?;
+    let unpruned = |failure: &Option<ErrorReport>, what: &str, otherwise: Advice| {
+        // An unusable snapshot directory is a problem of its own.
+        let failure = failure.as_ref().filter(|failure| failure.code != ErrorCode::SnapshotDirUnusable)?;
         let why = in_one_line(&without_next(failure).to_string());
-        let message = format!("old files cannot be deleted from the archive {place}: {why}");
+        let message = format!("{what}: {why}");
         Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, failure.advice().unwrap_or(otherwise)))
     };
     let prunes = [
-        unpruned(&archive.local_prune_failure, "on disk", log),
-        unpruned(&archive.bucket_prune_failure, "in the bucket", check),
+        unpruned(&archive.local_prune_failure, "old files cannot be deleted from the archive on disk", log.clone()),
+        unpruned(&archive.bucket_prune_failure, "old files cannot be deleted from the archive in the bucket", check),
+        unpruned(&seen.prune_failure, "old snapshots cannot be deleted", log),
     ];
     [low_disk_problem(seen)].into_iter().chain(delays).chain(prunes).flatten().collect()
 }

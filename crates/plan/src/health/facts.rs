@@ -183,6 +183,10 @@ pub struct ServerFacts {
     pub programs: Vec<FailingClientCert>,
     /// The addresses of clients that etcd rejects because their certificates have expired.
     pub refused_clients: Vec<String>,
+    /// A client without a certificate that was recently rejected because of a connection limit.
+    pub client_over_limit: Option<IpAddr>,
+    /// Why retention could not delete old snapshots.
+    pub prune_failure: Option<ErrorReport>,
     /// Each kind of URL for clients without a certificate that is configured but not being served, with the reason.
     pub unserved_client_urls: Vec<(ClientAccess, ClientRefusal)>,
     pub storage: StorageFacts,

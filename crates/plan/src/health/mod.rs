@@ -300,6 +300,13 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     problems.extend(duplicate_member_id_problem(seen));
     problems.extend(retired_writes_problems(seen));
     problems.extend(client_certificate_problems(seen));
+    problems.extend(seen.client_over_limit.map(|address| {
+        let message = format!(
+            "new connections from {address} are rejected, because too many clients without a certificate are connected"
+        );
+        let next = "make the clients reuse their connections, spread them over more servers, or give them certificates";
+        problem(HealthCondition::Degraded, ErrorCode::ClientsRefused, message, next)
+    }));
     let unserved = seen.unserved_client_urls.iter();
     problems.extend(unserved.filter_map(|(access, refusal)| refusal_problem(*access, refusal, &seen.invocation)));
     problems

@@ -27,6 +27,8 @@ use crate::snapshots::slot::ScheduledSlot;
 const MIN_SLOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two readings of the wall clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Pruning that has failed is repeated after this many poll intervals.
+const POLLS_PER_PRUNE: u32 = 10;
 
 /// Waits for etcd to become healthy, and then takes scheduled snapshots until the server stops.
 pub async fn run(service: Arc<SnapshotService>) {
@@ -43,7 +45,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
     let mut settings = service.settings.clone();
-    let mut announced = None;
+    let (mut announced, mut pruned) = (None, clock::monotonic());
     let mut announce_next = false;
     // Each slot is attempted only once, even if the attempt fails.
     let mut attempted: Option<DateTime<Local>> = None;
@@ -52,6 +54,12 @@ pub async fn run(service: Arc<SnapshotService>) {
     loop {
         let config = settings.borrow_and_update().clone();
         in_directory(refresh_history_if_changed).await;
+        if service.history().local_prune_failure.is_none() {
+            pruned = clock::monotonic();
+        } else if pruned.elapsed() >= look_again * POLLS_PER_PRUNE {
+            slot::prune_local(&service, &config, false).await;
+            pruned = clock::monotonic();
+        }
         if announced.as_ref() != Some(&config) {
             log_rke1_startup_line(&config);
             announced = Some(config.clone());

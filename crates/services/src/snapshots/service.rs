@@ -315,6 +315,18 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     });
 }
 
+/// Stores the result of applying retention in a `field` of the history. The first failure runs the operator's command.
+pub(crate) fn note_pruning(
+    service: &SnapshotService,
+    field: fn(&mut SnapshotHistory) -> &mut Option<ErrorReport>,
+    failure: Option<ErrorReport>,
+) {
+    let before = std::mem::replace(field(&mut service.history.lock()), failure.clone());
+    if let (None, Some(report)) = (before, failure) {
+        run_on_failure(service, report);
+    }
+}
+
 /// Runs the operator's `etcd-snapshot-on-failure` command in the background, with the error in its environment.
 pub(crate) fn run_on_failure(service: &SnapshotService, report: ErrorReport) {
     let Some(command) = service.settings.borrow().on_failure.clone() else { return };
@@ -347,6 +359,10 @@ pub struct SnapshotHistory {
     pub next: Option<SystemTime>,
     /// The last drill, if it has failed.
     pub failed_drill: Option<FailedDrill>,
+    /// Why retention has last failed in the snapshot directory.
+    pub local_prune_failure: Option<ErrorReport>,
+    /// Why retention has last failed in the bucket.
+    pub bucket_prune_failure: Option<ErrorReport>,
     /// When the next drill is due.
     pub next_drill: Option<SystemTime>,
     /// Why the snapshot directory was unusable at the last check. If it could not be listed, the snapshots in the

@@ -112,18 +112,29 @@ fn queue_upload(service: &SnapshotService, manifest: &Manifest, path: &Path, slo
 
 /// Prunes older local snapshots, and returns how many were deleted. Snapshots that await their upload are only kept
 /// while there is plenty of free space, because etcd may need that space.
-async fn prune_local(service: &SnapshotService, config: &SnapshotConfig, is_full: bool) -> usize {
+pub(super) async fn prune_local(service: &SnapshotService, config: &SnapshotConfig, is_full: bool) -> usize {
     let local = LocalStore(dir(service));
     let all = match Box::pin(manage::list_prunable(service, &local)).await {
         Ok(all) => all,
         Err(failure) => {
             log_failure!(error, failure.to_report(), "cannot delete older snapshots");
+            service::note_pruning(service, |history| &mut history.local_prune_failure, Some(failure.to_report()));
             return 0;
         }
     };
     let newest = all.last().map_or(0, |listed| listed.size);
     let is_ample = host::free_bytes(&local.0).is_some_and(|free| free >= MIN_SPARE_BYTES + 3 * newest);
     let kept = service.uploads.names_to_keep(config.s3.is_on && !is_full && is_ample);
-    prune::apply_retention(&local, &all, &config.base, &owner(service), RetentionScope::Server, &config.policy(), &kept)
-        .await
+    let pruned = prune::apply_retention(
+        &local,
+        &all,
+        &config.base,
+        &owner(service),
+        RetentionScope::Server,
+        &config.policy(),
+        &kept,
+    )
+    .await;
+    service::note_pruning(service, |history| &mut history.local_prune_failure, pruned.failure);
+    pruned.deleted
 }

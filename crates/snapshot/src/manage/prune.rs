@@ -272,8 +272,16 @@ fn dated_names_note(all: &[ListedSnapshot], base: &NamePrefix, owner: &SnapshotO
     ))
 }
 
+/// The result of [`apply_retention`].
+#[derive(Debug, Default)]
+pub struct RetentionOutcome {
+    /// The number of deleted snapshots.
+    pub deleted: usize,
+    pub failure: Option<ErrorReport>,
+}
+
 /// Deletes the snapshots in `all` that `policy` does not keep, except those named in `kept`. Logs each deletion and
-/// each failure, and returns the number of deleted snapshots.
+/// each failure.
 pub async fn apply_retention(
     store: &impl SnapshotStore,
     all: &[ListedSnapshot],
@@ -282,19 +290,19 @@ pub async fn apply_retention(
     scope: RetentionScope,
     policy: &RetentionPolicy,
     kept: &[String],
-) -> usize {
+) -> RetentionOutcome {
     let decided = plan_retention(all, base, owner, scope, policy, clock::unix_seconds(clock::now()));
     let mut dropped = names_to_delete(&decided);
     dropped.retain(|name| !kept.contains(name));
     if dropped.is_empty() {
-        return 0;
+        return RetentionOutcome::default();
     }
     let place = store.place();
     let removed = match store.remove(&dropped).await {
         Ok(removed) => removed,
         Err(failure) => {
             log_failure!(error, failure.to_report(), place, "cannot delete older snapshots");
-            return 0;
+            return RetentionOutcome { deleted: 0, failure: Some(failure.to_report()) };
         }
     };
     for name in &removed.gone {
@@ -308,10 +316,10 @@ pub async fn apply_retention(
     for (name, why) in removed.kept {
         tracing::info!(name, place, why, "cannot delete an older snapshot, because it has an object lock");
     }
-    if let Some(failure) = removed.failed {
+    if let Some(failure) = &removed.failed {
         log_failure!(error, failure.to_report(), place, "cannot delete some older snapshots");
     }
-    removed.gone.len()
+    RetentionOutcome { deleted: removed.gone.len(), failure: removed.failed.map(|failure| failure.to_report()) }
 }
 
 /// The released signature of [`apply_retention`].
@@ -323,7 +331,7 @@ pub async fn retain(
     policy: &RetentionPolicy,
     kept: &[String],
 ) -> usize {
-    apply_retention(store, all, base, owner, scope, policy, kept).await
+    apply_retention(store, all, base, owner, scope, policy, kept).await.deleted
 }
 
 /// Selects which servers' snapshots in a store are subject to retention.

@@ -136,7 +136,10 @@ async fn accept(listener: TcpListener, url: ClientUrl, shared: Arc<SharedState>,
     let members = Arc::new(MemberListRewriter::new(url, state.context.clone()));
     loop {
         let Some((stream, address)) = accept_or_pause(&listener).await else { continue };
-        let Some(slot) = shared.limits.acquire(rate_limit_key(address.ip())) else { continue };
+        let Some(slot) = shared.limits.acquire(rate_limit_key(address.ip())) else {
+            state.client_urls.note_over_limit(address.ip());
+            continue;
+        };
         let (shared, service, members) = (shared.clone(), state.client_urls.clone(), members.clone());
         tokio::spawn(async move {
             let tls = url.is_tls.then(|| shared.tls.lock().clone());

@@ -53,6 +53,8 @@ pub async fn run(service: Arc<SnapshotService>) {
     let mut connected: Option<CachedBucket> = None;
     let tidy_every = faults::tunable("QUORATE_TEST_UPLOAD_MS", CLEAN_UP_INTERVAL);
     let mut tidied: Option<Instant> = None;
+    // The last upload with each base name, if the bucket has not been pruned since.
+    let mut unpruned = BTreeMap::new();
     let mut previous = settings.borrow().s3.clone();
     loop {
         service.uploads.retry_load(&service.context.data);
@@ -60,6 +62,7 @@ pub async fn run(service: Arc<SnapshotService>) {
         // An operator may have corrected the bucket's policy or a file, so even unchanged settings end the backoff.
         if settings.has_changed().unwrap_or(false) {
             uploads.retry_now();
+            tidied = None;
         }
         let config = settings.borrow_and_update().s3.clone();
         let now = clock::monotonic();
@@ -83,7 +86,11 @@ pub async fn run(service: Arc<SnapshotService>) {
             due: pending.due,
         };
         if let Some(next) = uploads::next(&wanted.iter().map(turn).collect::<Vec<_>>(), now) {
-            Box::pin(upload_one(&service, &config, wanted[next].clone(), &mut connected)).await;
+            if let Some(uploaded) = Box::pin(upload_one(&service, &config, wanted[next].clone(), &mut connected)).await
+            {
+                unpruned.insert(uploaded.base.clone(), uploaded);
+                Box::pin(prune_all(&service, &config, connected.as_ref(), &mut unpruned)).await;
+            }
             // If the attempt left a multipart upload behind, clean it up soon.
             tidied = tidied.filter(|_| !uploads.has_stale_uploads());
             continue;
@@ -94,6 +101,7 @@ pub async fn run(service: Arc<SnapshotService>) {
                 connect_and_abort_stale_uploads(&service, &config, &mut connected).await;
             }
             delete_local_copies(&service).await;
+            Box::pin(prune_all(&service, &config, connected.as_ref(), &mut unpruned)).await;
         }
         let due = wanted.iter().filter_map(|pending| Some(pending.due?.saturating_duration_since(now)));
         let next = due.chain(later.iter().filter_map(|pending| left_to_others(pending))).min();
@@ -126,13 +134,14 @@ async fn connect_and_abort_stale_uploads(
     }
 }
 
-/// Makes one upload attempt, and updates the queue, the metrics and any waiting clients with the result.
+/// Makes one upload attempt, and updates the queue, the metrics and any waiting clients with the result. Returns the
+/// snapshot's manifest if retention now applies to older snapshots.
 async fn upload_one(
     service: &Arc<SnapshotService>,
     config: &S3Config,
     pending: PendingUploadEntry,
     connected: &mut Option<CachedBucket>,
-) {
+) -> Option<Manifest> {
     let uploads = &service.uploads;
     let begun = clock::monotonic();
     uploads.set_current(Some(&pending));
@@ -162,15 +171,10 @@ async fn upload_one(
                 UPGRADE_REASON,
             ]
             .contains(&manifest.reason.as_str());
-            let base: Option<NamePrefix> = manifest.base.parse().ok();
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;
             uploads.answer_waiters(&pending, &Ok(url));
-            if let (true, Some(base), Some(CachedBucket { bucket, .. })) =
-                (is_automatic && pending.options.is_empty(), base, &*connected)
-            {
-                prune_bucket(service, config, bucket, &base, &manifest).await;
-            }
+            return (is_automatic && pending.options.is_empty()).then_some(manifest);
         }
         Ok(AttemptOutcome::AlreadyThere(last)) => {
             tracing::info!(
@@ -218,6 +222,7 @@ async fn upload_one(
             }
         }
     }
+    None
 }
 
 /// Removes a finished upload from the queue. `last` is the snapshot that is now in S3.
@@ -287,14 +292,34 @@ async fn delete_local_copies(service: &SnapshotService) {
     }
 }
 
-/// Prunes this cluster's older snapshots with this base name in the bucket.
+/// Prunes the snapshots before each upload in `unpruned`, and leaves the uploads for which that has failed.
+async fn prune_all(
+    service: &SnapshotService,
+    config: &S3Config,
+    connected: Option<&CachedBucket>,
+    unpruned: &mut BTreeMap<String, Manifest>,
+) {
+    let mut failure = None;
+    for (name, uploaded) in std::mem::take(unpruned) {
+        // After a change of the settings, the next upload prunes the bucket.
+        let current = connected.filter(|one| config.is_on && config.target().is_ok_and(|target| target == one.target));
+        let (Some(current), Ok(base)) = (current, name.parse()) else { continue };
+        if let Some(report) = prune_bucket(service, config, &current.bucket, &base, &uploaded).await {
+            failure = Some(report);
+            unpruned.insert(name, uploaded);
+        }
+    }
+    service::note_pruning(service, |history| &mut history.bucket_prune_failure, failure);
+}
+
+/// Prunes this cluster's older snapshots with this base name in the bucket. Returns the failure, if any.
 async fn prune_bucket(
     service: &SnapshotService,
     config: &S3Config,
     bucket: &Bucket,
     base: &NamePrefix,
     uploaded: &Manifest,
-) {
+) -> Option<ErrorReport> {
     let remote = S3Store::new(bucket.clone(), &service.context.data);
     let policy = service.settings.borrow().s3_policy(config);
     let listing = async {
@@ -308,7 +333,7 @@ async fn prune_bucket(
         Ok(all) => all,
         Err(failure) => {
             log_failure!(error, failure.to_report(), place = remote.place(), "cannot delete older snapshots");
-            return;
+            return Some(failure.to_report());
         }
     };
     let here = LocalStore(service::dir(service)).list().await.unwrap_or_default();
@@ -340,5 +365,5 @@ async fn prune_bucket(
             "found snapshots from another server with the same node-name; retention ignores them"
         );
     }
-    prune::apply_retention(&remote, &all, base, &owner, RetentionScope::Cluster, &policy, &[]).await;
+    prune::apply_retention(&remote, &all, base, &owner, RetentionScope::Cluster, &policy, &[]).await.failure
 }
