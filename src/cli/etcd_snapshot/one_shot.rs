@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quorate_api::snapshots::SaveSnapshotResponse;
 use quorate_base::compression::Compression;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PendingDir};
-use quorate_base::error::{AppError, ErrorReport, diagnostic, system_error};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::job::JobControl;
 use quorate_base::text::escape_control;
 use quorate_base::{clock, durable};
@@ -98,7 +98,12 @@ impl OneShotBackup<'_> {
         let bucket = async {
             let Some(target) = target else { return Ok(None) };
             let store = S3Store { bucket: Bucket::connect(target, None).await?, cache: None };
-            let newest = store.list().await?.iter().filter_map(|listed| taken_at(&listed.name)).max();
+            let listed = match store.list().await {
+                // A key for backups may be allowed to write, but not to list.
+                Err(failure) if failure.code() == ErrorCode::S3AccessDenied => Vec::new(),
+                listed => listed?,
+            };
+            let newest = listed.iter().filter_map(|listed| taken_at(&listed.name)).max();
             Ok::<_, AppError>(Some((store, newest.unwrap_or(0))))
         };
         // If the bucket is unusable, a local snapshot is still better than none.
@@ -203,7 +208,15 @@ impl OneShotBackup<'_> {
             here = store.list().await.map_err(unfinished)?;
         }
         if let Some(store) = &remote {
-            rollback = check_history(store, &here, saved).await.map_err(unfinished)?.or(rollback);
+            match check_history(store, &here, saved).await {
+                Err(failure) if !self.has_retention() && is_listing_denied(store).await => {
+                    output::print_stderr(&format!(
+                        "quorate: warning: cannot compare the snapshot with earlier snapshots: {}\n",
+                        failure.to_report().message
+                    ))
+                }
+                found => rollback = found.map_err(unfinished)?.or(rollback),
+            }
         }
         self.prune(saved, local).await.map_err(unfinished)?;
         if let Some(rollback) = rollback {
@@ -212,8 +225,12 @@ impl OneShotBackup<'_> {
         if saved.lacks_quorum() { Err(BackupError::NoQuorum.into()) } else { Ok(()) }
     }
 
+    fn has_retention(&self) -> bool {
+        self.rules != RetentionPolicy::default() || self.s3_overrides.contains_key("etcd-s3-retention")
+    }
+
     async fn prune(&self, saved: &Manifest, local: Option<LocalStore>) -> Result<(), AppError> {
-        if self.rules == RetentionPolicy::default() && !self.s3_overrides.contains_key("etcd-s3-retention") {
+        if !self.has_retention() {
             return Ok(());
         }
         let command = PruneCommand {
@@ -244,6 +261,10 @@ impl OneShotBackup<'_> {
         }
         pruned.failed.map_or(Ok(()), Err)
     }
+}
+
+async fn is_listing_denied(store: &S3Store) -> bool {
+    store.list().await.is_err_and(|failure| failure.code() == ErrorCode::S3AccessDenied)
 }
 
 /// Returns the rollback if `saved` has revealed one. An earlier rollback only causes a warning, until its hold is
