@@ -157,7 +157,8 @@ soak-incidents: $(SOAK_TOOLS) ## Inject each cause of an election ten times, and
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::tolerance::
 
 soak-quota: $(SOAK_TOOLS) ## Fill small quotas with history, keys and leases, on every datastore and under Kubernetes
-	$(SEEDED_TEST) --test it --ignored --show-output --jobs 3 quota::
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 3 --skip comparison:: quota::
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 quota::comparison::
 
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
 	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::

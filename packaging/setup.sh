@@ -91,6 +91,7 @@ esac
 case $what in test | bench)
     need iptables iptables
     need pgrep procps
+    need bindfs bindfs
     ;;
 esac
 

@@ -147,6 +147,7 @@ tests:
     input_series:
       - {series: 'quorate_etcd_db_full_in_seconds{cluster="prod", instance="node1"}', values: '600 90000 600 stale'}
       - {series: 'quorate_etcd_db_size_bytes{cluster="prod", instance="node1"}', values: '400 500 600 900x20'}
+      - {series: 'quorate_etcd_db_in_use_bytes{cluster="prod", instance="node1"}', values: '400 500 600 900x20'}
       - {series: 'quorate_etcd_db_quota_bytes{cluster="prod", instance="node1"}', values: '1000x23'}
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 0m}

@@ -8,10 +8,9 @@ use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PRIVATE_FILE_MODE};
 use quorate_base::{clock, host};
 use quorate_plan::check_row::EXPIRY_WARNING_DAYS;
-use quorate_plan::renewal::CLOCK_SKEW_TOLERANCE;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::authority::{CaSource, CertificateAuthority, SERVER_CA};
+use crate::authority::{CLOCK_SKEW_TOLERANCE, CaSource, CertificateAuthority, SERVER_CA};
 use crate::error::PkiError;
 use crate::tls::{der_certificates, to_system_time};
 

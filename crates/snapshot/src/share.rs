@@ -22,13 +22,20 @@ use quorate_config::Config;
 use serde::{Deserialize, Serialize};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// This is longer, because a snapshot may be keeping the file system busy.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of `etcd-snapshot-dir`, and the data directory.
 static CONFIGURED: Mutex<Option<(Option<PathBuf>, DataDir)>> = Mutex::new(None);
-/// When each probe that has not returned was started. A directory has only one probe, so a dead share blocks only one
-/// thread.
-static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
+/// When each probe that has not returned was started. Callers share them, so a dead share uses up no threads.
+static PROBES: Mutex<BTreeMap<Probe, Instant>> = Mutex::new(BTreeMap::new());
 static PROBE_ENDED: Condvar = Condvar::new();
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Probe {
+    dir: PathBuf,
+    writes: bool,
+}
 
 /// The contents of `server/snapshot-mount.json`. It only exists if the snapshots and the data are on different mounts.
 #[derive(Serialize, Deserialize)]
@@ -78,40 +85,50 @@ pub fn check(path: &Path) -> Result<(), WriteError> {
     let stored = host::read_small(&record_path(&data)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let Some(MountRecord { dir, mount_point, inode }) = stored.filter(|one: &MountRecord| path.starts_with(&one.dir))
     else {
-        return configured.filter(|dir| path.starts_with(dir)).map_or(Ok(()), |dir| check_response(&dir, 1));
+        return configured.filter(|dir| path.starts_with(dir)).map_or(Ok(()), |dir| check_response(&dir));
     };
-    check_response(&dir, 1)?;
+    check_response(&dir)?;
     if is_mounted(&mount_point) != Some(false) || dir.metadata().is_ok_and(|found| found.ino() == inode) {
         return Ok(());
     }
     Err(ShareFault::Unmounted { mount_point, record: record_path(&data) }.of(&dir))
 }
 
-/// Fails if the file system of `dir` does not respond within `patience` times the usual timeout. This blocks.
-pub fn check_response(dir: &Path, patience: u32) -> Result<(), WriteError> {
-    let Some(begun) = start_probe(dir) else { return Ok(()) };
-    let limit = faults::tunable("QUORATE_TEST_SHARE_MS", RESPONSE_TIMEOUT) * patience;
-    let ended = wait_off_runtime(limit.saturating_sub(begun.elapsed()), |limit| {
-        let mut probes = PROBES.lock();
-        PROBE_ENDED.wait_while_for(&mut probes, |probes| probes.get(dir) == Some(&begun), limit);
-        (probes.get(dir) != Some(&begun)).then_some(())
-    });
-    ended.ok_or_else(|| ShareFault::Hanging.of(dir))
+/// Fails if the file system of `dir` does not respond. This blocks.
+pub fn check_response(dir: &Path) -> Result<(), WriteError> {
+    wait_for_probe(&Probe { dir: dir.to_path_buf(), writes: false }, RESPONSE_TIMEOUT)
 }
 
-/// Starts a probe unless one is running, and returns when it was started.
-fn start_probe(dir: &Path) -> Option<Instant> {
-    let (mut probes, owned) = (PROBES.lock(), dir.to_path_buf());
-    if !probes.contains_key(dir) {
-        let probe = move || {
+/// Fails if a write to `dir` hangs, as it also does on a frozen file system. This blocks.
+pub fn check_writes(dir: &Path) -> Result<(), WriteError> {
+    wait_for_probe(&Probe { dir: dir.to_path_buf(), writes: true }, WRITE_TIMEOUT)
+}
+
+fn wait_for_probe(probe: &Probe, limit: Duration) -> Result<(), WriteError> {
+    let Some(begun) = start_probe(probe) else { return Ok(()) };
+    let left = faults::tunable("QUORATE_TEST_SHARE_MS", limit).saturating_sub(begun.elapsed());
+    let ended = wait_off_runtime(left, |limit| {
+        let mut probes = PROBES.lock();
+        PROBE_ENDED.wait_while_for(&mut probes, |probes| probes.get(probe) == Some(&begun), limit);
+        (probes.get(probe) != Some(&begun)).then_some(())
+    });
+    ended.ok_or_else(|| ShareFault::Hanging.of(&probe.dir))
+}
+
+/// Starts `probe` unless it is running, and returns when it was started.
+fn start_probe(probe: &Probe) -> Option<Instant> {
+    let (mut probes, owned) = (PROBES.lock(), probe.clone());
+    if !probes.contains_key(probe) {
+        let run = move || {
             // Unlike stat(2), this is not answered from a cache.
-            let _ = nix::sys::statvfs::statvfs(&owned);
+            let _ = nix::sys::statvfs::statvfs(&owned.dir);
+            drop(owned.writes.then(|| durable::create_anonymous(&owned.dir)));
             PROBES.lock().remove(&owned);
             PROBE_ENDED.notify_all();
         };
-        std::thread::Builder::new().name("share-probe".into()).spawn(probe).ok()?;
+        std::thread::Builder::new().name("share-probe".into()).spawn(run).ok()?;
     }
-    Some(*probes.entry(dir.to_path_buf()).or_insert_with(clock::monotonic))
+    Some(*probes.entry(probe.clone()).or_insert_with(clock::monotonic))
 }
 
 /// Records the mount of `dir` if it is the configured directory, which must have passed [`check`]. This blocks.

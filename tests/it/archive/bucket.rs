@@ -5,7 +5,7 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use super::{archiving, flush, get, json, put, revision, segments, start_archiving, time_of, value_at};
-use crate::kit::s3::{Fault, Store};
+use crate::kit::s3::{Fault, Seen, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually};
 
 pub fn uploading_config(store: &Store) -> String {
@@ -182,5 +182,29 @@ fn a_stop_uploads_the_last_changes_and_deleted_objects_are_replaced() {
         put(&node, "key", "repaired");
         (node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).out == "repaired\n").then_some(())
     });
+    node.stop();
+}
+
+/// Regression test. The base was sent again every second, while the status was healthy.
+#[test]
+fn failing_base_backs_off_until_a_reload() {
+    let store = Store::start();
+    let is_base = |seen: &Seen| seen.is("PUT", "archive-base") && !seen.path.contains(".metadata");
+    store.inject(Fault::Answer(403, "AccessDenied", "", Vec::new()), 0, 1000, is_base);
+    let mut node = uploading(Node::new(&Etcd::usual()), &store).env("QUORATE_TEST_UPLOAD_MS", "3600000");
+    node.start_ready();
+    node.hint(ErrorCode::UploadsFailing, "s3-check");
+    let attempts = || store.seen().iter().filter(|seen| is_base(seen)).count();
+    let before = attempts();
+    for _ in 0..4 {
+        let stored = segments(&store.path("prod")).len();
+        put(&node, "key", "value");
+        eventually("another segment", || (segments(&store.path("prod")).len() > stored).then_some(()));
+    }
+    assert_eq!(attempts(), before);
+    store.heal();
+    node.signal(nix::sys::signal::Signal::SIGHUP);
+    wait_uploaded(&node);
+    node.wait_resolved(ErrorCode::UploadsFailing);
     node.stop();
 }

@@ -118,7 +118,7 @@ fn a_database_that_fills_up() {
     // The status of the server has the size of some seconds ago.
     let db_size = || {
         let page = etcd_metrics(&node);
-        page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_bytes "))?.parse::<f64>().ok()
+        page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_use_in_bytes "))?.parse::<f64>().ok()
     };
     eventually("a database near its quota", || {
         (0..2).for_each(|_| assert!(!put()));

@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use super::disasters::{commands, run};
 use super::join::wait_for_voters;
 use super::partitions::voters;
-use crate::kit::{Node, Ran, eventually, is_running};
+use crate::kit::{Cluster, Etcd, Node, Ran, eventually, is_running};
 
 /// Seconds. Certificates that are made by a clock which is further ahead are not valid yet.
 const AHEAD: i64 = 200;
@@ -37,6 +37,35 @@ fn a_server_with_data_waits_for_its_address() {
     eventually("the reason", || cluster[0].log_since_start().contains("waiting for the network").then_some(()));
     cluster.network().set_address(0, true);
     cluster[0].wait_ready();
+    cluster.stop();
+}
+
+/// A server used to follow the default route, and stayed on loopback if the network had been late.
+#[test]
+fn server_keeps_its_address_and_returns_to_it() {
+    let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 1) else { return };
+    let mut cluster = cluster.with(|node| node.arg("--node-ip=").env("QUORATE_TEST_ADDRESS_MS", "0"));
+    let address = cluster.network().address(0).to_string();
+    let has_address = |node: &Node| node.status().out.contains(&format!("https://{address}:"));
+    cluster.network().add_default_route(0);
+    cluster[0].start_settled();
+    cluster.network().set_address(0, false);
+    cluster[0].hint(ErrorCode::AddressUnavailable, "restart");
+    // Earlier releases have not written this file.
+    cluster[0].stop();
+    fs::remove_file(cluster[0].server_dir().join("address")).unwrap();
+
+    cluster[0].start_ready();
+    cluster[0].hint(ErrorCode::AddressUnavailable, "ip address");
+    cluster[0].stop();
+    cluster[0].start_ready();
+    cluster.network().set_address(0, true);
+    eventually("the address", || (has_address(&cluster[0]) && cluster[0].is_serving()).then_some(()));
+
+    cluster[0].stop();
+    cluster.network().add_vpn(0);
+    cluster[0].start_ready();
+    assert!(has_address(&cluster[0]) && !cluster[0].has_event("peer-url-changed"));
     cluster.stop();
 }
 

@@ -5,7 +5,7 @@ use quorate_base::error::ErrorCode;
 use quorate_plan::membership::member_number;
 
 use super::partitions::{clients, leader_of, voters};
-use crate::kit::{Cluster, Node, SlowSyncs, eventually, files_under};
+use crate::kit::{Cluster, Etcd, Node, SlowSyncs, eventually, files_under};
 
 /// Waits until `node` reports the problem `code`, and that no server may fail. Returns the problem's message.
 fn wait_for_fault(node: &Node, code: ErrorCode) -> String {
@@ -193,5 +193,32 @@ fn five_servers_survive_the_failure_that_they_tolerate_during_a_fault() {
         cluster.network().heal();
         cluster[leader].start_ready();
     }
+    cluster.stop();
+}
+
+/// Regression test. The servers reported each other as stalled, and advised removing healthy members.
+#[test]
+fn distant_member_counts_until_it_is_dead() {
+    let Some(cluster) = Cluster::independent_in_network(&Etcd::usual(), 3) else { return };
+    let patient = |node: Node| node.arg("--etcd-heartbeat-interval=500").arg("--etcd-election-timeout=5000");
+    let mut cluster = cluster.with_founders().with(patient);
+    cluster.start_ready();
+    wait_for_tolerance(&cluster);
+    let leader = leader_of(&cluster);
+    let distant = (leader + 1) % 3;
+    if !cluster.network().delay(distant, 400) {
+        return;
+    }
+    cluster.all(|node| {
+        for _ in 0..4 {
+            std::thread::sleep(std::time::Duration::from_secs(2));
+            let status = node.status_json();
+            assert!(status["failures_tolerated"] == 1 && !status.to_string().contains("member remove"), "{status}");
+        }
+    });
+    cluster.network().heal();
+    cluster.network().isolate(distant);
+    wait_for_fault(&cluster[leader], ErrorCode::MemberUnreachable);
+    cluster.network().heal();
     cluster.stop();
 }

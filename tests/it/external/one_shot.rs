@@ -211,3 +211,14 @@ fn documented_cleanup_removes_the_snapshots_from_before_a_wipe() {
     assert!(left.len() == 1 && !earlier.contains(&left[0]), "{left:?}");
     cluster.save(&backup).succeeds();
 }
+
+#[test]
+fn backup_is_uploaded_with_a_key_that_cannot_list() {
+    let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
+    cluster.start();
+    store.inject(Fault::Answer(403, "AccessDenied", "", Vec::new()), 0, 1000, |seen| seen.is("GET", "prefix="));
+    let s3 = s3_flags(&store.endpoint());
+    let name = saved_name(&cluster.save(&with(&["-o", "json"], &s3)));
+    assert!(store.seen().iter().any(|seen| seen.is("PUT", &name)));
+    cluster.save(&with(&["--name=pruned", "--keep-last=1"], &s3)).fails(ErrorCode::S3AccessDenied, &["not pruned"]);
+}

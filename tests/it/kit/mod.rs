@@ -33,6 +33,7 @@ pub mod prometheus;
 pub mod relay;
 pub mod s3;
 pub mod seaweedfs;
+pub mod share;
 mod skip;
 mod slow_syncs;
 mod writer;

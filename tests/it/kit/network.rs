@@ -3,11 +3,16 @@
 //!
 //! Nothing is created in the host's namespace, so tests never interfere with each other and need no free addresses.
 
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use nix::libc;
 
 use super::{skip, skip_optional};
 
@@ -17,6 +22,8 @@ const PREFIX: &str = "quorate-test";
 const UNUSED_MAC: &str = "02:00:00:00:00:fe";
 /// The priority of the routing rule that blocks a port.
 const CLOSED_PORT: &str = "100";
+/// The group of the interfaces that delay packets.
+const DELAY_GROUP: &str = "7";
 
 /// A set of connected network namespaces, which are removed when this value is dropped.
 #[derive(Debug)]
@@ -174,20 +181,52 @@ impl Network {
         for node in 0..self.nodes {
             must(&["-n", &self.namespace(node), "neigh", "flush", "dev", "eth0", "nud", "permanent"]);
             // These commands fail if there is no delay or rule to remove.
-            let _ = tc(&self.namespace(node), &["qdisc", "del", "dev", "eth0", "root"]);
+            let _ = run("ip", &["-n", &self.namespace(node), "link", "delete", "group", DELAY_GROUP]);
             let _ = run("ip", &["-n", &self.namespace(node), "rule", "delete", "priority", CLOSED_PORT]);
         }
     }
 
-    /// Delays all packets that a node sends. Skips the test and returns false if the kernel lacks netem.
+    /// Delays all packets that a node sends. They pass through this process, because many kernels lack netem. Skips the
+    /// test and returns false if there are no TUN devices.
     pub fn delay(&self, node: usize, milliseconds: u32) -> bool {
-        let delay = format!("{milliseconds}ms");
-        let is_done =
-            tc(&self.namespace(node), &["qdisc", "replace", "dev", "eth0", "root", "netem", "delay", &delay]).is_some();
-        if !is_done {
-            skip_optional("this kernel cannot delay packets (tc netem)");
+        for other in (0..self.nodes).filter(|other| *other != node) {
+            let name = format!("slow{node}to{other}");
+            let [Some(from), Some(to)] = [node, other].map(|end| self.add_tunnel(end, &name)) else {
+                skip_optional("this machine cannot delay packets (/dev/net/tun)");
+                return false;
+            };
+            let [source, target] = [node, other].map(|end| self.address(end).to_string());
+            must(&["-n", &self.namespace(node), "route", "add", &target, "dev", &name, "src", &source]);
+            forward_late(from, to, Duration::from_millis(milliseconds.into()));
         }
-        is_done
+        true
+    }
+
+    fn add_tunnel(&self, node: usize, name: &str) -> Option<File> {
+        let namespace = self.namespace(node);
+        let tunnel = inside(Some(&namespace), || {
+            // This is a `struct ifreq` with a name and flags.
+            let mut request = [0u8; 40];
+            request[..name.len()].copy_from_slice(name.as_bytes());
+            request[16..18].copy_from_slice(&i16::try_from(libc::IFF_TUN | libc::IFF_NO_PI).unwrap().to_ne_bytes());
+            let tunnel = File::options().read(true).write(true).open("/dev/net/tun").ok()?;
+            #[allow(unsafe_code, reason = "no dependency wraps this call")]
+            // SAFETY: The descriptor is open, and the buffer is as large as the structure.
+            let result = unsafe { libc::ioctl(tunnel.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
+            // The responses take another route.
+            for device in ["all", "eth0", name] {
+                let _ = std::fs::write(format!("/proc/sys/net/ipv4/conf/{device}/rp_filter"), "0");
+            }
+            (result == 0).then_some(tunnel)
+        })?;
+        must(&["-n", &namespace, "link", "set", name, "group", DELAY_GROUP, "up"]);
+        Some(tunnel)
+    }
+
+    /// Gives a node a second address with the default route, as a VPN does. The other nodes cannot reach that address.
+    pub fn add_vpn(&self, node: usize) {
+        must(&["-n", &self.namespace(node), "address", "add", "100.64.0.9/24", "dev", "eth0"]);
+        must(&["-n", &self.namespace(node), "route", "replace", "default", "dev", "eth0", "src", "100.64.0.9"]);
     }
 }
 
@@ -232,8 +271,21 @@ fn remove_abandoned() {
     }
 }
 
-fn tc(namespace: &str, args: &[&str]) -> Option<Output> {
-    run("tc", &[&["-n", namespace], args].concat())
+/// Copies packets from one tunnel to the other after `delay`, until a tunnel is deleted.
+fn forward_late(mut from: File, mut to: File, delay: Duration) {
+    let (queue, queued) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut packet = [0; 2048];
+        while let Ok(length) = from.read(&mut packet) {
+            let _ = queue.send((Instant::now() + delay, packet[..length].to_vec()));
+        }
+    });
+    std::thread::spawn(move || {
+        for (due, packet) in queued {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            let _ = to.write_all(&packet);
+        }
+    });
 }
 
 fn must(args: &[&str]) {

@@ -292,13 +292,16 @@ fn exported_certificate_is_reported_until_it_is_reissued_or_revoked() {
         let code = ErrorCode::ExportedCertificateExpiring.name();
         status["warnings"].as_array().unwrap().iter().any(|warning| warning["code"] == code)
     };
-    node.quorate(&["certificate", "client", "app", "--days=1", &out]).succeeds();
+    // The manual issues such a certificate to reset the root password.
+    node.quorate(&["certificate", "client", "admin", "--days=1", "--out=-"]).succeeds();
+    assert!(!is_reported() && node.quorate(&["certificate", "check"]).code == Some(0));
+    node.quorate(&["certificate", "client", "app", "--days=30", &out]).succeeds();
     assert!(is_reported() && node.quorate(&["doctor"]).succeeds().contains("exported for app"));
     assert!(node.quorate(&["certificate", "check"]).out.contains("exported/app"));
-    assert!(node.http_get("/metrics").unwrap().1.contains("certificate_days_left{name=\"exported/app\"} 0"));
+    assert!(node.http_get("/metrics").unwrap().1.contains("certificate_days_left{name=\"exported/app\"} 29"));
     node.quorate(&["certificate", "client", "app", "--out=-"]).succeeds();
     assert!(!is_reported());
-    node.quorate(&["certificate", "client", "app", "--days=1", "--out=-"]).succeeds();
+    node.quorate(&["certificate", "client", "app", "--days=30", "--out=-"]).succeeds();
     assert!(is_reported());
     node.quorate(&["certificate", "rotate-ca"]).succeeds();
     assert!(is_reported());

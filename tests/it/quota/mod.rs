@@ -1,7 +1,9 @@
 //! A database near its quota: early compaction, recovery from NOSPACE, forecasts, and the write-ahead log.
 
+mod comparison;
 mod forecast;
 mod history;
+mod obstacles;
 mod recovery;
 mod wal;
 

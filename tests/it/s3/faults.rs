@@ -348,3 +348,28 @@ fn an_invalid_s3_configuration_does_not_prevent_a_local_snapshot() {
     assert_eq!(list(&node, &["--local"]).len(), 1);
     node.stop();
 }
+
+#[test]
+fn failed_pruning_is_a_problem_until_it_succeeds() {
+    let store = Store::start();
+    let denied = Fault::Answer(403, "AccessDenied", "", Vec::new());
+    store.inject(denied, 0, 1000, |seen| seen.method == "DELETE" || seen.is("POST", "delete"));
+    let node = Node::new(&Etcd::usual()).without_archive("only snapshots are pruned").with_clock(0);
+    let marker = node.dir.path().join("failed");
+    let config =
+        format!("{}etcd-s3-retention: 1\netcd-snapshot-on-failure: touch {}\n", store.config(), marker.display());
+    let mut node =
+        node.config(&config).env("QUORATE_TEST_LOOK_MS", "200").arg("--etcd-snapshot-schedule-cron=* * * * *");
+    node.start_settled();
+    for minutes in 1..=2 {
+        let offset = node.log_end();
+        node.set_clock(minutes * 60);
+        node.wait_event_from(offset, "snapshot-uploaded", &["etcd-snapshot-"]);
+    }
+    node.hint(ErrorCode::ArchiveNotPruned, "");
+    eventually("the operator's command", || marker.exists().then_some(()));
+    store.heal();
+    node.signal(nix::sys::signal::Signal::SIGHUP);
+    node.wait_resolved(ErrorCode::ArchiveNotPruned);
+    node.stop();
+}

@@ -16,6 +16,7 @@ mod prune;
 mod rke1;
 pub mod save;
 mod schedule;
+mod share;
 pub mod space;
 mod turns;
 mod verify;

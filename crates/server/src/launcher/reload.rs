@@ -78,7 +78,7 @@ impl ConfigReloader {
             // A share that is down must not block the reload of other settings.
             let moved = loaded.config.as_ref().ok().filter(|_| has_changed(options::ETCD_SNAPSHOT_DIR.name));
             let dir = moved.and_then(|config| config.snapshot.dir.as_deref()).map_or(Ok(()), |dir| {
-                share::check_response(dir, 1)?;
+                share::check_response(dir)?;
                 save::prepare_own_dir(dir)
             });
             let is_new = has_changed(options::ETCD_ARG.name);

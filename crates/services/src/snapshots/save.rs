@@ -36,8 +36,6 @@ use crate::token;
 const ARCHIVE_BASE: &str = "archive-base";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A directory may take this many times as long to respond while a snapshot is being written to it.
-const SHARE_PATIENCE: u32 = 3;
 /// How long a save waits for a restarting etcd, in addition to the time that etcd needs to read its database.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -253,11 +251,13 @@ async fn save_to_directory(
     progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<SavedSnapshotFile, AppError> {
     let place = command.dir.clone().unwrap_or_else(|| dir(service));
+    let checked = place.clone();
+    blocking(move || share::check(&checked).and_then(|()| share::check_writes(&checked))).await??;
     let hangs = async {
         loop {
             tokio::time::sleep(SHARE_CHECK_INTERVAL).await;
             let place = place.clone();
-            blocking(move || share::check_response(&place, SHARE_PATIENCE)).await??;
+            blocking(move || share::check_writes(&place)).await??;
         }
     };
     tokio::select! {

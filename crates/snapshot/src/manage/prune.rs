@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Local, Timelike as _};
-use quorate_base::error::AppError;
+use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::text::string_enum::{OpenEnum, StringEnum};
 use quorate_base::{clock, log_failure};
 use quorate_plan::authenticity;

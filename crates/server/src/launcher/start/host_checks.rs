@@ -10,7 +10,7 @@ use quorate_base::host::FileSystemKind;
 use quorate_base::host::disk::du_command;
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
-use quorate_base::{clock, host, log_failure, systemd};
+use quorate_base::{clock, faults, host, log_failure, systemd};
 use quorate_config::server_url::ServerUrl;
 use quorate_config::{Config, LoadedConfig};
 use quorate_etcd::cluster::record_file;
@@ -91,7 +91,8 @@ pub fn missing_network(loaded: &LoadedConfig, waited: Duration) -> Option<String
     let missing = check_network(config, Some(&record)).err().map(|why| why.to_string());
     let url = record.own_entry()?.peer_urls.first()?.clone();
     let had_address = needs_network(&url.parse().ok()?);
-    let is_awaited = config.is_offline && had_address && waited < OWN_ADDRESS_TIMEOUT;
+    let is_awaited =
+        config.is_offline && had_address && waited < faults::tunable("QUORATE_TEST_ADDRESS_MS", OWN_ADDRESS_TIMEOUT);
     missing.or_else(|| {
         is_awaited.then(|| format!("this host has no network address yet; this server was previously at {url}"))
     })

@@ -15,13 +15,16 @@ use quorate_snapshot::save::{self, SaveError};
 use quorate_snapshot::share;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A frozen file system responds, but creating the directory hangs.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates the directory, and logs why it is unusable. A server that can only create a cluster fails instead, before it
 /// changes its data directory.
 pub(in crate::launcher) async fn prepare(config: &Config, data: &DataDir) -> Result<(), AppError> {
     let Some(dir) = config.snapshot.dir.clone() else { return Ok(()) };
-    let prepared = blocking(move || (share::check(&dir).is_ok(), save::prepare_own_dir(&dir))).await?;
-    let (is_reachable, Err(failure)) = prepared else { return Ok(()) };
+    let prepared = blocking(move || (share::check(&dir).is_ok(), save::prepare_own_dir(&dir)));
+    let Ok(prepared) = tokio::time::timeout(PREPARE_TIMEOUT, prepared).await else { return Ok(()) };
+    let (is_reachable, Err(failure)) = prepared? else { return Ok(()) };
     if is_reachable && config.servers.is_empty() && config.shared.is_none() && data_state(data)? != DataState::Present {
         return Err(failure.into());
     }

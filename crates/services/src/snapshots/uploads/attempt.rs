@@ -144,7 +144,7 @@ fn cancel_command(service: &SnapshotService, pending: &PendingUploadEntry) -> St
 
 /// Checks that the local file is still the snapshot that was saved, and returns its manifest.
 fn check_still_good(pending: &PendingUploadEntry) -> Result<Manifest, UploadError> {
-    quorate_snapshot::share::check_response(&pending.dir, 1)
+    quorate_snapshot::share::check_response(&pending.dir)
         .map_err(|_| UploadError::Unavailable(pending.name.clone()))?;
     let listed = tokio::task::block_in_place(|| list::one(&pending.dir, pending.name.as_ref()));
     let Some(listed) = listed else {

@@ -86,7 +86,7 @@ impl PendingUploadEntry {
     /// Returns true if the snapshot was deleted. If the manifest directory is missing too, the disk may just be
     /// unmounted, so the snapshot only counts as deleted after `ABSENCE_TIMEOUT`.
     pub(crate) fn is_gone(&self) -> bool {
-        if share::check_response(&self.dir, 1).and_then(|()| share::check(&self.dir)).is_err() {
+        if share::check_response(&self.dir).and_then(|()| share::check(&self.dir)).is_err() {
             return false;
         }
         let path = self.dir.join(&self.name);
