@@ -39,7 +39,7 @@ mod cases {
 
     pub fn no_task_route_or_command_changes_the_cluster(etcd: &Etcd) {
         let (store, mut cluster) = (Store::start(), ExternalCluster::with_tls(etcd, 3));
-        let schedules = "etcd-snapshot-schedule-cron: '@hourly'\netcd-snapshot-drill-cron: '@daily'\n";
+        let schedules = "etcd-snapshot-schedule-cron: '@hourly'\netcd-snapshot-drill-cron: '@hourly'\n";
         let mut node = Node::new(etcd).listening().with_clock(middle_of_hour(-30)).config(&format!(
             "{}{}{schedules}etcd-defrag-threshold: 1MiB\ndashboard: true\n",
             cluster.config(),
@@ -68,10 +68,11 @@ mod cases {
 
         node.start();
         node.wait_event("snapshot-scheduled", &[]);
+        // The first snapshot and the first drill become due together.
         node.set_clock(middle_of_hour(-29));
         node.wait_event("snapshot-uploaded", &[]);
-        node.set_clock(middle_of_hour(-1));
         node.wait_event("drill-passed", &[]);
+        node.set_clock(middle_of_hour(-1));
         node.hint(ErrorCode::AlarmNoSpace, "alarm disarm");
         let routes = include_str!("../../../docs/reference/api.md")
             .lines()

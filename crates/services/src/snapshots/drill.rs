@@ -109,6 +109,8 @@ pub async fn run(service: Arc<SnapshotService>) {
             .map(|schedule| schedule.due(&now, last.as_ref(), &schedule::data_created_at(&service)));
         let next = match due {
             Some(SnapshotDue::Now(_)) if *service.context.stopping.borrow() => return,
+            // A new server has nothing to test until it has taken its first scheduled snapshot.
+            Some(SnapshotDue::Now(_)) if config.schedule.is_some() && service.history().last_good.is_none() => None,
             Some(SnapshotDue::Now(slot)) => {
                 attempted = Some(now);
                 tracing::info!(event = "drill-due", slot = slot.to_rfc3339(), "a restore drill is due");
