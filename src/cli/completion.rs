@@ -2,16 +2,17 @@
 //! from the snapshots on this node.
 
 use std::ffi::OsStr;
+use std::time::Duration;
 
 use clap::{Arg, Command};
 use clap_complete::Shell;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
-use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::host::HostFacts;
 use quorate_base::text::format_ago;
+use quorate_base::{clock, job};
 use quorate_config::RawOptions;
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_plan::snapshot_select::LATEST;
@@ -23,6 +24,8 @@ use crate::cli::output;
 const COMPLETION_VARIABLE: &str = "_QUORATE_COMPLETE";
 /// The maximum number of snapshot names that are offered.
 const MAX_NAMES: usize = 200;
+/// The snapshot directory may be on a dead file server, which must not hang the shell.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `quorate completion`.
 #[derive(Debug, clap::Args)]
@@ -79,7 +82,7 @@ fn snapshot_name_candidates(current: &OsStr) -> Vec<CompletionCandidate> {
         return Vec::new();
     };
     let dir = config.snapshot.place(&DataDir::new(&config.data_dir));
-    let mut listed = list::list(&dir).unwrap_or_default();
+    let mut listed = job::within(LISTING_TIMEOUT, move || list::list(&dir).ok()).flatten().unwrap_or_default();
     listed.reverse();
     let now = clock::unix_seconds(clock::now());
     let known = listed.into_iter().map(|listed| {

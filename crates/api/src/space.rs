@@ -18,6 +18,9 @@ pub struct ReadinessRequest {
     /// Announces a compaction that takes at most this long, during which the server opens no snapshot of its own. The
     /// value 0 announces its end.
     pub compaction_seconds: Option<u64>,
+    /// The ID of the member that compacts.
+    #[serde(default)]
+    pub sender: u64,
 }
 
 /// The response to `POST /v1/space`.

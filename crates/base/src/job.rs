@@ -48,8 +48,8 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     result.await.map_err(|_| WorkerPanicked)
 }
 
-/// Runs `work`, which may hang on a dead file server, on its own thread. Returns `None` if it takes longer than `limit`,
-/// and leaves that thread behind. This blocks.
+/// Runs `work`, which may hang on a dead file server, on its own thread. Returns `None` if it takes longer than
+/// `limit`, and leaves that thread behind. This blocks.
 pub fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Clone + Send + 'static) -> Option<T> {
     let ((done, result), on_thread) = (std::sync::mpsc::channel(), work.clone());
     match std::thread::Builder::new().spawn(move || drop(done.send(on_thread()))) {

@@ -48,7 +48,7 @@ pub(super) fn build(
     let node_name = node_name(&mut builder, host);
     let recorded_address = crate::node_address::recorded(&DataDir::new(&data_dir));
     let address = crate::node_address::choose(recorded_address, host);
-    let is_offline = address.is_none() && resolved.all(&options::NODE_IP).is_empty();
+    let is_automatic = resolved.all(&options::NODE_IP).is_empty();
     let node_ips = node_ips(&mut builder, host, address);
     let args = etcd_args(&mut builder);
     let token_file = builder.path(&options::TOKEN_FILE);
@@ -91,8 +91,8 @@ pub(super) fn build(
         log_format: if is_json { LogFormat::Json } else { LogFormat::Text },
         node_name,
         host_name: host.hostname.to_lowercase(),
-        is_offline,
-        awaited_address: recorded_address.filter(|_| is_offline),
+        is_offline: is_automatic && address.is_none(),
+        missing_address: recorded_address.filter(|_| is_automatic && address != recorded_address),
         node_ips,
         advertise_host: builder.parse_single(&options::ADVERTISE_HOST, |text| Some(text.to_ascii_lowercase())),
         node_external_ips: builder.list(&options::NODE_EXTERNAL_IP, |text| text.parse().ok()),

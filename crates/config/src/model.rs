@@ -237,10 +237,10 @@ pub struct Config {
     pub node_name: String,
     /// The host name in lowercase, including any domain.
     pub host_name: String,
-    /// True if `node-ip` is not set and the host has no default route, so that only loopback is available.
+    /// True if `node-ip` is not set, and the host has neither the recorded address nor a default route.
     pub is_offline: bool,
-    /// The server's recorded address, if it has fallen back to loopback because the host is offline.
-    pub awaited_address: Option<IpAddr>,
+    /// The server's recorded address, if `node-ip` is not set and the host lacks that address.
+    pub missing_address: Option<IpAddr>,
     /// The addresses of this node. There is always at least one, and etcd uses the first.
     pub node_ips: Vec<IpAddr>,
     /// The DNS name that replaces the first address in the URLs that this server advertises.
@@ -433,6 +433,12 @@ impl Config {
         let heartbeat = argument("heartbeat-interval").or(self.etcd.heartbeat_millis);
         let election = argument("election-timeout").or(self.etcd.election_millis);
         (heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS), election.unwrap_or(DEFAULT_ELECTION_MILLIS))
+    }
+
+    /// Returns the server's recorded address, if it has fallen back to loopback because the host is offline.
+    #[must_use]
+    pub fn awaited_address(&self) -> Option<IpAddr> {
+        self.missing_address.filter(|_| self.is_offline)
     }
 
     /// Extends the timeout of a request to another server, according to the election timeout.

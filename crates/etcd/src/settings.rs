@@ -427,7 +427,7 @@ mod tests {
             log_format: LogFormat::Text,
             node_name: "n".into(),
             is_offline: false,
-            awaited_address: None,
+            missing_address: None,
             waits_on_refusal: false,
             restore_if_new: None,
             advertise_host: None,

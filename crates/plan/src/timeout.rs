@@ -28,7 +28,8 @@ pub fn compaction(bytes: u64) -> Duration {
 }
 
 /// Extends the `usual` timeout of a request to another server by as much as the election timeout exceeds etcd's
-/// default. An election timeout covers ten round trips. The limit keeps a dead server from delaying the status for long.
+/// default. An election timeout covers ten round trips. The limit keeps a dead server from delaying the status for
+/// long.
 #[must_use]
 pub fn for_peer(usual: Duration, election_millis: u32) -> Duration {
     const DEFAULT_ELECTION_MILLIS: u32 = 1000;

@@ -15,10 +15,10 @@ use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_snapshot::manage::prune;
 use quorate_snapshot::manage::prune::RetentionScope;
-use quorate_snapshot::save;
 use quorate_snapshot::save::request::SaveRequest;
 use quorate_snapshot::store::SnapshotStore as _;
 use quorate_snapshot::store::local::LocalStore;
+use quorate_snapshot::{save, share};
 
 /// The change to the data that a safety snapshot protects against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,11 +46,6 @@ impl DataChange {
     }
 }
 
-/// Returns the snapshot directory, or the default directory if a share is not available. This blocks.
-fn usable_dir(config: &Config, data: &DataDir) -> PathBuf {
-    config.snapshot.dir.clone().filter(|dir| save::prepare_dir(dir).is_ok()).unwrap_or_else(|| data.snapshots())
-}
-
 /// Takes a snapshot of a stopped etcd's database and returns its path. Writes that exist only in the WAL are not
 /// included.
 ///
@@ -65,7 +60,7 @@ pub async fn save(
 ) -> Result<PathBuf, AppError> {
     let sealed = data.clone();
     let request = SaveRequest {
-        dir: usable_dir(config, data),
+        dir: config.snapshot.place(data),
         base: change.prefix(),
         node: config.node_name.clone(),
         packing: config.snapshot.packing,
@@ -88,8 +83,22 @@ pub async fn save(
         db_size: 0,
         alarms: Vec::new(),
     };
-    let (dir, data) = (request.dir.clone(), data.clone());
-    let manifest = blocking(move || save::save_offline(&request, &data, &facts)).await??;
+    let data = data.clone();
+    let saved = blocking(move || {
+        let save_in = |dir: PathBuf| {
+            share::check(&dir).and_then(|()| share::check_writes(&dir))?;
+            save::save_offline(&SaveRequest { dir: dir.clone(), ..request.clone() }, &data, &facts)
+                .map(|one| (dir, one))
+        };
+        match save_in(request.dir.clone()) {
+            // An upgrade keeps no other copy of the data, so its snapshot must not depend on a share.
+            Err(_) if matches!(change, DataChange::Upgrade) && request.dir != data.snapshots() => {
+                save_in(data.snapshots())
+            }
+            saved => saved,
+        }
+    });
+    let (dir, manifest) = saved.await??;
     tracing::info!(
         name = manifest.name,
         revision = manifest.revision,
@@ -101,7 +110,7 @@ pub async fn save(
 /// Deletes older safety snapshots of the same kind. It keeps as many as the configured number of retired data
 /// directories.
 pub async fn prune(change: DataChange, config: &Config, data: &DataDir) {
-    let local = LocalStore(usable_dir(config, data));
+    let local = LocalStore(config.snapshot.place(data));
     let policy = RetentionPolicy { last: Some(config.etcd_old_retention), ..RetentionPolicy::default() };
     let owner = quorate_etcd::cluster::record_file::snapshot_owner(data, &config.node_name, None);
     match local.list().await {

@@ -124,7 +124,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         copied: state.context.copied.lock().clone(),
         host_not_switched: state.context.host_not_switched.clone(),
         lost_address: Some(state.context.config.node_ip()).filter(|own| !is_external && !host::can_listen_on(*own)),
-        awaited_address: state.context.config.awaited_address,
+        awaited_address: state.context.config.awaited_address(),
         root_setup_failure: state.context.root_setup_failure.lock().clone(),
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),

@@ -1,5 +1,7 @@
 //! The database lock, which prevents operations such as snapshot saves and defragmentations from overlapping.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use tokio::time::{Instant, sleep};
 const MAX_COMPACTION_TTL: Duration = Duration::from_secs(600);
 /// How long a snapshot waits for a compaction.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_INTERRUPTION_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Another operation holds the lock. The string describes that operation.
@@ -34,8 +37,10 @@ pub struct DatabaseLock {
     saving: Arc<()>,
     /// Cloned while the database's contents are being measured.
     surveying: Arc<()>,
-    /// When the early compaction that a server has announced ends at the latest.
-    compaction_end: Mutex<Option<Instant>>,
+    /// The start and the latest end of the early compaction that each member has announced.
+    compactions: Mutex<BTreeMap<u64, Range<Instant>>>,
+    /// When a background snapshot was last cancelled to reclaim space.
+    interrupted: Mutex<Option<Instant>>,
     /// The job that holds the lock, if it gives way to other operations.
     background: Mutex<Option<JobControl>>,
 }
@@ -96,13 +101,27 @@ impl DatabaseLock {
         Arc::strong_count(&self.surveying) > 1
     }
 
-    /// Notes that a server is compacting for at most `duration`. An open snapshot would make the file grow meanwhile.
-    pub(crate) fn expect_compaction(&self, duration: Duration) {
-        *self.compaction_end.lock() = Some(Instant::now() + duration.min(MAX_COMPACTION_TTL));
+    /// Notes that `member` is compacting for at most `duration`, or has finished if that is zero. An open snapshot
+    /// would make the file grow meanwhile.
+    pub(crate) fn expect_compaction(&self, member: u64, duration: Duration) {
+        let (mut all, now) = (self.compactions.lock(), Instant::now());
+        all.retain(|_, period| period.end > now);
+        // The local member may be slower than the member that has finished.
+        let rest = all.get(&member).map_or(Duration::ZERO, |period| period.start.elapsed() / 2);
+        all.insert(member, now..now + duration.max(rest).min(MAX_COMPACTION_TTL));
     }
 
     pub(crate) fn expects_compaction(&self) -> bool {
-        *self.compaction_end.lock() > Some(Instant::now())
+        self.compactions.lock().values().any(|period| period.end > Instant::now())
+    }
+
+    /// Cancels a snapshot that is being saved in the background. This happens rarely, so that a retry can finish.
+    pub(crate) fn interrupt_background_save(&self) {
+        let mut last = self.interrupted.lock();
+        let may_interrupt = last.is_none_or(|at| at.elapsed() >= MIN_INTERRUPTION_INTERVAL);
+        if may_interrupt && self.is_saving_snapshot() && self.cancel_background_job() {
+            *last = Some(Instant::now());
+        }
     }
 
     /// Waits until the announced compaction has ended, or `job` is cancelled.

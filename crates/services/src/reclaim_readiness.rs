@@ -13,6 +13,7 @@ use quorate_base::host;
 use quorate_base::job::blocking;
 use quorate_boltdb::wal;
 use quorate_plan::defrag::has_room;
+use quorate_plan::health::is_near_quota;
 use quorate_plan::space::obstacle::{MemberResources, ObstacleReason, ReclaimReadiness};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +24,7 @@ use crate::etcd_metrics::open_snapshots;
 /// How long a snapshot may take to end before it counts as open. This includes a survey that has been cancelled.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The value of `snapshot-count` in `quorate_etcd::settings`.
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
@@ -31,12 +33,18 @@ const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 pub async fn own(context: &ServerContext, lock: &DatabaseLock, request: ReadinessRequest) -> ReclaimReadiness {
     let node = context.config.node_name.clone();
     if let Some(seconds) = request.compaction_seconds {
-        lock.expect_compaction(Duration::from_secs(seconds));
+        lock.expect_compaction(request.sender, Duration::from_secs(seconds));
     }
     if !context.binary.datastore.is_etcd() || request.compaction_seconds == Some(0) {
         return ReclaimReadiness { node, ..ReclaimReadiness::default() };
     }
     let size = context.db_size().map_or(context.quota(), |size| size.file);
+    if context
+        .db_size()
+        .is_some_and(|now| is_near_quota(now.in_use, context.quota()) || !has_room(size, context.quota()))
+    {
+        lock.interrupt_background_save();
+    }
     let (has_open_snapshot, shortage) = tokio::join!(has_open_snapshot(context, lock), shortage(context, size));
     ReclaimReadiness { node, has_open_snapshot, is_full: !has_room(size, context.quota()), shortage }
 }
@@ -53,7 +61,7 @@ pub(crate) async fn others(
     if urls.is_empty() || !context.binary.datastore.is_etcd() {
         return Vec::new();
     }
-    let limit = context.config.peer_timeout(Duration::from_secs(2));
+    let limit = context.config.peer_timeout(REQUEST_TIMEOUT);
     let responses = post_to_all(&context.data, urls, endpoints::RECLAIM_READINESS, &request, limit).await;
     responses.unwrap_or_default().into_values().flatten().collect()
 }
@@ -63,11 +71,10 @@ pub(crate) async fn others(
 pub(crate) async fn has_open_snapshot(context: &ServerContext, lock: &DatabaseLock) -> bool {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
-        let is_late = Instant::now() >= deadline;
         let page = context.metrics.page(Duration::ZERO, OBSERVATION_TIMEOUT).await;
         let surveys = u64::from(lock.is_surveying() && !lock.expects_compaction());
-        let is_open = page.is_some_and(|page| open_snapshots(&page) > surveys);
-        if !is_open || is_late {
+        let is_open = page.map_or(lock.is_saving_snapshot(), |page| open_snapshots(&page) > surveys);
+        if !is_open || Instant::now() >= deadline {
             return is_open;
         }
         sleep(POLL_INTERVAL).await;
@@ -75,13 +82,14 @@ pub(crate) async fn has_open_snapshot(context: &ServerContext, lock: &DatabaseLo
 }
 
 async fn shortage(context: &ServerContext, database_size: u64) -> Option<ObstacleReason> {
-    let (data, quota) = (context.data.clone(), context.quota());
+    let (data, quota, pid) = (context.data.clone(), context.quota(), context.child.borrow().pid);
     let snapshot_count = context.config.etcd.argument("snapshot-count").and_then(|count| count.parse().ok());
     let measuring = blocking(move || MemberResources {
         quota,
         database_size,
         free_disk: host::free_bytes(&data.storage()),
         available_memory: host::available_memory(),
+        etcd_memory: pid.and_then(host::memory_of).unwrap_or(0),
         wal_segments: wal_segments(&data).unwrap_or_default(),
         snapshot_count: snapshot_count.unwrap_or(DEFAULT_SNAPSHOT_COUNT),
     });

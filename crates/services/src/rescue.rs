@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_base::durable::{self, PRIVATE_DIR_MODE};
 use quorate_base::error::AppError;
+use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_plan::health::{FilePresence, RescueSnapshot, StorageFacts};
 use quorate_plan::snapshot_name::NamePrefix;
@@ -69,7 +71,15 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
         ..SaveCommand::automatic(NamePrefix::rescue(), "rescue")
     };
     // `save_and_queue` already logs failures, with the next step.
-    let SavedSnapshotFile { manifest, path } = save::save_and_queue(&state.snapshots, command, |_, _| {}).await.ok()?;
+    let mut saved = save::save_and_queue(&state.snapshots, command.clone(), |_, _| {}).await;
+    if saved.is_err() && state.snapshots.settings.borrow().dir.is_some() {
+        // This may be the only copy of the data, so it must not depend on a share.
+        let dir = state.context.data.snapshots();
+        let command = SaveCommand { dir: Some(dir.clone()), ..command };
+        let _ = blocking(move || durable::create_dir_all(&dir, PRIVATE_DIR_MODE)).await;
+        saved = save::save_and_queue(&state.snapshots, command, |_, _| {}).await;
+    }
+    let SavedSnapshotFile { manifest, path } = saved.ok()?;
     let is_moved = {
         let settings = state.snapshots.settings.borrow();
         settings.s3.is_on && settings.s3.only

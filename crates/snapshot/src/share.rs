@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This is longer, because a snapshot may be keeping the file system busy.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The value of `etcd-snapshot-dir`, and the data directory.
 static CONFIGURED: Mutex<Option<(Option<PathBuf>, DataDir)>> = Mutex::new(None);
@@ -55,7 +55,9 @@ enum ShareFault {
 }
 
 diagnostic! { ShareFault {
-    Self::Hanging => SnapshotDirUnusable("check its file server, or choose another etcd-snapshot-dir"),
+    Self::Hanging => SnapshotDirUnusable(
+        "check its file server, or choose another etcd-snapshot-dir. You can still restore from a file or an s3:// URL"
+    ),
     Self::Unmounted { mount_point, record } => SnapshotDirUnusable(
         "mount it again: mount {}. If you have removed that mount on purpose, run: rm {}",
         quote_path(mount_point),

@@ -213,7 +213,7 @@ impl OneShotBackup<'_> {
                     output::print_stderr(&format!(
                         "quorate: warning: cannot compare the snapshot with earlier snapshots: {}\n",
                         failure.to_report().message
-                    ))
+                    ));
                 }
                 found => rollback = found.map_err(unfinished)?.or(rollback),
             }

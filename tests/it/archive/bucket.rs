@@ -195,13 +195,13 @@ fn failing_base_backs_off_until_a_reload() {
     node.start_ready();
     node.hint(ErrorCode::UploadsFailing, "s3-check");
     let attempts = || store.seen().iter().filter(|seen| is_base(seen)).count();
-    let before = attempts();
+    assert!(attempts() > 0);
     for _ in 0..4 {
         let stored = segments(&store.path("prod")).len();
         put(&node, "key", "value");
         eventually("another segment", || (segments(&store.path("prod")).len() > stored).then_some(()));
     }
-    assert_eq!(attempts(), before);
+    assert_eq!(attempts(), 0);
     store.heal();
     node.signal(nix::sys::signal::Signal::SIGHUP);
     wait_uploaded(&node);

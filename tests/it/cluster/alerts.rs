@@ -105,7 +105,7 @@ fn a_database_that_fills_up() {
     let mut node = Node::new(&Etcd::usual()).config("etcd-quota-backend-bytes: 8MiB\netcd-auto-defrag: false\n");
     node.start_ready();
     let Some(prometheus) = Prometheus::start(&[&node], true) else { return node.stop() };
-    let value = "x".repeat(100_000);
+    let value = "x".repeat(30_000);
     let mut number = 0;
     // A busy machine may answer too late; only etcd's own word says that the database is full.
     let mut put = || {
@@ -121,8 +121,9 @@ fn a_database_that_fills_up() {
         page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_use_in_bytes "))?.parse::<f64>().ok()
     };
     eventually("a database near its quota", || {
-        (0..2).for_each(|_| assert!(!put()));
-        (db_size()? >= limit).then_some(())
+        let before = db_size()?;
+        (0..5).for_each(|_| assert!(!put()));
+        (eventually("a commit", || db_size().filter(|size| *size > before)) >= limit).then_some(())
     });
     prometheus.wait_for("QuorateDatabaseNearQuota warning");
     eventually("a full database", || (0..5).any(|_| put()).then_some(()));

@@ -82,6 +82,12 @@ fn default_address() -> Option<IpAddr> {
     None
 }
 
+/// Returns the time since this machine has booted.
+#[must_use]
+pub fn uptime() -> Option<std::time::Duration> {
+    <procfs::Uptime as procfs::Current>::current().ok().map(|uptime| uptime.uptime_duration())
+}
+
 /// Returns the ID of this machine or container (machine-id(5)). Falls back to the host name.
 #[must_use]
 pub fn machine_id() -> String {

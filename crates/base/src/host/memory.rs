@@ -44,6 +44,12 @@ pub fn available_memory() -> Option<u64> {
     of_groups.chain(Meminfo::current().ok().and_then(|memory| memory.mem_available)).min()
 }
 
+/// Returns the bytes that the process `pid` uses, without the page cache.
+#[must_use]
+pub fn memory_of(pid: i32) -> Option<u64> {
+    Some(Process::new(pid).ok()?.status().ok()?.rssanon? * 1024)
+}
+
 impl MemoryController {
     /// Checks `group` and its ancestors. A container may only see its own cgroup, as the root.
     fn available(&self, root: &Path, group: &str) -> Option<u64> {

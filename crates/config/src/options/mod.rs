@@ -38,7 +38,8 @@ pub const DATA_DIR: OptionSpec = global(spec(
     "data-dir",
     OptionKind::Path,
     DEFAULT_DATA_DIR,
-    "Directory for etcd's data, the certificates and the token.",
+    "Directory for etcd's data, the certificates and the token. If it is on its own disk, add RequiresMountsFor to the \
+     systemd unit.",
 ));
 
 // Options that send a command to a remote server.
@@ -139,7 +140,7 @@ pub const NODE_NAME: OptionSpec = with_default_note(
 );
 
 pub const NODE_IP: OptionSpec = with_default_note(
-    "the address of the default route",
+    "the previous address, or the address of the default route",
     list(
         Arity::Commas,
         spec(

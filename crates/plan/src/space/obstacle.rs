@@ -11,8 +11,6 @@ use crate::disk_space::DISK_LOW_BYTES;
 
 /// `SegmentSizeBytes` in etcd's `wal` package.
 const WAL_SEGMENT_BYTES: u64 = 64_000_000;
-/// etcd keeps this many segments by default, even if it no longer needs their entries (`max-wals`).
-const SPARE_WAL_SEGMENTS: u64 = 5;
 /// etcd keeps this many entries from before a Raft snapshot (`DefaultSnapshotCatchUpEntries`).
 const CATCH_UP_ENTRIES: u64 = 5000;
 const RESERVED_MEMORY_BYTES: u64 = 64 << 20;
@@ -108,6 +106,8 @@ pub struct MemberResources {
     pub free_disk: Option<u64>,
     /// The page cache counts as available.
     pub available_memory: Option<u64>,
+    /// The memory that etcd uses now, without the page cache.
+    pub etcd_memory: u64,
     /// The first Raft index of each segment of the write-ahead log, in ascending order.
     pub wal_segments: Vec<u64>,
     /// The number of entries between two Raft snapshots.
@@ -123,16 +123,19 @@ impl MemberResources {
             [.., earlier, later] => WAL_SEGMENT_BYTES.saturating_mul(entries) / later.saturating_sub(*earlier).max(1),
             _ => WAL_SEGMENT_BYTES,
         };
-        let log = (self.wal_segments.len() as u64).saturating_sub(SPARE_WAL_SEGMENTS) * WAL_SEGMENT_BYTES;
-        let growth = largest_log.saturating_sub(log).min(self.quota);
+        let oldest = self.wal_segments.last().map_or(0, |newest| newest.saturating_sub(entries));
+        let complete = self.wal_segments.iter().rev().skip(1).filter(|first| **first >= oldest);
+        let log = complete.count() as u64 * WAL_SEGMENT_BYTES;
+        let growth = |present: u64| largest_log.saturating_sub(present).min(self.quota);
 
-        let needed =
-            growth.saturating_add(DISK_LOW_BYTES).saturating_add(self.quota.saturating_sub(self.database_size));
+        let file_growth = self.quota.saturating_sub(self.database_size).min(growth(log));
+        let needed = growth(log).saturating_add(file_growth).saturating_add(DISK_LOW_BYTES);
         if let Some(available) = self.free_disk.filter(|free| *free < needed) {
             return Some(ObstacleReason::LowDisk { available, needed });
         }
         // Go's heap grows to twice the live data, and may not have caught up with the current log yet.
-        let needed = growth.saturating_mul(2).saturating_add(RESERVED_MEMORY_BYTES + log / 3);
+        let held = log.min(self.etcd_memory / 2);
+        let needed = growth(held).saturating_mul(2).saturating_add(RESERVED_MEMORY_BYTES + held / 3);
         let available = self.available_memory.filter(|available| *available < needed)?;
         Some(ObstacleReason::LowMemory { available, needed })
     }
@@ -152,6 +155,7 @@ mod tests {
             database_size: quota / 100 * 84,
             free_disk: Some(disk),
             available_memory: Some(memory),
+            etcd_memory: 2 * segments * WAL_SEGMENT_BYTES,
             wal_segments: (0..segments).map(|number| number * (WAL_SEGMENT_BYTES / write_bytes)).collect(),
             snapshot_count: 10_000,
         }
@@ -181,8 +185,9 @@ mod tests {
     #[test]
     fn only_large_writes_need_much_room() {
         for (quota, write_bytes, segments, room, expected) in [
-            (8192, 1000, 5, [2000, 200], "none"),
-            (8192, 1000, 5, [1000, 200], "low-disk"),
+            (8192, 1000, 5, [300, 200], "none"),
+            (8192, 1000, 5, [250, 200], "low-disk"),
+            (1024, 20_000, 5, [2000, 300], "none"),
             (8192, 500_000, 5, [50_000, 8000], "low-memory"),
             (128, 500_000, 5, [500, 500], "none"),
             (128, 500_000, 5, [380, 500], "low-disk"),
@@ -211,7 +216,7 @@ mod tests {
             let largest_log = write_bytes * 15_000;
             let mut log = quota.min(largest_log);
             for _ in 0..100 {
-                if member(quota, write_bytes, 2 + log / WAL_SEGMENT_BYTES, [disk, memory]).shortage().is_some() {
+                if member(quota, write_bytes, 1 + log / WAL_SEGMENT_BYTES, [disk, memory]).shortage().is_some() {
                     break;
                 }
                 let growth = quota.min(largest_log - log);

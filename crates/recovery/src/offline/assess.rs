@@ -117,7 +117,7 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                 if request.needs_comparison && !is_external {
                     found.newer_own_data = newer_own_data(data, &found)?;
                     if found.newer_own_data.is_none() && config.snapshot.s3.is_asked {
-                        found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &found)).await;
+                        found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &mut found)).await;
                     }
                 }
             }

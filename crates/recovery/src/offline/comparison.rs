@@ -192,13 +192,19 @@ pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Resu
 pub(super) async fn newer_local_backup(
     config: &Config,
     bucket: &Catalog,
-    found: &RecoveryAssessment,
+    found: &mut RecoveryAssessment,
 ) -> Option<ErrorReport> {
     let chosen = bucket.newest(bucket.choice.chosen()?)?.point;
     let (mut config, data) = (config.clone(), &config.data());
     (config.snapshot.s3.is_asked, config.snapshot.s3.is_on) = (false, true);
     // An unreadable snapshot directory must not block a restore from the bucket.
-    known_backups::locator(&config, data).local_catalog().await.ok()?.graph.timelines().next()?;
+    let local = known_backups::locator(&config, data).local_catalog().await.inspect_err(|failure| {
+        let why = failure.to_report().message;
+        found
+            .notes
+            .push(format!("this server may have newer backups than the bucket, but they were not listed: {why}"));
+    });
+    local.ok()?.graph.timelines().next()?;
     // Local segments may only be usable with a base in the bucket, so both stores are listed together.
     let both = list_backups(&config, data, found).await.and_then(|both| both.require_all_stores().map(|()| both));
     let both = match both {

@@ -238,7 +238,7 @@ impl EffectRunner {
 
     /// Records the address that the server keeps at its next start. A fallback to loopback does not replace it.
     pub(crate) fn record_address(&mut self, config: &Config) {
-        let (path, address) = (config.data().address(), config.awaited_address.unwrap_or(config.node_ip()));
+        let (path, address) = (config.data().address(), config.awaited_address().unwrap_or(config.node_ip()));
         self.spawn_blocking(move || {
             if let Err(error) = durable::write_if_changed(&path, format!("{address}\n").as_bytes(), PRIVATE_FILE_MODE) {
                 log_failure!(warn, ErrorReport::of(&error), "cannot record this server's address");

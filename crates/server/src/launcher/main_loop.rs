@@ -255,7 +255,7 @@ impl Launcher {
     /// Restarts a server that has fallen back to loopback, once the host has its address again.
     fn return_to_address(&mut self) -> ShutdownAction {
         let may_restart = self.is_ready && !self.stop.has_begun() && !self.state.restore.is_undecided();
-        let returned = self.config.awaited_address.take_if(|address| may_restart && host::can_listen_on(*address));
+        let returned = self.config.awaited_address().filter(|address| may_restart && host::can_listen_on(*address));
         let Some(address) = returned else { return ShutdownAction::None };
         (self.config.node_ips, self.config.is_offline) = (vec![address], false);
         self.start_again(&format!("the host has the address {address} again"))

@@ -44,8 +44,10 @@ async fn attempt(service: &Arc<SnapshotService>) -> AttemptOutcome {
 /// Checks whether the newest snapshot is the one that a server takes before it starts another version of etcd. This
 /// needs no other record, and still holds if the server restarts before the upgrade is complete.
 async fn has_just_changed_version(service: &SnapshotService) -> bool {
-    let place = dir(service);
-    let Ok(Ok(listed)) = blocking(move || list::list(&place)).await else { return false };
+    // That snapshot is in the default directory if the configured directory was unusable.
+    let places = std::collections::BTreeSet::from([dir(service), service.context.data.snapshots()]);
+    let list_all = move || places.iter().flat_map(|place| list::list(place).unwrap_or_default()).collect::<Vec<_>>();
+    let Ok(listed) = blocking(list_all).await else { return false };
     let manifests = listed.iter().filter_map(|listed| Some((listed.created, listed.manifest.as_ref()?)));
     let newest = manifests.map(|(created, manifest)| (created, manifest.reason == DataChange::Upgrade.reason())).max();
     newest.is_some_and(|(_, is_from_before_upgrade)| is_from_before_upgrade)

@@ -321,7 +321,7 @@ async fn write_snapshot(
             let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
             on_own_thread(&request, save).await?
         }
-        None => save_from_child(service, &request, progress).await?,
+        None => Box::pin(save_from_child(service, &request, progress)).await?,
     };
     if manifest.lacks_quorum() {
         tracing::warn!(name = manifest.name, "no member has a quorum, so this snapshot may lack the latest writes");

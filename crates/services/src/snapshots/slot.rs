@@ -123,7 +123,9 @@ pub(super) async fn prune_local(service: &SnapshotService, config: &SnapshotConf
         }
     };
     let newest = all.last().map_or(0, |listed| listed.size);
-    let is_ample = host::free_bytes(&local.0).is_some_and(|free| free >= MIN_SPARE_BYTES + 3 * newest);
+    let place = local.0.clone();
+    let free = quorate_base::job::blocking(move || host::free_bytes(&place)).await.ok().flatten();
+    let is_ample = free.is_some_and(|free| free >= MIN_SPARE_BYTES + 3 * newest);
     let kept = service.uploads.names_to_keep(config.s3.is_on && !is_full && is_ample);
     let pruned = prune::apply_retention(
         &local,

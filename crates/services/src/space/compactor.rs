@@ -48,8 +48,10 @@ impl EarlyCompactor {
             self.pacer.postpone(member.db_in_use.unsigned_abs());
             return Ok(());
         }
-        let ask =
-            |compaction_seconds| service.find_obstacle(ReclaimStep::Compact, ReadinessRequest { compaction_seconds });
+        let sender = quorate_plan::membership::member_number(&member.member_id);
+        let ask = |compaction_seconds| {
+            service.find_obstacle(ReclaimStep::Compact, ReadinessRequest { compaction_seconds, sender })
+        };
         if was_postponed {
             // A snapshot releases its pages when it ends, so the decision needs a new sample in any case.
             self.obstacle = ask(None).await;

@@ -13,10 +13,13 @@ use quorate_plan::timeout;
 use tokio::time::Instant;
 
 use crate::maintenance::{self, has_nospace_alarm};
+use crate::retry::SNAPSHOT_BACKOFF;
 use crate::space::service::SpaceService;
 
-/// The pause after a defragmentation has failed.
+/// The pause after a defragmentation could not begin.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause grows to this while etcd fails to defragment.
+const MAX_FAILURE_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a measurement, after disarming, or if the other members cannot spare this member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -26,6 +29,8 @@ pub(super) struct AutoDefragmenter {
     retry_at: Option<Instant>,
     /// Why the last step was postponed.
     pub(super) obstacle: Option<ReclaimObstacle>,
+    /// The number of defragmentations in a row that have blocked etcd, and then failed.
+    failures: u32,
     measured: Option<PackedSize>,
     /// The packed size at which the last defragmentation has made no room.
     futile_size: Option<u64>,
@@ -97,12 +102,17 @@ impl AutoDefragmenter {
                 );
             }
         };
+        let began = Instant::now();
         let done = maintenance::defragment_automatically(&service.maintenance, seen.is_alarmed, announce).await;
         let now = Instant::now();
         match &done {
             Ok(done) => {
                 self.futile_size = Some(seen.in_use).filter(|_| !defrag::has_room(done.after.file, seen.quota));
-                self.retry_at = None;
+                (self.retry_at, self.failures) = (None, 0);
+            }
+            Err(_) if service.maintenance.since_last_attempt().is_some_and(|since| since <= began.elapsed()) => {
+                self.retry_at = Some(now + SNAPSHOT_BACKOFF.nth_delay(self.failures).min(MAX_FAILURE_INTERVAL));
+                self.failures = self.failures.saturating_add(1);
             }
             Err(failure) if failure.exit() == AppExitCode::Busy => {}
             Err(failure) if failure.code() == ErrorCode::MembersUnfit => self.retry_at = Some(now + RETRY_INTERVAL),

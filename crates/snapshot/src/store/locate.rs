@@ -234,6 +234,10 @@ impl SnapshotLocator {
     /// with `named` as its base name.
     async fn find_exact_local_file(&self, named: &str) -> Result<Option<PathBuf>, AppError> {
         for (index, dir) in self.dirs.iter().enumerate() {
+            // The bucket may have the same file. Any other search fails when it lists this directory.
+            if snapshot_name::taken_at(named).is_some() && crate::share::check(dir).is_err() {
+                continue;
+            }
             let Some(path) = existing_path(&dir.join(named))? else { continue };
             let found = dir::resolved(&path);
             let is_damaged =

@@ -77,7 +77,11 @@ const OWN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn missing_network(loaded: &LoadedConfig, waited: Duration) -> Option<String> {
     let config = loaded.config.as_ref().ok().or(loaded.tentative.as_ref())?;
     if loaded.config.is_ok() && !config.is_offline {
-        return None;
+        // Another interface may only have been quicker to come up.
+        let is_booting = host::uptime().is_some_and(|uptime| uptime < 4 * OWN_ADDRESS_TIMEOUT);
+        let may_wait = is_booting && waited < OWN_ADDRESS_TIMEOUT && host::container_runtime().is_none();
+        let address = config.missing_address.filter(|_| may_wait)?;
+        return Some(format!("this host does not have this server's address {address} yet"));
     }
     let data = DataDir::new(&config.data_dir);
     if !has_data(&data) {

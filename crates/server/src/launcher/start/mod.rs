@@ -487,6 +487,7 @@ fn check_version(data: &DataDir, plan: &StartPlan, found: &DiskState, binary: Et
 async fn save_before_upgrade(config: &Config, data: &DataDir, known: Option<&ClusterRecord>) {
     let known = known.cloned().unwrap_or_default();
     match offline_snapshot::save(DataChange::Upgrade, config, data, known, &JobControl::default()).await {
+        Ok(path) if !path.starts_with(config.snapshot.place(data)) => {}
         Ok(_) => offline_snapshot::prune(DataChange::Upgrade, config, data).await,
         Err(failure) => {
             log_failure!(warn, failure.to_report(), "cannot take a snapshot before starting a different etcd version");

@@ -32,13 +32,13 @@ pub(in crate::launcher) async fn prepare(config: &Config, data: &DataDir) -> Res
     Ok(())
 }
 
-/// Waits while the directory hangs or is not mounted, and then checks that a new cluster may use it.
+/// Waits while the directory cannot be listed, and then checks that a new cluster may use it.
 pub(super) async fn require(config: &Config) -> Result<(), AppError> {
     let Some(dir) = &config.snapshot.dir else { return Ok(()) };
     let mut waiting = LogThrottle::default();
     loop {
         let dir = dir.clone();
-        match blocking(move || share::check(&dir).map(|()| save::prepare_own_dir(&dir))).await? {
+        match blocking(move || quorate_snapshot::dir::snapshots(&dir).map(|_| save::prepare_own_dir(&dir))).await? {
             Ok(Err(failure)) if config.servers.is_empty() || matches!(failure, SaveError::Exposed { .. }) => {
                 return Err(failure.into());
             }

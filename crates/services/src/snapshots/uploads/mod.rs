@@ -257,6 +257,7 @@ async fn delete_local_copies(service: &SnapshotService) {
             faults::point("snapshot::remove-uploaded").on("remove", &dir.join(&name))?;
             // Keep the entry for later. A directory without manifests may be an unmounted disk, and a snapshot with an
             // unreadable manifest may have a hold.
+            quorate_snapshot::share::check_response(&dir)?;
             let is_there = dir.join(manifest::METADATA_DIR).is_dir();
             let listed = list::one(&dir, name.as_ref());
             if !is_there || listed.as_ref().is_some_and(|listed| listed.status == SnapshotStatus::Unreadable) {

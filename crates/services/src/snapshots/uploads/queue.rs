@@ -209,7 +209,8 @@ pub struct UploadQueue {
     under_way: Mutex<Option<(PathBuf, String)>>,
     /// The keys of the archive's bases that are being uploaded. Their multipart uploads must not be aborted.
     active_bases: Mutex<Vec<String>>,
-    /// The archive's base whose last upload has failed. It is not stored, because the archive decides which base to send.
+    /// The archive's base whose last upload has failed. It is not stored, because the archive decides which base to
+    /// send.
     failed_base: Mutex<Option<(PendingUploadEntry, ErrorReport)>>,
     /// The settings with which the bucket was last checked. They contain secrets, so they are not stored on disk.
     checked_with: Mutex<Option<S3Config>>,
