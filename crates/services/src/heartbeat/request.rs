@@ -1,11 +1,12 @@
 //! Sends one GET request to `heartbeat-url`, directly or through the proxy from the environment.
 //!
-//! It trusts the system's CAs, never follows a redirect, and never reads the response's body. Its errors contain no
+//! It trusts the system's CAs, never follows a redirect, and only reads a short body. Its errors contain no
 //! part of the URL.
 
 use std::error::Error;
 use std::time::Duration;
 
+use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{AUTHORIZATION, CONNECTION, HOST, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::{Request, StatusCode};
@@ -21,6 +22,11 @@ use rustls::{ClientConfig, RootCertStore};
 use tower::ServiceExt as _;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_BODY_BYTES: usize = 64;
+/// Healthchecks.io answers with the status 200 even if it has ignored the request.
+const DISGUISED_STATUSES: [(&[u8], StatusCode); 2] =
+    [(b"OK (not found)", StatusCode::NOT_FOUND), (b"OK (rate limited)", StatusCode::TOO_MANY_REQUESTS)];
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -94,8 +100,15 @@ async fn fetch_status(url: &HeartbeatUrl) -> Result<StatusCode, BoxError> {
         let _ = connection.await;
         std::future::pending().await
     };
+    let status = async {
+        let (head, body) = response.await?.into_parts();
+        let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+        let body = body.ok().and_then(Result::ok).unwrap_or_default().to_bytes();
+        let disguised = DISGUISED_STATUSES.iter().find(|(text, _)| body.trim_ascii().eq_ignore_ascii_case(text));
+        Ok(disguised.map_or(head.status, |(_, status)| *status))
+    };
     tokio::select! {
-        response = response => Ok(response?.status()),
+        status = status => status,
         never = connection => never,
     }
 }
@@ -120,6 +133,22 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/secret", listener.local_addr().unwrap()).parse().unwrap();
         assert!(matches!(get(&url).await, Err(HeartbeatError::Timeout)));
+    }
+
+    #[tokio::test]
+    async fn unknown_check_is_a_failure_despite_its_status() {
+        use std::io::{BufRead as _, Write as _};
+        for (body, is_received) in [("OK", true), ("OK (not found)\n", false), (&"long".repeat(99), true)] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let url = format!("http://{}/check", listener.local_addr().unwrap()).parse().unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            std::thread::spawn(move || {
+                let mut stream = listener.accept().unwrap().0;
+                std::io::BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                stream.write_all(response.as_bytes()).unwrap();
+            });
+            assert_eq!(get(&url).await.is_ok(), is_received, "{body}");
+        }
     }
 
     #[test]
