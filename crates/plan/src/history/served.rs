@@ -58,6 +58,9 @@ pub struct ServedTimelines {
     /// The ID of the cluster that uploads its archive by default. It is empty while that cluster is being created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uploading_cluster: Option<String>,
+    /// True if the data was restored or imported on a server without a cluster, until that default has been decided.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_first_data: bool,
 }
 
 /// A server's change from one timeline to another.
@@ -94,6 +97,7 @@ impl ServedTimelines {
     pub fn note_origin(&mut self, mut origin: DataOrigin, before: Option<&str>, kept_revision: Option<i64>) {
         self.set_origin_aside();
         self.uploading_cluster.take_if(|id| id.is_empty());
+        self.is_first_data |= origin.reason == RecordReason::Restored && before.is_none_or(str::is_empty);
         let reused = match origin.reason {
             RecordReason::Reset => before,
             RecordReason::Continued => origin.cluster_id.as_deref(),

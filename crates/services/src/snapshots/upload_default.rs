@@ -16,16 +16,20 @@ use tokio::sync::watch;
 use crate::context::ServerContext;
 
 /// Determines and publishes the default of the cluster `cluster_id`. `recorded` is the default in etcd's record. Data
-/// without a record, such as an imported snapshot, keeps the default of the cluster that it has replaced.
+/// without a record, such as an imported snapshot, keeps the default of the cluster that it has replaced. If there was
+/// none, the cluster is new, and uploads.
 pub(crate) async fn learn(context: &ServerContext, cluster_id: &str, recorded: Option<bool>) {
     let (data, id) = (context.data.clone(), cluster_id.to_owned());
     let is_on = blocking(move || {
         let known = served::load(&data);
-        let is_on = recorded.unwrap_or(known.uploading_cluster.is_some()) || known.uploads_by_default(Some(&id));
+        let is_on = recorded.unwrap_or(known.uploading_cluster.is_some() || known.is_first_data)
+            || known.uploads_by_default(Some(&id));
         if known.uploading_cluster.is_some() && !is_on {
             tracing::warn!("this data is from a cluster that only uploads its archive if etcd-s3-archive is set");
         }
-        if let Err(error) = served::update(&data, |served| served.uploading_cluster = is_on.then_some(id)) {
+        if let Err(error) = served::update(&data, |served| {
+            (served.uploading_cluster, served.is_first_data) = (is_on.then_some(id), false);
+        }) {
             log_failure!(warn, ErrorReport::of(&error), "cannot remember the cluster's default for etcd-s3-archive");
         }
         is_on
