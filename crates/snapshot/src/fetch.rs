@@ -12,7 +12,7 @@ use quorate_base::error::AppError;
 use quorate_base::error::ErrorReport;
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
-use quorate_plan::archive::moment::is_moment;
+use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::loss::RestoreLoss;
@@ -45,6 +45,8 @@ pub struct ResolvedBackup {
     data: ResolvedData,
     /// The name as the operator has typed it.
     named: String,
+    /// The time that selects the users and roles, if its revision is not enough.
+    pinned_time: Option<Moment>,
     snapshot_dir: PathBuf,
     /// True if the bucket has failed during the search.
     is_unseen: bool,
@@ -268,11 +270,17 @@ impl SnapshotLocator {
         flush: impl Future<Output = ArchiveFreshness>,
     ) -> Result<ResolvedBackup, AppError> {
         let (shown, mut log) = (escape_control(named.trim()), SearchLog::new(self.notify));
+        let mut pinned_time = None;
         let data = if is_moment(named) {
             let moment = crate::archive::local_moment::parse(named)?;
             let freshness = Box::pin(flush).await;
             let mut reader = Box::new(Box::pin(ArchiveReader::open(self)).await?);
             let point = reader.resolve(&moment, &shown, freshness).await?;
+            if let ArchivePosition::Time(at_ms) = moment.position
+                && Box::pin(reader.exclude_later_users(&point, at_ms)).await?
+            {
+                pinned_time = Some(Moment { timeline: Some(point.timeline.clone()), ..moment });
+            }
             ResolvedData::Moment { reader, point }
         } else {
             let SearchMatch { snapshot: located, catalog } = self.search(named, &mut log).await?;
@@ -286,7 +294,7 @@ impl SnapshotLocator {
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };
         let snapshot_dir = self.snapshot_dir().to_path_buf();
-        Ok(ResolvedBackup { data, named: shown, snapshot_dir, is_unseen: log.is_unseen, notes: log.notes })
+        Ok(ResolvedBackup { data, named: shown, pinned_time, snapshot_dir, is_unseen: log.is_unseen, notes: log.notes })
     }
 }
 
@@ -330,7 +338,11 @@ impl ResolvedBackup {
     /// the operator has given one, because a bare name keeps the checks of the signature that a path would skip.
     #[must_use]
     pub fn exact_name(&self) -> String {
-        if self.named.contains('/') { self.location() } else { self.name() }
+        match &self.pinned_time {
+            Some(time) => time.to_string(),
+            None if self.named.contains('/') => self.location(),
+            None => self.name(),
+        }
     }
 
     /// Checks whether the snapshot, or the base of the moment, is encrypted.

@@ -136,6 +136,7 @@ pub(super) async fn resolve(
     // A bare name keeps the checks of the signature that a path would skip.
     let exact_name = Some(match &found.place {
         MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
+        MatchPlace::Here(resolved) if resolved.snapshot().is_none() => resolved.exact_name(),
         _ => found.name.clone(),
     });
     let source = Box::pin(make_available(state, request, found, job, progress)).await?;

@@ -8,11 +8,11 @@ use futures_util::future::BoxFuture;
 use quorate_base::error::AppError;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::clock::{CLOCK_TOLERANCE_MS, conflicts, is_dated_ahead};
-use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
+use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::moment::{ArchivePosition, Moment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{
-    ArchivePoint, NearestWindows, RevisionError, is_exact, look_up_time, nearest_to_time, resolve_revision,
+    ArchivePoint, NearestWindows, RevisionError, choose_base, is_exact, look_up_time, nearest_to_time, resolve_revision,
 };
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::graph::{History, TimelineGraph};
@@ -286,6 +286,35 @@ impl ArchiveReader {
             }
         }
         Ok(point)
+    }
+
+    /// Sets aside the bases of `point` whose users and roles may be from after `at_ms`, because such changes have no
+    /// revision. Returns true if the revision alone may select such a base, now or later.
+    pub(crate) async fn exclude_later_users(&mut self, point: &ArchivePoint, at_ms: u64) -> Result<bool, AppError> {
+        /// A base's time is rounded up by at most this many milliseconds.
+        const ROUNDING_MS: u64 = 1000;
+        let is_later = |base: &BaseSnapshot| {
+            base.timeline == point.timeline && base.revision == point.revision && base.created_ms > at_ms
+        };
+        let is_end = self.index().last_revision(&point.timeline) == Some(point.revision);
+        let users = |base: &BaseSnapshot| self.manifest_of(base).and_then(|manifest| manifest.auth);
+        let earlier =
+            self.index().bases_of(&point.timeline).filter(|one| one.revision <= point.revision && !is_later(one));
+        let known = earlier.filter_map(users).max();
+        let is_unchanged = |base| users(base).is_some_and(|users| users.is_initial() || Some(users) == known);
+        let mut later: Vec<_> =
+            self.index().bases.iter().filter(|base| is_later(base) && !is_unchanged(base)).cloned().collect();
+        later.sort_by_key(|base| base.created_ms);
+        let Some(first_ms) = later.first().map(|base| base.created_ms) else { return Ok(is_end) };
+        self.catalog.facts.index.bases.retain(|base| !later.contains(base));
+        self.catalog.list_around(point).await?;
+        if choose_base(self.index(), point).is_none() {
+            self.catalog.facts.index.bases.extend(later.into_iter().filter(|base| base.created_ms == first_ms));
+            if first_ms > at_ms.saturating_add(ROUNDING_MS) {
+                self.doubt = Some(format!("users and roles are only known as of {}", zoned_time(first_ms)));
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the highest revision of `timeline` that a timeline record names, or 0.
