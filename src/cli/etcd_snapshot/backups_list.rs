@@ -171,6 +171,8 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem, shows_ids: 
     }
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));
     text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
+    let unopened = catalog.newest(history).and_then(|newest| catalog.newer_with_other_token(&newest));
+    text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
     text.extend(bucket_row(catalog, item));
     let windows =
         item.windows.iter().map(|window| format!("{} to {}", zoned_second(window.from), zoned_second(window.to)));

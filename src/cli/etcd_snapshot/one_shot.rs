@@ -274,7 +274,11 @@ async fn check_history(
     elsewhere: &[ListedSnapshot],
     saved: &Manifest,
 ) -> Result<Option<Rollback>, AppError> {
-    let all = signature::trusted(store.list().await?);
+    let all = store.list().await?;
+    if let Some(warning) = signature::changed_token_warning(&all, &saved.cluster_id, &store.place()) {
+        output::print_stderr(&format!("quorate: warning: {warning}\n"));
+    }
+    let all = signature::trusted(all);
     let history = ExternalHistory::of(&all, &saved.cluster_id);
     if let Some(held) = history.before_rollback().last().filter(|listed| listed.is_held()) {
         output::print_stderr(&format!(

@@ -10,13 +10,11 @@ use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::authenticity::SignatureState;
 use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity};
-use quorate_snapshot::archive::listing::IgnoredFile;
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::catalog::{Catalog, served};
 use quorate_snapshot::verify::VerifyError;
@@ -40,8 +38,8 @@ diagnostic!(NoBackups => NoGoodSnapshot(
 ));
 
 #[derive(Debug, thiserror::Error)]
-#[error("there are newer backups that are signed with another token, so the token has probably been rotated")]
-struct NewerToken;
+#[error("there are newer backups that are signed with another token, such as {0}, so the token has changed")]
+struct NewerToken(String);
 
 diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
 
@@ -104,11 +102,9 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
         return;
     };
     found.notes.extend(catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)));
-    let is_newer =
-        |file: &&IgnoredFile| file.timeline == newest.point.timeline && file.revision > newest.point.revision;
-    if catalog.ignored.iter().filter(is_newer).any(|file| file.signature == SignatureState::UnknownKey) {
-        found.own_shortfall = Some(ErrorReport::of(&NewerToken));
-        found.backups_failure.get_or_insert_with(|| ErrorReport::of(&NewerToken));
+    if let Some(newer) = catalog.newer_with_other_token(&newest).map(|name| ErrorReport::of(&NewerToken(name))) {
+        found.own_shortfall = Some(newer.clone());
+        found.backups_failure.get_or_insert(newer);
     }
     found.settings = catalog.saved_settings(history).cloned();
     (found.newest, found.newest_revision) = (Some(exact_name(&newest)), newest.point.revision);

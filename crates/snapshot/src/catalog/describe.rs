@@ -7,6 +7,7 @@ use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
+use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
@@ -17,7 +18,7 @@ use quorate_plan::start::KnownSnapshot;
 use crate::archive::describe::zoned_second;
 use crate::archive::store::ARCHIVE_DIR;
 use crate::catalog::Catalog;
-use crate::list::SnapshotStatus;
+use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manifest::METADATA_DIR;
 
 /// The number of servers and of other histories that a message names.
@@ -97,6 +98,26 @@ impl Catalog {
                 NotNewest::Gap { data, revision, known, why: "no snapshot reaches that revision".to_owned() }
             }
         }))
+    }
+
+    /// Names the last backup of the same cluster that is newer than `newest`, but is signed with an unknown token.
+    #[must_use]
+    pub fn newer_with_other_token(&self, newest: &RestorablePoint) -> Option<String> {
+        let ArchivePoint { timeline, revision } = &newest.point;
+        let is_newer = |listed: &&ListedSnapshot| {
+            let Some(manifest) = listed.manifest.as_ref().filter(|_| self.is_enforced) else { return false };
+            let continues = (manifest.cluster_id == timeline.cluster_id && manifest.revision != *revision)
+                || manifest.lineage.iter().any(|life| life.cluster_id == timeline.cluster_id);
+            continues
+                && listed.created >= newest.time_ms / 1000
+                && self.keys.describe(listed).signature == SignatureState::UnknownKey
+        };
+        let snapshots = self.ordinary_snapshots().map(|(listed, _)| listed).filter(is_newer);
+        let files = self.ignored.iter().filter(|file| {
+            file.signature == SignatureState::UnknownKey && file.timeline == *timeline && file.revision > *revision
+        });
+        let snapshot = snapshots.max_by_key(|listed| listed.created).map(|listed| escape_control(&listed.name));
+        snapshot.or_else(|| Some(files.max_by_key(|file| file.revision)?.shown.clone()))
     }
 
     /// Names a timeline, its servers, and who began it.

@@ -11,7 +11,7 @@ use chrono::{DateTime, Datelike as _, Local, Timelike as _};
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::text::string_enum::{OpenEnum, StringEnum};
 use quorate_base::{clock, log_failure};
-use quorate_plan::authenticity;
+use quorate_plan::authenticity::{self, SignatureState};
 use quorate_plan::retention::{LocalTime, RetentionCandidate, RetentionDecision, RetentionPolicy};
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::{SnapshotOwner, SnapshotOwnership};
@@ -21,7 +21,7 @@ use crate::external::{ExternalHistory, ONE_SHOT_NODE, external_manifest};
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manage::stores::SnapshotStores;
 use crate::manifest::Manifest;
-use crate::protection::signature::ListingTrust;
+use crate::protection::signature::{self, ListingTrust};
 use crate::store::SnapshotStore;
 use crate::store::locate::SnapshotLocator;
 
@@ -291,6 +291,9 @@ pub async fn apply_retention(
     policy: &RetentionPolicy,
     kept: &[String],
 ) -> RetentionOutcome {
+    if let Some(warning) = signature::changed_token_warning(all, &owner.cluster_id, &store.place()) {
+        tracing::warn!("{warning}");
+    }
     let decided = plan_retention(all, base, owner, scope, policy, clock::unix_seconds(clock::now()));
     let mut dropped = names_to_delete(&decided);
     dropped.retain(|name| !kept.contains(name));
@@ -410,9 +413,11 @@ fn plan_retention(
     let history = ExternalHistory::of(trusted, cluster_id);
     let earlier: HashSet<&str> = history.before_rollback().iter().map(|listed| listed.name.as_str()).collect();
     let is_external = trust.filter(all).filter_map(external_manifest).any(|manifest| manifest.cluster_id == cluster_id);
+    let unopened: HashSet<&String> = signature::of_other_tokens(all).into_iter().map(|listed| &listed.name).collect();
     let to_candidate = |listed: &&ListedSnapshot| {
         let candidate = to_retention_candidate(listed, scope);
         let protection = match external_manifest(listed) {
+            _ if unopened.contains(&listed.name) => SignatureState::UnknownKey.doubt(),
             None if is_external => Some("it was not taken from the external etcd"),
             Some(manifest) if manifest.cluster_id != cluster_id => Some("it is from another cluster ID"),
             _ if earlier.contains(listed.name.as_str()) => Some("it is from before etcd went back"),

@@ -9,7 +9,7 @@ use quorate_pki::backup::{BackupSignature, TokenKey};
 use quorate_plan::authenticity::{self, SignatureState, SignedBackup};
 
 use crate::list::ListedSnapshot;
-use crate::manifest::Manifest;
+use crate::manifest::{EncryptionKey, Manifest};
 use crate::protection::keyring::{self, BackupKeys};
 
 /// The warning for backups that were passed over because no available token has signed them.
@@ -108,6 +108,32 @@ impl BackupKeys {
 pub(crate) fn may_be_enforced(all: &[&ListedSnapshot]) -> bool {
     let settings = keyring::settings();
     settings.is_on() || settings.requires_signature || all.iter().any(|listed| listed.is_encrypted())
+}
+
+/// Returns the snapshots that only a token which is not available here can decrypt or vouch for. That may be the only
+/// token of which the operator has a copy. This blocks.
+pub fn of_other_tokens<'a>(all: impl IntoIterator<Item = &'a ListedSnapshot>) -> Vec<&'a ListedSnapshot> {
+    let requires_signature = keyring::settings().requires_signature;
+    let needs_token = |listed: &&ListedSnapshot| {
+        let encryption = listed.manifest.as_ref().and_then(|manifest| manifest.encryption.as_ref());
+        encryption.map_or(requires_signature, |encryption| encryption.keys.iter().all(EncryptionKey::is_token))
+    };
+    let keys = std::cell::LazyCell::new(BackupKeys::load);
+    let is_unknown = |listed: &&ListedSnapshot| {
+        keys.token.is_some() && keys.describe(listed).signature == SignatureState::UnknownKey
+    };
+    all.into_iter().filter(needs_token).filter(is_unknown).collect()
+}
+
+/// Returns a warning if the cluster `cluster_id` has snapshots in `place` that need another token. This blocks.
+#[must_use]
+pub fn changed_token_warning(all: &[ListedSnapshot], cluster_id: &str, place: &str) -> Option<String> {
+    let other = of_other_tokens(all.iter().filter(|listed| listed.origin().cluster_id == cluster_id));
+    Some(escape_control(&format!(
+        "the token has changed: {} in {place} needs another token, so such snapshots are not pruned. Save a copy of \
+         the current token, and delete those snapshots when you no longer need them",
+        other.last()?.name
+    )))
 }
 
 /// Which snapshots in a listing count when a snapshot is chosen or retention is applied.
