@@ -768,7 +768,8 @@ codes! {
          changes are deleted if that lets it continue.",
         "Free up space on that disk, or move `etcd-snapshot-dir` to a larger disk.";
     ArchiveNotPruned "archive-not-pruned" Failed
-        "Old snapshots or changes could not be deleted on disk or in S3, so the backups grow and keep deleted keys.",
+        "Old snapshots or changes could not be deleted on disk or in S3, so the backups grow and keep deleted keys. \
+         It is also reported if the changes in S3 exceed twice `etcd-archive-max-size`.",
         "Fix the cause that the message reports. The server keeps retrying.";
     BackupsAtRisk "backups-at-risk" Failed
         "For three minutes, the bucket has lacked much more data than the settings allow, or could not be checked.",

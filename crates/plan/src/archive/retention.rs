@@ -1,14 +1,13 @@
 //! Decides which files to prune from an archive, and when the archive needs a new base.
 //!
-//! A store keeps its newest base at or before the cutoff, and everything after it, so that every moment of the
-//! retention period can be restored. If snapshot retention removes the bases before they reach the cutoff, the archive
-//! follows the snapshots instead. The segments after the newest base are kept at any age. Only the size limit and
-//! [`space`](super::space) can remove more.
+//! A store keeps its newest own base at or before the cutoff, and everything after it, so that every moment of the
+//! retention period can be restored. It never relies on ordinary snapshots, which have their own retention. Only the
+//! size limit and [`space`](super::space) can remove more.
 
 use std::collections::HashMap;
 
 use crate::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
-use crate::archive::name::{SegmentName, Timeline};
+use crate::archive::name::Timeline;
 
 /// The disk space that even the smallest segment takes up, in bytes.
 pub(super) const BLOCK_BYTES: u64 = 4096;
@@ -35,51 +34,10 @@ pub struct ArchivePrunePlan {
 }
 
 /// Returns the oldest base that a timeline keeps.
-fn oldest_kept_base<'a>(
-    index: &'a ArchiveIndex,
-    timeline: &Timeline,
-    cutoff_ms: u64,
-    retention_ms: u64,
-) -> Option<&'a BaseSnapshot> {
-    let old = index.bases_of(timeline).filter(|base| base.created_ms <= cutoff_ms).max_by_key(|base| order(base));
-    let recent = index.bases_of(timeline).filter(|base| base.created_ms > cutoff_ms).min_by_key(|base| order(base));
-    let (Some(old), Some(recent)) = (old, recent) else { return old.or(recent) };
-    let is_needed = order(old) < order(recent)
-        && (recent.is_archive_base || !is_left_behind(index, old, recent, cutoff_ms, retention_ms));
-    Some(if is_needed { old } else { recent })
-}
-
-/// Checks whether `old`, the newest base at or before the cutoff, has only stayed the newest because snapshot retention
-/// removes its successors before they are that old. Keeping the changes after it would then never end.
-fn is_left_behind(
-    index: &ArchiveIndex,
-    old: &BaseSnapshot,
-    recent: &BaseSnapshot,
-    cutoff_ms: u64,
-    retention_ms: u64,
-) -> bool {
-    let between: Vec<&SegmentName> = index
-        .segments_of(&old.timeline)
-        .map(|segment| &segment.name)
-        .filter(|name| name.last > old.revision && name.first <= recent.revision)
-        .collect();
-    let expired_ms =
-        between.iter().map(|name| name.last_ms).filter(|ms| *ms < cutoff_ms).fold(old.created_ms, u64::max);
-    // While keys change, a base is taken at least twice in each retention period.
-    let had_successor = expired_ms - old.created_ms > retention_ms;
-    let is_long_idle = between.iter().all(|name| name.last_ms < cutoff_ms) && cutoff_ms - expired_ms > retention_ms;
-    let is_detached = !old.is_archive_base && !between.iter().any(|name| name.contains(old.revision + 1));
-    had_successor || is_long_idle || is_detached
-}
-
-/// Returns the few `segments` of one timeline that decide where [`prune`] starts it: the segment after each base, and
-/// the segments on both sides of the cutoff. A store that is pruned page by page must add them to every page.
-#[must_use]
-pub fn deciding_segments(segments: &[StoredSegment], bases: &[BaseSnapshot], cutoff_ms: u64) -> Vec<StoredSegment> {
-    let expired = segments.iter().filter(|one| one.name.last_ms < cutoff_ms).max_by_key(|one| one.name.last);
-    let recent = segments.iter().filter(|one| one.name.last_ms >= cutoff_ms).min_by_key(|one| one.name.first);
-    let follows_base = |one: &StoredSegment| bases.iter().any(|base| one.name.contains(base.revision + 1));
-    segments.iter().filter(|one| [expired, recent].contains(&Some(*one)) || follows_base(one)).cloned().collect()
+fn oldest_kept_base<'a>(index: &'a ArchiveIndex, timeline: &Timeline, cutoff_ms: u64) -> Option<&'a BaseSnapshot> {
+    let (old, recent): (Vec<_>, Vec<_>) = index.bases_of(timeline).partition(|base| base.created_ms <= cutoff_ms);
+    let old = old.into_iter().max_by_key(|base| (base.is_archive_base, order(base)));
+    old.into_iter().chain(recent).min_by_key(|base| order(base))
 }
 
 pub(super) fn order(base: &BaseSnapshot) -> (i64, u64, bool) {
@@ -97,10 +55,11 @@ pub fn prune(index: &ArchiveIndex, current: Option<&Timeline>, now_ms: u64, limi
     };
     let alive = index.timelines().into_iter().filter(is_alive);
     let starts: HashMap<_, _> =
-        alive.map(|timeline| (timeline, oldest_kept_base(index, timeline, cutoff_ms, limits.retention_ms))).collect();
+        alive.map(|timeline| (timeline, oldest_kept_base(index, timeline, cutoff_ms))).collect();
     // The archiver resumes from the newest segment, and all later changes need the newest base.
     let newest_segment = current.and_then(|current| index.segments_of(current).max_by_key(|segment| segment.name.last));
-    let newest_base = current.and_then(|current| index.bases_of(current).max_by_key(|base| order(base)));
+    let newest_base =
+        current.and_then(|current| index.bases_of(current).max_by_key(|base| (base.is_archive_base, order(base))));
     let keeps_segment = |segment: &StoredSegment| match starts.get(&segment.name.timeline) {
         Some(Some(base)) => segment.name.last >= base.revision,
         Some(None) => segment.name.last_ms >= cutoff_ms,
@@ -142,7 +101,7 @@ pub enum BaseReason {
     Missing,
     /// The changes since the newest snapshot fill half of the size limit.
     ManyChanges,
-    /// The newest snapshot is older than half of the retention period, or than a week.
+    /// The archive has no base of its own, or only one that is older than half of the retention period or than a week.
     Old,
     /// Encryption has been turned on since the newest snapshot, which therefore cannot be uploaded.
     Unencrypted,
@@ -181,8 +140,11 @@ pub fn base_needed(
     if bytes > limits.max_bytes / 2 {
         return Some(BaseReason::ManyChanges);
     }
-    (bytes > 0 && now_ms.saturating_sub(newest.created_ms) > max_base_age_ms(limits.retention_ms))
-        .then_some(BaseReason::Old)
+    let own = index.bases_of(timeline).filter(|base| base.is_archive_base && base.revision >= reachable);
+    let is_old = |own: &BaseSnapshot| {
+        archived > own.revision && now_ms.saturating_sub(own.created_ms) > max_base_age_ms(limits.retention_ms)
+    };
+    own.max_by_key(|base| order(base)).map_or(bytes > 0, is_old).then_some(BaseReason::Old)
 }
 
 #[cfg(test)]
@@ -217,7 +179,7 @@ mod tests {
 
     /// Regression test: the base that followed a mistake on a quiet cluster displaced the base from before the mistake.
     #[test]
-    fn an_old_base_stays_unless_snapshot_retention_has_removed_its_successors() {
+    fn the_base_before_the_cutoff_stays() {
         // The cutoff is at second 90. The last two flags are true for the archive's own bases.
         for (what, bases, segments, [is_old_own, is_recent_own], first) in [
             ("a mistake, and the base that it causes", [1, 99], &[(2, 2), (3, 99)][..], [true, true], 1),
@@ -225,13 +187,12 @@ mod tests {
             ("a mistake between two snapshots", [1, 99], &[(2, 99)], [false, false], 1),
             ("a busy cluster with its own bases", [1, 99], &[(2, 80), (81, 99)], [true, true], 1),
             ("a snapshot just before the cutoff", [85, 99], &[(86, 89), (90, 99)], [false, false], 85),
-            ("the snapshots between are gone", [1, 99], &[(2, 80), (81, 99)], [true, false], 99),
-            ("the changes after a snapshot are gone", [1, 99], &[(92, 95), (96, 99)], [false, false], 99),
-            ("idle for two periods", [1, 99], &[(2, 5)], [true, false], 99),
+            ("the snapshots between are gone", [1, 99], &[(2, 80), (81, 99)], [true, false], 1),
+            ("a snapshot that its own retention may delete", [1, 85], &[(2, 80), (81, 99)], [true, false], 1),
         ] {
             let mut archive = index(&bases, segments);
             (archive.bases[0].is_archive_base, archive.bases[1].is_archive_base) = (is_old_own, is_recent_own);
-            let start = oldest_kept_base(&archive, &timeline(), ms(90), ms(10));
+            let start = oldest_kept_base(&archive, &timeline(), ms(90));
             assert_eq!(start.map(|base| base.revision), Some(first), "{what}");
         }
     }
@@ -248,6 +209,24 @@ mod tests {
             (&[39], 39, limits(1, 1), None),
         ] {
             assert_eq!(base_needed(&index(bases, &SEGMENTS), &timeline(), archived, ms(40), limits, false), expected);
+        }
+    }
+
+    /// Regression test: the period grew to two weeks, and then followed the five newest snapshots.
+    #[test]
+    fn the_period_does_not_depend_on_snapshot_retention() {
+        let (mut archive, limits) = (index(&[1], &[]), limits(14, u64::MAX));
+        for now in 2..100 {
+            let step = index(&[now], &[(now, now)]);
+            archive.segments.extend(step.segments);
+            archive.bases.retain(|base| base.is_archive_base || base.revision > now - 5);
+            archive.bases.push(BaseSnapshot { is_archive_base: false, ..step.bases[0].clone() });
+            if base_needed(&archive, &timeline(), now, ms(now), limits, false).is_some() {
+                archive.bases.extend(step.bases);
+            }
+            archive = prune(&archive, Some(&timeline()), ms(now), limits).kept;
+            let first = archive.windows().pop().unwrap().first_revision;
+            assert!((now - 22..=1.max(now - 14)).contains(&first), "{first} at {now}");
         }
     }
 
@@ -269,23 +248,6 @@ mod tests {
             for revision in start.unwrap_or(1)..70 {
                 prop_assert_eq!(is_restorable(&kept, revision), is_restorable(&index, revision));
             }
-        }
-
-        #[test]
-        fn the_deciding_segments_give_the_same_start_as_all_segments(
-            ends in prop::collection::btree_set(2i64..70, 0..12),
-            bases in prop::collection::vec((1i64..70, any::<bool>()), 0..4),
-            pruned in 0usize..4,
-            retention in 1i64..40,
-        ) {
-            let firsts = [2].into_iter().chain(ends.iter().map(|last| last + 1));
-            let segments: Vec<(i64, i64)> = firsts.zip(ends.iter().copied()).skip(pruned).collect();
-            let mut all = index(&bases.iter().map(|(revision, _)| *revision).collect::<Vec<_>>(), &segments);
-            all.bases.iter_mut().zip(&bases).for_each(|(base, (_, is_own))| base.is_archive_base = *is_own);
-            let cutoff_ms = ms(70 - retention);
-            let few = ArchiveIndex { segments: deciding_segments(&all.segments, &all.bases, cutoff_ms), ..all.clone() };
-            let start = |index: &ArchiveIndex| oldest_kept_base(index, &timeline(), cutoff_ms, ms(retention)).cloned();
-            prop_assert_eq!(start(&few), start(&all));
         }
 
         #[test]

@@ -53,8 +53,10 @@ pub fn missing_files(
         let end = ArchivePoint { timeline: timeline.clone(), revision };
         let ours = choose_base(local, &end)?;
         let segments = local.segments_of(timeline).chain(bucket.segments_of(timeline)).cloned().collect();
-        let merged = ArchiveIndex { segments, bases: bucket.bases.clone() };
-        let is_ahead = bucket.bases_of(timeline).any(|base| base.revision >= revision);
+        // Ordinary snapshots have their own retention and storage class.
+        let bases = bucket.bases.iter().filter(|base| base.is_archive_base).cloned().collect();
+        let merged = ArchiveIndex { segments, bases };
+        let is_ahead = merged.bases_of(timeline).any(|base| base.revision >= revision);
         let is_recent = |base: &BaseSnapshot| ours.created_ms.saturating_sub(base.created_ms) <= max_base_age_ms;
         (!is_ahead && !choose_base(&merged, &end).is_some_and(is_recent)).then(|| ours.clone())
     });

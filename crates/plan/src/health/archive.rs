@@ -39,7 +39,25 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         unpruned(&archive.bucket_prune_failure, "old files cannot be deleted from the archive in the bucket", check),
         unpruned(&seen.prune_failure, "old snapshots cannot be deleted", log),
     ];
-    [low_disk_problem(seen)].into_iter().chain(delays).chain(prunes).flatten().collect()
+    [low_disk_problem(seen)]
+        .into_iter()
+        .chain(delays)
+        .chain(prunes)
+        .chain([large_bucket_problem(seen)])
+        .flatten()
+        .collect()
+}
+
+/// Reports changes in the bucket of more than twice the size limit, which only prunes the archive on disk.
+fn large_bucket_problem(seen: &ServerFacts) -> Option<HealthProblem> {
+    let archive = Some(&seen.archive).filter(|archive| archive.bucket_bytes / 2 > archive.max_bytes)?;
+    let [size, limit] = [archive.bucket_bytes, archive.max_bytes].map(format_bytes);
+    let message = format!("the bucket has {size} of archived changes, far more than etcd-archive-max-size ({limit})");
+    let next = advise(
+        "shorten etcd-archive-retention, or raise etcd-archive-max-size. To find the busiest keys, run",
+        seen.invocation.action(&["space"]),
+    );
+    Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, next))
 }
 
 fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {

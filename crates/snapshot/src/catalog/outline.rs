@@ -13,7 +13,7 @@ use quorate_base::job::blocking;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::outline::add_to_outline;
-use quorate_plan::archive::retention::{ArchiveLimits, deciding_segments, prune};
+use quorate_plan::archive::retention::{ArchiveLimits, prune};
 use quorate_plan::archive::trust;
 use serde::{Deserialize, Serialize};
 
@@ -104,12 +104,6 @@ impl Catalog {
         let ends = prunable.iter().filter_map(|one| self.facts.index.segments_of(one).max_by_key(|end| end.name.last));
         let mut frame = ArchiveIndex { segments: ends.cloned().collect(), bases: self.facts.index.bases.clone() };
         frame.retain_timelines(|timeline| prunable.contains(timeline));
-        for timeline in prunable {
-            let mut deciding =
-                self.list_deciding_segments(bucket, timeline, now_ms.saturating_sub(retention_ms)).await?;
-            deciding.retain(|segment| !frame.segments.contains(segment));
-            frame.segments.extend(deciding);
-        }
         let plan = prune(&frame, current, now_ms, limits);
         let expired = |ignored| trust::expired(ignored, &plan.kept, now_ms.saturating_sub(retention_ms));
         let ours: Vec<&Timeline> = self.listed.keys().filter(|timeline| is_ours(timeline)).collect();
@@ -138,27 +132,5 @@ impl Catalog {
         ignored.retain_timelines(is_ours);
         let bases = plan.pruned.bases.iter().cloned().chain(expired(ignored).bases).collect();
         bucket.remove(&ArchiveIndex { segments: Vec::new(), bases }).await
-    }
-
-    /// Lists `timeline` up to the cutoff if its segments decide whether the base before the cutoff is kept.
-    async fn list_deciding_segments(
-        &self,
-        bucket: &BucketArchive,
-        timeline: &Timeline,
-        cutoff_ms: u64,
-    ) -> Result<Vec<StoredSegment>, AppError> {
-        let bases: Vec<_> = self.facts.index.bases_of(timeline).cloned().collect();
-        let old = bases.iter().filter(|base| base.created_ms <= cutoff_ms).map(|base| base.revision).max();
-        let has_recent_snapshot = bases.iter().any(|base| base.created_ms > cutoff_ms && !base.is_archive_base);
-        let Some(old) = old.filter(|_| has_recent_snapshot) else { return Ok(Vec::new()) };
-        let (mut pages, mut check, mut deciding) = (bucket.pages(timeline, old + 1), self.check.clone(), Vec::new());
-        while let Some(page) = pages.next().await? {
-            deciding.extend(check.split(page).index.segments);
-            deciding = deciding_segments(&deciding, &bases, cutoff_ms);
-            if deciding.iter().any(|segment| segment.name.last_ms >= cutoff_ms) {
-                break;
-            }
-        }
-        Ok(deciding)
     }
 }

@@ -31,6 +31,8 @@ const MAX_DELAY: Duration = Duration::from_secs(180);
 pub(super) struct StoreState {
     pub windows: Vec<ArchiveWindow>,
     pub bytes: u64,
+    /// The size without the bases.
+    pub segment_bytes: u64,
     /// The highest revision of each timeline, whether or not it can be restored.
     pub last_revisions: BTreeMap<Timeline, i64>,
     /// The time of the oldest change that is not stored, in Unix milliseconds.
@@ -43,6 +45,7 @@ pub(super) struct StoreState {
 impl StoreState {
     pub(super) fn describe(&mut self, index: &ArchiveIndex) {
         (self.windows, self.bytes) = (index.windows(), index.size());
+        self.segment_bytes = index.segments.iter().map(|segment| segment.size).sum();
         let last = |timeline: &Timeline| Some((timeline.clone(), index.last_revision(timeline)?));
         self.last_revisions = index.timelines().into_iter().filter_map(last).collect();
     }
@@ -339,6 +342,8 @@ impl ArchiveService {
             base: delay(baseless_since_ms, local.age_seconds, state.base_failure.as_ref()),
             bucket: bucket.filter(|_| config.uploads_archive()),
             low_disk: state.low_disk.filter(|_| config.archive.is_on).map(|disk| (state.dir.clone(), disk)),
+            bucket_bytes: if config.uploads_archive() { state.bucket.segment_bytes } else { 0 },
+            max_bytes: config.archive.max_size,
             local_prune_failure: state.local.prune_failure.clone(),
             bucket_prune_failure: state.bucket.prune_failure.clone().filter(|_| config.uploads_archive()),
         }
