@@ -59,6 +59,9 @@ diagnostic! { SealTokenMismatch {
 const OUTDATED_TOKEN_NOTE: &str = "this cluster's newest backups are signed with another token, so the given token and \
     the CAs that it opens may have been revoked. To keep them revoked, restore with the newest token instead";
 
+const REPLACED_TOKEN_NOTE: &str = "the given token replaces this server's own token. To keep that token, as on a \
+    staging cluster, export the backup to a file with `quorate etcd-snapshot export`, and restore the file without a token";
+
 /// The decision about which CAs and token to use after the operation.
 #[derive(Debug)]
 pub(crate) struct CaSelection {
@@ -132,6 +135,9 @@ impl RecoveryOperation<'_> {
             let is_other = opened.is_some_and(|(theirs, _)| theirs.server.key != bundle.server.key);
             report.notes.push(database_cas_note(is_other));
             return Ok(CaSelection { sealed: Some((CaBundle::clone(bundle), password.clone())), of_snapshot });
+        }
+        if token == GivenToken::Other && local_password.is_some() {
+            report.notes.push(REPLACED_TOKEN_NOTE.into());
         }
         match decision {
             IdentityDecision::Refused => {

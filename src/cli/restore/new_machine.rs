@@ -66,7 +66,8 @@ enum NewMachineError {
 
 diagnostic! { NewMachineError {
     Self::CopyHasData | Self::CopyIsConnected(_) => RequestRefused(
-        "use another machine, or give the copy a new --data-dir and a new --config file"
+        "use another machine, or give the copy a new --data-dir and a new --config file. To refresh a staging \
+         cluster, give it its own token, and restore a file from `quorate etcd-snapshot export @latest FILE`"
     ),
     Self::NeedsDatastore => Usage(
         "add --datastore-endpoint with the URL of the database, or --datastore-endpoint=etcd to restore into etcd. If \

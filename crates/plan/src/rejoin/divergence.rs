@@ -8,6 +8,10 @@ use crate::command::CliInvocation;
 use crate::incarnation::Incarnation;
 use crate::rejoin::survey::{LocalMemberState, SurveyAnswer};
 
+/// Precedes the advice on the side that was restored, which may be meant to stay separate.
+const STAGING_ADVICE: &str = "if this is a staging copy, change nothing on the other side. Instead, give the copy an \
+    empty data directory and its own token, and restore an exported snapshot. Otherwise, ";
+
 /// Describes other incarnations of this cluster that are serving clients at the same time as this server's incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DivergedCluster {
@@ -64,9 +68,11 @@ impl DivergedCluster {
         let here = if self.is_earlier && self.later.is_empty() { "--undo-reset" } else { "--rejoin" };
         let there = if self.later.is_empty() || !self.is_next { "--rejoin" } else { "--undo-reset" };
         let here = invocation.server_action(&[here]).when(ActionCondition::KeepOtherSide).while_stopped();
+        let staging = if self.later.is_empty() { STAGING_ADVICE } else { "" };
         let text = format!(
-            "choose which side's data to keep; the other side's data is moved aside. To keep the data of {nodes}, run \
-             this on each server on this side: {here}. To keep this side's data, run this on {nodes}: {}",
+            "{staging}choose which side's data to keep; the other side's data is moved aside. To keep the data of \
+             {nodes}, run this on each server on this side: {here}. \
+             To keep this side's data, run this on {nodes}: {}",
             on_node(&nodes, there)
         );
         Advice::new(

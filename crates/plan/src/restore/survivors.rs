@@ -36,7 +36,9 @@ diagnostic! { SurvivorRefusal {
         let restart = AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured);
         let text = format!(
             "to join that cluster, remove any `cluster-init` from this server's configuration, set `server: {url}` and \
-             the token, and run: {restart}. To rehearse a recovery, add --copy. To create a second cluster anyway, add {}",
+             the token, and run: {restart}. To rehearse a recovery, add --copy. To refresh a staging cluster, \
+             give it its own token, and restore a file from `quorate etcd-snapshot export @latest FILE`. To \
+             create a second cluster anyway, add {}",
             exclude(all)
         );
         Advice::new(text, [restart, exclude(all)])
