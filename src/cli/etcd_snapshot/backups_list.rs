@@ -14,6 +14,7 @@ use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
+use quorate_snapshot::catalog::safe_point::RETRIEVAL_NOTE;
 use serde::Serialize;
 
 use crate::cli::output::{self, OutputFormat, labelled_row};
@@ -173,6 +174,7 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem, shows_ids: 
     text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
     let unopened = catalog.newest(history).and_then(|newest| catalog.newer_with_other_token(&newest));
     text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
+    text.extend(catalog.needs_retrieval(history).then(|| labelled_row("note", RETRIEVAL_NOTE)));
     text.extend(bucket_row(catalog, item));
     let windows =
         item.windows.iter().map(|window| format!("{} to {}", zoned_second(window.from), zoned_second(window.to)));

@@ -37,6 +37,9 @@ pub struct BucketCheck {
     pub oldest_base: Option<i64>,
     /// True if a record in the bucket claims that another timeline has replaced this timeline.
     pub is_replaced: bool,
+    /// True if the safe point is in a storage class such as Glacier, so that it cannot be restored now.
+    #[serde(default)]
+    pub needs_retrieval: bool,
     /// The time since the listing began, in milliseconds. It is not a date, because the servers' clocks may differ.
     pub age_ms: u64,
 }

@@ -13,6 +13,7 @@ pub(super) fn check(base: i64, revision: i64) -> BucketCheck {
         safe_point: Some(SafePoint { point, time_ms: ms(revision), base_revision: Some(base), users: None }),
         oldest_base: Some(base),
         is_replaced: false,
+        needs_retrieval: false,
         age_ms: 20_000,
     }
 }

@@ -32,7 +32,7 @@ use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
 /// How often the leader lists the records.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often each server lists all backups. That also finds the copies that versions without records have started.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(3600);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Returns this server's identity, extended by every cluster that it has served. An external etcd has no lineage. This
 /// blocks.

@@ -108,8 +108,8 @@ impl BaseFile {
 /// The reason why an attempt to replay has failed.
 enum AttemptError {
     Base(AppError),
-    /// No key opens the base. An older base may be plain, or encrypted for another key.
-    BaseKeyMissing(AppError),
+    /// No key opens the base, or it has to be retrieved first. An older base may be readable.
+    BaseUnavailable(AppError),
     Segment(Box<StoredSegment>, SegmentOpenError),
     Other(AppError),
 }
@@ -122,8 +122,8 @@ impl<E: Into<AppError>> From<E> for AttemptError {
 
 impl AttemptError {
     fn of_base(failure: AppError) -> Self {
-        if failure.code() == ErrorCode::SnapshotKeyMissing {
-            return Self::BaseKeyMissing(failure);
+        if matches!(failure.code(), ErrorCode::SnapshotKeyMissing | ErrorCode::S3ObjectArchived) {
+            return Self::BaseUnavailable(failure);
         }
         let is_gone = failure.exit() == quorate_base::error::AppExitCode::NotFound;
         let is_altered = failure.code() == ErrorCode::S3ChecksumMismatch;
@@ -166,7 +166,7 @@ impl ArchiveReader {
                         return Ok(replayed);
                     }
                     Err(AttemptError::Base(failure)) => self.discard_base(&base, failure.to_report().message),
-                    Err(AttemptError::BaseKeyMissing(failure)) => {
+                    Err(AttemptError::BaseUnavailable(failure)) => {
                         key_missing.get_or_insert(failure);
                         let is_closed = |one: &BaseSnapshot| {
                             self.manifest_of(one).is_some_and(|one| !self.catalog.keys.might_open(one))
@@ -309,7 +309,7 @@ impl ArchiveReader {
                 self.discard_base(base, failure.to_report().message);
                 Ok(None)
             }
-            Err(AttemptError::BaseKeyMissing(failure) | AttemptError::Other(failure)) => Err(failure),
+            Err(AttemptError::BaseUnavailable(failure) | AttemptError::Other(failure)) => Err(failure),
             Err(AttemptError::Segment(segment, _)) => Err(self.key_missing(&segment)),
         }
     }

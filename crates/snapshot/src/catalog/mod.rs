@@ -17,7 +17,7 @@ mod authority;
 pub mod describe;
 mod outline;
 pub mod records;
-mod safe_point;
+pub mod safe_point;
 mod segments;
 pub mod served;
 mod stores;
@@ -105,6 +105,8 @@ pub struct Catalog {
     pub(crate) directories: Vec<(PathBuf, Vec<ListedSnapshot>)>,
     /// All ordinary snapshots in the bucket.
     pub(crate) objects: Vec<BucketSnapshot>,
+    /// The keys of the snapshots and bases that have to be retrieved before they can be read.
+    cold: Vec<String>,
     /// The bases that do not count.
     ignored_bases: ArchiveIndex,
     /// The revisions for which the bucket's segments are in `facts`, for each timeline that has segments there.
@@ -178,7 +180,7 @@ impl Catalog {
     ) -> Self {
         let LocalFiles { mut listing, records: local_records, directories } = local;
         let (remote, bucket) = remote.unzip();
-        let BucketFiles { listing: there, records: bucket_records, objects, listed } = remote.unwrap_or_default();
+        let BucketFiles { listing: there, records: bucket_records, objects, cold, listed } = remote.unwrap_or_default();
         listing.extend(there);
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
         let listing = listing.check(&KnownFiles::default());
@@ -214,6 +216,7 @@ impl Catalog {
             snapshots: listing.snapshots,
             directories,
             objects,
+            cold,
             ignored_bases: ArchiveIndex { segments: Vec::new(), bases: listing.ignored.bases },
             listed,
             passed: Vec::new(),

@@ -1,12 +1,60 @@
 //! Finds the state that a new machine would restore from the bucket, with the same decision as `quorate restore`.
 
+use std::collections::BTreeSet;
+
 use quorate_plan::archive::name::Timeline;
-use quorate_plan::archive::resolve::choose_base;
+use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::at_risk::check::{BucketCheck, SafePoint};
+use quorate_plan::history::graph::History;
+use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
 
+use crate::archive::store::BucketArchive;
 use crate::catalog::Catalog;
+use crate::store::s3::error::S3Error;
+use crate::store::s3::{Bucket, ListedObject, download, listing};
+
+pub const RETRIEVAL_NOTE: &str =
+    "the newest backup is in an archive storage class, so it has to be retrieved before it can be restored";
+
+/// The files on which a state in the bucket depends. Checking them takes one listing, whereas a catalog takes six.
+#[derive(Debug)]
+pub struct NewestFiles {
+    bucket: BucketArchive,
+    /// The folder and the name of the snapshot.
+    folder: Bucket,
+    name: String,
+    /// Where the segments start. Without segments, the snapshots are listed instead.
+    from: Option<ArchivePoint>,
+    listed: BTreeSet<String>,
+}
+
+fn describe_object(object: &ListedObject) -> String {
+    format!("{} {} {}", object.key, object.version(), object.is_cold)
+}
+
+impl NewestFiles {
+    /// Checks that the files are still there, and that nothing newer has been added.
+    pub async fn are_unchanged(&self) -> Result<bool, S3Error> {
+        let mut listed = BTreeSet::new();
+        if let Some(from) = &self.from {
+            let mut pages = self.bucket.pages(&from.timeline, from.revision);
+            while listed.len() <= self.listed.len()
+                && let Some(page) = pages.next().await?
+            {
+                listed.extend(page.iter().map(|segment| segment.name.path()));
+            }
+        } else {
+            let (bucket, prefix) = (&self.bucket.0.bucket, self.bucket.0.bucket.key(""));
+            let is_snapshot = |one: &&ListedObject| one.key != prefix && !one.key.starts_with(&bucket.key("."));
+            listed.extend(bucket.list(&prefix, true).await?.iter().filter(is_snapshot).map(describe_object));
+        }
+        let Some(stored) = listing::read_manifest(&self.folder, &self.name).await? else { return Ok(false) };
+        let object = download::head(&self.folder, &self.folder.key(&self.name)).await?;
+        Ok(listed == self.listed && object.size == stored.manifest.size)
+    }
+}
 
 impl Catalog {
     /// Describes what the bucket at `place` has of the cluster that is serving `timeline`. The catalog must list only
@@ -20,8 +68,46 @@ impl Catalog {
             safe_point: self.safe_point(timeline),
             oldest_base: self.facts.index.bases_of(timeline).map(|base| base.revision).min(),
             is_replaced: is_known && !self.graph.heads().contains(timeline),
+            needs_retrieval: self.needs_retrieval(&self.graph.history(timeline)),
             age_ms: 0,
         }
+    }
+
+    /// Returns the folder and the name of the snapshot in the bucket that a restore of `newest` starts with.
+    fn first_object(&self, newest: &RestorablePoint) -> Option<(Bucket, String)> {
+        let bucket = self.bucket.as_ref()?;
+        match choose_base(&self.facts.index, &newest.point) {
+            Some(base) => (!base.is_local).then(|| (bucket.store_of(base).bucket, base.name.clone())),
+            None => Some((bucket.0.bucket.clone(), newest.snapshot.clone().filter(|one| !one.is_local)?.name)),
+        }
+    }
+
+    /// Checks whether the newest state of `history` is only in a storage class such as Glacier. The archive's newest
+    /// own base can stand in for a snapshot, unless the segments end before that snapshot.
+    #[must_use]
+    pub fn needs_retrieval(&self, history: &History) -> bool {
+        let (Some(bucket), Some(newest)) = (&self.bucket, self.newest(history)) else { return false };
+        let (index, point) = (&self.facts.index, &newest.point);
+        let own = index.bases_of(&point.timeline).filter(|base| base.is_archive_base).max_by_key(|base| base.revision);
+        let has_substitute = own.is_some_and(|own| {
+            !self.cold.contains(&bucket.base_key(own))
+                && (own.revision == point.revision || index.segment_with(&point.timeline, point.revision).is_some())
+        });
+        !has_substitute
+            && self.first_object(&newest).is_some_and(|(folder, name)| self.cold.contains(&folder.key(&name)))
+    }
+
+    /// Returns the files on which the newest state of `timeline` depends. The catalog must list only the bucket.
+    #[must_use]
+    pub fn newest_files(&self, timeline: &Timeline, has_segments: bool) -> Option<NewestFiles> {
+        let (folder, name) = self.first_object(&self.graph.newest_on(&self.facts, timeline)?)?;
+        let tail = self.intervals(timeline).tail().filter(|_| has_segments);
+        let from = tail.map(|tail| ArchivePoint { timeline: timeline.clone(), revision: *tail.start() });
+        let listed = match from {
+            Some(_) => self.facts.index.segments_of(timeline).map(|segment| segment.name.path()).collect(),
+            None => self.objects.iter().map(|one| describe_object(&one.object)).collect(),
+        };
+        Some(NewestFiles { bucket: self.bucket.clone()?, folder, name, from, listed })
     }
 
     /// Returns the version of the users and roles in the snapshot `name`, if its manifest has it.

@@ -16,7 +16,6 @@ use crate::archive::listing::{KnownFiles, UncheckedListing};
 use crate::archive::store::{BucketArchive, LocalArchive, check_segment_count};
 use crate::catalog::records::{self, RecordFile};
 use crate::list;
-use crate::store::SnapshotStore as _;
 use crate::store::s3::listing::{self, BucketSnapshot};
 
 /// The number of timelines that are listed at the same time.
@@ -63,6 +62,8 @@ pub(super) struct BucketFiles {
     pub records: Vec<RecordFile>,
     /// The ordinary snapshots.
     pub objects: Vec<BucketSnapshot>,
+    /// The keys of the snapshots and bases that have to be retrieved before they can be read.
+    pub cold: Vec<String>,
     /// The revisions that have been listed, for each timeline that has segments.
     pub listed: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
 }
@@ -72,13 +73,15 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing
     let (store, of_bases) = (&bucket.0, bucket.bases());
     let (objects, bases, records, timelines) = tokio::try_join!(
         async { Ok::<_, AppError>(listing::list(&store.bucket, store.cache.as_deref()).await?) },
-        Box::pin(of_bases.list()),
+        async { Ok(listing::list(&of_bases.bucket, of_bases.cache.as_deref()).await?) },
         async { Ok(records::read_bucket(store).await?) },
         async { Ok(bucket.timelines().await?) },
     )?;
     let mut listing = UncheckedListing::default();
     listing.add_snapshots(objects.iter().map(|object| object.listed.clone()).collect(), false, false);
-    listing.add_snapshots(bases, false, true);
+    let cold =
+        objects.iter().chain(&bases).filter(|one| one.object.is_cold).map(|one| one.object.key.clone()).collect();
+    listing.add_snapshots(bases.into_iter().map(|base| base.listed).collect(), false, true);
     // A planted base must not hide the segments before it, so check the signatures first.
     let snapshots = local.snapshots.iter().chain(&listing.snapshots).cloned().collect();
     let checked = blocking(move || UncheckedListing { segments: Vec::new(), snapshots }.check(&KnownFiles::default()));
@@ -95,7 +98,7 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing
         check_segment_count(listing.segments.len())?;
         listed.insert(timeline, vec![from..=END]);
     }
-    Ok(BucketFiles { listing: bucket.learn_keys(listing).await?, records, objects, listed })
+    Ok(BucketFiles { listing: bucket.learn_keys(listing).await?, records, objects, cold, listed })
 }
 
 /// The segments of a timeline from the revision `from` onwards.

@@ -9,8 +9,8 @@ use quorate_plan::at_risk::check::{ReportedCheck, best_check};
 use crate::cluster::view::ViewService;
 use crate::snapshots::service::SnapshotService;
 
-/// How often the bucket is checked. Each check takes six requests or more, and must notice a loss within two minutes.
-const CHECK_INTERVAL: Duration = Duration::from_secs(100);
+/// How often the bucket is checked. Listings cost money, but a loss must be noticed within five minutes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(270);
 
 pub(super) fn check_interval() -> Duration {
     faults::tunable("QUORATE_TEST_BUCKET_CHECK_MS", CHECK_INTERVAL)

@@ -8,6 +8,7 @@ use quorate_base::{clock, faults};
 use quorate_config::SnapshotConfig;
 use quorate_plan::at_risk::{BucketUploads, DataAtRisk, RiskFacts};
 use quorate_plan::check_row::max_snapshot_age;
+use quorate_snapshot::catalog::safe_point::RETRIEVAL_NOTE;
 use tokio::time::Instant;
 
 use crate::cluster::view::ViewService;
@@ -46,6 +47,7 @@ pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
         return DataAtRisk::without_bucket();
     }
     let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
+    let check = check.and_then(|check| if check.needs_retrieval { Err(RETRIEVAL_NOTE.to_owned()) } else { Ok(check) });
     let (archive, polled) = (&service.archive, service.context.facts().ok().map(|facts| facts.revision));
     let safe = check.as_ref().ok().and_then(|check| check.current_copy());
     let safe_users = safe.and_then(|safe| safe.users);

@@ -20,6 +20,7 @@ use quorate_config::s3::{S3Config, S3Target};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::check::{BucketCheck, CheckerRank, next_check};
 use quorate_snapshot::archive::store::BucketArchive;
+use quorate_snapshot::catalog::safe_point::NewestFiles;
 use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -35,6 +36,8 @@ use crate::snapshots::timelines::is_leader;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// While nothing is uploaded, this many checks in a row only look at the newest files.
+const MAX_SHORT_CHECKS: u32 = 30;
 
 /// Checks the bucket until the server stops. `decided` completes once this server's data is no longer a restore on
 /// trial.
@@ -53,8 +56,11 @@ async fn keep_checking(service: &SnapshotService, view: &ViewService) {
         let s3 = settings.borrow_and_update().s3.clone();
         let timeline = served_timeline(service).filter(|_| s3.is_on);
         if let Some(timeline) = timeline.as_ref().filter(|_| Instant::now() >= not_before)
-            && (std::mem::take(&mut is_requested) || is_due(service, view).await)
+            && (is_requested || is_due(service, view).await)
         {
+            if std::mem::take(&mut is_requested) {
+                checker.last_full = None;
+            }
             let pause = if Box::pin(checker.check(service, &s3, timeline)).await {
                 backoff.reset();
                 MIN_CHECK_INTERVAL
@@ -136,6 +142,9 @@ fn warn_of_loss(previous: &BucketCheck, check: &BucketCheck) {
 #[derive(Default)]
 struct BucketChecker {
     bucket: Option<BucketArchive>,
+    /// The last check that has listed everything, and the number of short checks since.
+    last_full: Option<(BucketCheck, NewestFiles)>,
+    short_checks: u32,
     logged: ReportDeduplicator,
 }
 
@@ -189,8 +198,21 @@ impl BucketChecker {
         });
         let target = target?;
         let place = place_of(&target);
+        if let Some((check, files)) = self.last_full.take()
+            && self.short_checks < MAX_SHORT_CHECKS
+            && check.timeline == *timeline
+            && self.bucket.as_ref().is_some_and(|known| *known.0.bucket.target() == target)
+            && service.bucket.own_check().is_some_and(|extended| extended.safe_point == check.safe_point)
+            && Box::pin(files.are_unchanged()).await.unwrap_or(false)
+        {
+            self.short_checks += 1;
+            return Ok(self.last_full.insert((check, files)).0.clone());
+        }
         let catalog = open_catalog(service, self.connect(service, target).await?, timeline).await?;
-        Ok(catalog.bucket_check(place, timeline))
+        let check = catalog.bucket_check(place, timeline);
+        let files = catalog.newest_files(timeline, service.settings.borrow().uploads_archive());
+        (self.last_full, self.short_checks) = (Some(check.clone()).filter(|check| !check.is_replaced).zip(files), 0);
+        Ok(check)
     }
 
     async fn connect(&mut self, service: &SnapshotService, target: S3Target) -> Result<&BucketArchive, AppError> {

@@ -20,7 +20,7 @@ use crate::snapshots::service::{INITIAL_UPLOAD_REASON, SnapshotService};
 use crate::snapshots::timelines::is_leader;
 
 /// How many check intervals the other servers leave the snapshot to the leader, because it may be large.
-const TAKEOVER_INTERVALS: u32 = 6;
+const TAKEOVER_INTERVALS: u32 = 3;
 /// If snapshots do not make the bucket restorable, the time between them grows to this.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 /// How often a snapshot that is due is attempted while another operation needs the database.

@@ -83,6 +83,13 @@ pub struct ListedObject {
     pub etag: String,
     /// The modification time in seconds since 1970.
     pub modified: u64,
+    /// True if its storage class needs a retrieval before the object can be read.
+    pub is_cold: bool,
+}
+
+/// Checks whether objects in this storage class have to be retrieved before they can be read, which takes hours.
+pub(crate) fn is_cold_class(class: &str) -> bool {
+    ["GLACIER", "DEEP_ARCHIVE"].iter().any(|cold| class.eq_ignore_ascii_case(cold))
 }
 
 impl ListedObject {
@@ -206,7 +213,9 @@ impl Bucket {
     /// Returns a client for the subfolder `path` of this client's folder.
     #[must_use]
     pub fn subfolder(&self, path: &str) -> Self {
-        Self { target: S3Target { folder: self.key(path), ..self.target.clone() }, ..self.clone() }
+        // The subfolders hold quorate's own files, which must be readable at once.
+        let storage_class = self.target.storage_class.clone().filter(|class| !is_cold_class(class));
+        Self { target: S3Target { folder: self.key(path), storage_class, ..self.target.clone() }, ..self.clone() }
     }
 
     /// Returns the object key of the snapshot `name`.

@@ -109,6 +109,7 @@ impl ObjectPages {
                 key: key.to_owned(),
                 size: u64::try_from(size).unwrap_or(0),
                 etag,
+                is_cold: object.storage_class().is_some_and(|class| super::is_cold_class(class.as_str())),
                 modified: object.last_modified().map_or(0, |at| u64::try_from(at.secs()).unwrap_or(0)),
             });
         }
