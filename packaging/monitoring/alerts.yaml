@@ -161,15 +161,15 @@ groups:
           runbook: docs/recover/symptoms.md#members-differ-in-their-data
 
       - alert: QuorateEtcdWentBack
-        expr: max by (cluster) (quorate_external_etcd_went_back) == 1
+        expr: max by (cluster) (quorate_external_etcd_went_back or quorate_etcd_went_back) == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "The external etcd has come back with older data."
+          summary: "etcd has come back with older data."
           description: >-
-            It was wiped or restored. To find the last snapshot from before the loss, run `quorate status`.
-          runbook: docs/backup/existing-etcd.md#if-etcd-comes-back-empty-or-older
+            The backups have writes that it lacks. To recover them or to accept the loss, run `quorate status`.
+          runbook: docs/recover/copies.md#a-machine-came-back-from-an-older-image
 
       - alert: QuorateCopiesDiffer
         expr: max by (cluster) (quorate_copies_differ) == 1

@@ -59,8 +59,8 @@ diagnostic! { SealTokenMismatch {
 const OUTDATED_TOKEN_NOTE: &str = "this cluster's newest backups are signed with another token, so the given token and \
     the CAs that it opens may have been revoked. To keep them revoked, restore with the newest token instead";
 
-const REPLACED_TOKEN_NOTE: &str = "the given token replaces this server's own token. To keep that token, as on a \
-    staging cluster, export the backup to a file with `quorate etcd-snapshot export`, and restore the file without a token";
+const REPLACED_TOKEN_NOTE: &str = "the given token replaces this server's own token, and an undo does not bring that \
+    token back. To keep it, as on a staging cluster, restore an exported file without a token";
 
 /// The decision about which CAs and token to use after the operation.
 #[derive(Debug)]

@@ -75,6 +75,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     ServerFacts {
         external: state.context.external.as_ref().map(|service| service.facts()),
         archive,
+        history_conflicts: state.snapshots.timelines.borrow().conflicts.clone(),
         at_risk: at_risk(&state.snapshots, &state.view),
         not_serving,
         database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },

@@ -111,6 +111,8 @@ pub struct Provenance {
     pub point: Option<ArchivePoint>,
     /// The end of the history that the data is part of.
     pub history_end: Option<ArchivePoint>,
+    /// The last revision that this server may share with the data, if that is from another timeline of its cluster ID.
+    pub shared_revision: Option<i64>,
     pub later: LaterSeals,
     /// Set if `latest` has selected a snapshot whose data a restore has discarded.
     pub discarded: Option<ErrorReport>,
@@ -137,6 +139,9 @@ pub struct BackupOrigin {
     /// For a moment, its time and its revision.
     pub moment: Option<String>,
     pub revision: Option<i64>,
+    /// Set if this server's writes differ from the data's after this revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shared_revision: Option<i64>,
     /// When the snapshot was taken, or when the moment's revision was written, in RFC 3339 format.
     pub time: Option<String>,
     /// The ID of the cluster that the data is from, in hexadecimal.
@@ -166,6 +171,7 @@ impl BackupOrigin {
             location: moment.is_none().then_some(location),
             moment,
             revision: provenance.point.as_ref().map(|point| point.revision).or(manifest.map(|found| found.revision)),
+            shared_revision: provenance.shared_revision,
             time: manifest.map(|manifest| manifest.created.clone()),
             cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
             timeline: provenance.timeline.clone(),
@@ -177,7 +183,7 @@ impl BackupOrigin {
     /// Returns what is lost if this backup replaces the data of the cluster `cluster_id`, which is at `revision`.
     #[must_use]
     pub fn loss(&self, cluster_id: &str, revision: i64, keeps_leases: bool) -> RestoreLoss {
-        let own = self.revision.filter(|_| self.cluster_id.as_deref() == Some(cluster_id));
+        let own = self.shared_revision.or(self.revision).filter(|_| self.cluster_id.as_deref() == Some(cluster_id));
         RestoreLoss::new(own, revision, !keeps_leases)
     }
 
@@ -203,7 +209,7 @@ impl Provenance {
     /// Describes the data at `point`. `is_latest` is true if the operator has asked for the newest snapshot.
     fn of_point(catalog: &Catalog, point: ArchivePoint, is_latest: bool) -> Self {
         let timeline = catalog.describe_timeline(&point.timeline);
-        let notes = vec![origin_note(point.revision, &timeline)];
+        let notes = [origin_note(point.revision, &timeline)].into_iter().chain(catalog.copy_note(&point)).collect();
         let cluster = catalog.describe_only_cluster(&point.timeline);
         let mut found = Self { timeline: Some(timeline), cluster, notes, ..Self::default() };
         if let Some(history) = catalog.history_with(&point.timeline) {
@@ -218,7 +224,7 @@ impl Provenance {
             }
             found.notes.extend(catalog.newer_point_note(&history, &point).filter(|_| is_latest));
         }
-        Self { point: Some(point), ..found }
+        Self { shared_revision: catalog.shared_revision(&point), point: Some(point), ..found }
     }
 
     /// Describes the snapshot that has this manifest, and that the operator has called `named`.
@@ -283,7 +289,7 @@ impl SnapshotLocator {
             }
             ResolvedData::Moment { reader, point }
         } else {
-            let SearchMatch { snapshot: located, catalog } = self.search(named, &mut log).await?;
+            let SearchMatch { snapshot: located, mut catalog } = self.search(named, &mut log).await?;
             let manifest = match &located {
                 LocatedSnapshot::Local(path) => {
                     let path = path.clone();
@@ -291,6 +297,13 @@ impl SnapshotLocator {
                 }
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
+            if let (Some(catalog), Some(manifest)) = (&mut catalog, &manifest)
+                && matches!(located, LocatedSnapshot::Remote(_))
+                && snapshot_select::is_latest(named)
+                && let Some(timeline) = catalog.timeline_of(&listed_from(manifest))
+            {
+                Box::pin(catalog.refuse_mixed(&ArchivePoint { timeline, revision: manifest.revision })).await?;
+            }
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };
         let snapshot_dir = self.snapshot_dir().to_path_buf();

@@ -218,5 +218,6 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
     if catalog.bucket.is_none() || (context.stores.is_local(false) && context.stores.dir.is_dir()) {
         file.write(&context.stores.dir)?;
     }
+    output::print_note("Running servers notice this within a minute.\n");
     Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
 }

@@ -79,6 +79,10 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
     }
     let own = match context.config.external {
         Some(_) => format!("quorate etcd-snapshot restore {path} --members-out ./restored"),
+        // The flags name the source of the data, which the server that restores it must not inherit.
+        None if !context.config.data().etcd_member().exists() => {
+            quorate_base::error::verbatim(&format!("quorate restore {path}"))
+        }
         None => format!("quorate restore {path}"),
     };
     output::print_note(&format!(

@@ -6,6 +6,7 @@ use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
 use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::history::record::SavedSettings;
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_plan::restore::survivors::BackupPosition;
 use quorate_recovery::offline;
@@ -53,12 +54,26 @@ impl RestoreContext<'_> {
     /// If the bucket's folder has several histories, replaces the failure's advice with a complete command for each.
     pub(super) fn suggest_choices(&mut self) {
         let is_ambiguous = |failure: &ErrorReport| failure.code == ErrorCode::SnapshotAmbiguous;
+        if self.found.backups_failure.as_ref().is_some_and(is_ambiguous) {
+            self.found.settings = self.settings_of_named();
+        }
         if self.access.is_bucket_only
             && self.found.backups_failure.as_ref().is_some_and(is_ambiguous)
             && let Some(advice) = self.describe_choices()
         {
             self.found.backups_failure = self.found.backups_failure.take().map(|failure| failure.with_next(advice));
         }
+    }
+
+    /// Returns the saved settings of the history that the operator has chosen by naming one of its backups.
+    fn settings_of_named(&self) -> Option<SavedSettings> {
+        let RequestedData::Named(name) = &self.data else { return None };
+        let stores = SnapshotContext::load(&self.config, &self.given, None).ok()?;
+        let catalog = block_on(async { stores.locator(StoreSelection::default()).catalog().await.ok() }).ok()??;
+        let snapshot = catalog.facts.snapshots.iter().find(|one| name.rsplit('/').next() == Some(&one.name));
+        let timeline =
+            snapshot.map(|one| catalog.graph.placement.timeline_of(one)).or_else(|| self.data.moment()?.timeline)?;
+        catalog.saved_settings(&catalog.graph.history(&timeline)).cloned()
     }
 
     fn describe_choices(&self) -> Option<String> {

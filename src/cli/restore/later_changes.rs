@@ -40,7 +40,7 @@ impl DiscardedChanges {
     /// Returns the discarded changes, if the archive shows any. It never fails, because the plan is complete without
     /// them.
     pub(super) fn find(context: &RestoreContext<'_>, origin: &BackupOrigin) -> Option<Self> {
-        let (revision, cluster_id) = (origin.revision?, origin.cluster_id.as_ref()?);
+        let (revision, cluster_id) = (origin.shared_revision.or(origin.revision)?, origin.cluster_id.as_ref()?);
         let stores = SnapshotContext::load(&context.config, &context.given, None).ok()?;
         let locator = stores.locator(StoreSelection { local: !context.access.is_bucket_only });
         let search = async {

@@ -20,7 +20,9 @@ pub(super) use new_machine::with_bucket_url;
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
-use quorate_base::error::{Advice, AdvisedAction, AppError, AppExitCode, ErrorReport, ServiceVerb, diagnostic};
+use quorate_base::error::{
+    Advice, AdvisedAction, AppError, AppExitCode, ErrorCode, ErrorReport, ServiceVerb, diagnostic,
+};
 use quorate_config::RawOptions;
 use quorate_plan::restore::method::{self, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
 use quorate_plan::restore_vote::VoteStalled;
@@ -60,7 +62,9 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     interrupt::set_message("nothing was changed");
     let (first, second) = source::readings(args)?;
     let mut context = assess(&given, args, first)?;
-    if let Some(second) = second.filter(|_| context.found.newest.is_none()) {
+    let is_ambiguous =
+        context.found.backups_failure.as_ref().is_some_and(|one| one.code == ErrorCode::SnapshotAmbiguous);
+    if let Some(second) = second.filter(|_| context.found.newest.is_none() && !is_ambiguous) {
         context = assess(&given, args, second)?;
     }
     context.suggest_folders();
@@ -156,6 +160,9 @@ fn explain(refusal: &MethodRefusal, context: &RestoreContext<'_>) -> ErrorReport
     if let (MethodRefusal::Intact, Some(shortfall)) = (refusal, shortfall) {
         // Intact data needs no restore, so starting the server is what accepts the loss.
         return with_override(shortfall.clone(), "this server's data", AdvisedAction::service(ServiceVerb::Start));
+    }
+    if let (MethodRefusal::Serving, Some(lost)) = (refusal, &found.own_shortfall) {
+        return lost.clone();
     }
     let causes = |failure: &ErrorReport| [vec![failure.message.clone()], failure.because.clone()].concat();
     let because = match (refusal, &found.fault, &found.backups_failure) {

@@ -25,13 +25,12 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             None if archive.timeline.is_none() => "not checked yet".to_owned(),
             None => earlier.map_or_else(
                 || "nothing is known to be restorable yet".to_owned(),
-                |from| format!("only moments before the last recovery can be restored yet, the oldest from {from}"),
+                |from| format!("only moments of earlier timelines can be restored yet, the oldest from {from}"),
             ),
         };
     };
     let from = zoned_second(oldest.from_ms);
-    let earlier =
-        earlier.map(|from| format!("; the oldest moment before the last recovery is {from}")).unwrap_or_default();
+    let earlier = earlier.map(|from| format!("; the oldest moment of earlier timelines is {from}")).unwrap_or_default();
     let to = match store.seconds_behind() {
         0 if store.is_base_missing => "the last gap".to_owned(),
         0 => "now".to_owned(),

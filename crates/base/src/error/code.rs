@@ -413,9 +413,9 @@ codes! {
         "The endpoints belong to different etcd clusters.",
         "List the members of only one cluster, and back up each cluster to its own directory or folder.";
     EtcdWentBack "etcd-went-back" Failed
-        "The external etcd has older data than before, because it was wiped or restored. Earlier snapshots are kept.",
-        "If data was lost, restore the snapshot in the message. Otherwise, release and delete each held \
-         snapshot when you no longer need it.";
+        "etcd lacks writes that the backups have, for example because a disk image was restored. Those backups are kept.",
+        "To recover the writes, restore the backup in the message. To accept the loss, run `quorate backups abandon \
+         TIMELINE` or, for an external etcd, release and delete each held snapshot.";
     SnapshotTooOld "snapshot-too-old" Failed
         "The snapshot is older than `--max-age`, or was taken without a quorum, so there is no recent backup.",
         "Check why the backup job did not run or failed.";

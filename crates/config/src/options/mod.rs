@@ -629,8 +629,7 @@ pub const ETCD_ARCHIVE_RETENTION: OptionSpec = live(spec(
     "etcd-archive-retention",
     OptionKind::Duration,
     "7d",
-    "Period that can be restored, at least 1h. Changes from before the oldest snapshot are never kept, so the default \
-     snapshot schedule and retention limit the archive to about two days.",
+    "Period that can be restored, at least 1h. The archive keeps its own base snapshots for it.",
 ));
 
 pub const ETCD_ARCHIVE_MAX_SIZE: OptionSpec = live(spec(
@@ -742,7 +741,7 @@ pub const ETCD_S3_SSE: OptionSpec = s3(spec(
 ));
 
 pub const ETCD_S3_STORAGE_CLASS: OptionSpec =
-    s3(spec("etcd-s3-storage-class", OptionKind::Text, "", "Storage class, such as STANDARD_IA."));
+    s3(spec("etcd-s3-storage-class", OptionKind::Text, "", "Storage class of uploaded snapshots."));
 
 pub const ETCD_S3_ONLY: OptionSpec = s3(spec(
     "etcd-s3-only",

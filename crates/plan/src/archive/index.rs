@@ -213,6 +213,18 @@ impl ArchiveIndex {
         cover
     }
 
+    /// Returns the revisions at which more segments of `timeline` end than continue, newest first. Some writer has
+    /// stopped at each of them.
+    #[must_use]
+    pub fn writer_ends(&self, timeline: &Timeline) -> Vec<i64> {
+        let mut open = std::collections::BTreeMap::<i64, i64>::new();
+        for name in self.segments_of(timeline).map(|segment| &segment.name).collect::<BTreeSet<_>>() {
+            *open.entry(name.last).or_default() += 1;
+            *open.entry(name.first - 1).or_default() -= 1;
+        }
+        open.into_iter().rev().filter(|(_, count)| *count > 0).map(|(revision, _)| revision).collect()
+    }
+
     /// Returns a segment that has `revision`, and prefers a local copy.
     #[must_use]
     pub fn segment_with(&self, timeline: &Timeline, revision: i64) -> Option<&StoredSegment> {

@@ -40,6 +40,24 @@ pub fn resume(archived: i64, current: i64, history: RevisionHistory) -> ResumeDe
     }
 }
 
+/// What the bucket's files on one timeline show about etcd's history, from the weakest finding to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Agreement {
+    /// None of them can be compared.
+    Unknown,
+    Same,
+    /// They have a revision that etcd lacks, other changes, or a file that a copy of this server has written.
+    Different,
+}
+
+impl Agreement {
+    /// Checks whether a server may record on the timeline. `is_own` is true if it or another member already does so.
+    #[must_use]
+    pub fn allows(self, is_own: bool) -> bool {
+        self == Self::Same || (self == Self::Unknown && is_own)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::ResumeDecision::{Compare, Continue, Fork, Gap};

@@ -39,8 +39,11 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         unpruned(&archive.bucket_prune_failure, "old files cannot be deleted from the archive in the bucket", check),
         unpruned(&seen.prune_failure, "old snapshots cannot be deleted", log),
     ];
-    [low_disk_problem(seen)]
-        .into_iter()
+    let conflict = |one: &ErrorReport| Some(problem(Degraded, one.code, one.message.clone(), one.advice()?));
+    seen.history_conflicts
+        .iter()
+        .map(conflict)
+        .chain([low_disk_problem(seen)])
         .chain(delays)
         .chain(prunes)
         .chain([large_bucket_problem(seen)])
@@ -81,4 +84,18 @@ fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 
 fn without_next(failure: &ErrorReport) -> ErrorReport {
     ErrorReport { next: None, ..failure.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_is_reported_above_twice_the_size_limit() {
+        let mut seen = ServerFacts::default();
+        for (bytes, codes) in [(200, vec![]), (210, vec![ErrorCode::ArchiveNotPruned])] {
+            (seen.archive.bucket_bytes, seen.archive.max_bytes) = (bytes, 100);
+            assert_eq!(assess(&seen).iter().map(|problem| problem.code).collect::<Vec<_>>(), codes);
+        }
+    }
 }

@@ -112,6 +112,8 @@ pub struct ServerFacts {
     /// Set if the server monitors an external etcd instead of running its own.
     pub external: Option<ExternalFacts>,
     pub archive: ArchiveFacts,
+    /// The backups with writes that the cluster lacks, on which the operator has to decide.
+    pub history_conflicts: Vec<ErrorReport>,
     pub at_risk: DataAtRisk,
     /// Why etcd is not serving clients, or `None` if it is serving.
     pub not_serving: Option<String>,

@@ -168,7 +168,8 @@ impl TimelineGraph {
         let before = self.summary(previous);
         let is_same_cluster = previous.cluster_id == history.head.cluster_id;
         let went_back = is_same_cluster || (head.origin.is_none() && head.last_revision < before.last_revision);
-        (went_back && head.has_backups && before.holds_keys).then_some(previous)
+        (went_back && head.has_backups && before.holds_keys && !history.abandoned.contains(previous))
+            .then_some(previous)
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::archive::index::ArchiveIndex;
 use crate::archive::name::Timeline;
+use crate::archive::resolve::ArchivePoint;
 use crate::history::record::{KnownRecord, RecordReason, TimelineRecord, Trust};
 
 /// A manifest's time is rounded down to a whole second.
@@ -82,6 +83,8 @@ pub struct TimelineSummary {
     pub lineage: BTreeMap<String, u64>,
     /// The record that says how the timeline began.
     pub origin: Option<TimelineRecord>,
+    /// The records that report writes which this timeline lacks.
+    pub divergences: Vec<TimelineRecord>,
 }
 
 impl TimelineSummary {
@@ -117,9 +120,19 @@ impl TimelineSummary {
         self.add_activity(record.time_ms, record.time_ms);
         self.nodes.insert(record.node.clone());
         // Records are not signed again after a rotation, so a former token has to be enough.
-        if record.reason.is_origin() && self.origin.is_none() && *trust >= self.trust.min(Trust::FormerToken) {
+        let is_trusted = *trust >= self.trust.min(Trust::FormerToken);
+        if record.reason.is_origin() && self.origin.is_none() && is_trusted {
             self.origin = Some(record.clone());
         }
+        if record.divergence.is_some() && is_trusted {
+            self.divergences.push(record.clone());
+        }
+    }
+
+    /// Returns the last point that the timeline is known to share with the timeline from which it has diverged.
+    #[must_use]
+    pub fn diverged_from(&self) -> Option<&ArchivePoint> {
+        self.divergences.iter().find_map(|record| record.parent.as_ref())
     }
 
     /// Checks whether the timeline began as an empty cluster.

@@ -98,7 +98,11 @@ impl TimelineGraph {
             link.is_outlived = outlived.contains(&(&link.older, &link.id));
             // Anyone who can write to the store can add files, and a former token may have leaked.
             let is_trusted = graph.summaries.get(&link.older).is_none_or(|older| link.trust >= older.trust);
-            link.is_valid &= is_trusted && !link.is_outlived;
+            // Only an operator can choose between two versions of one cluster.
+            let is_undecided = link.kind != LinkKind::Abandoned
+                && link.newer.cluster_id == link.older.cluster_id
+                && graph.summaries.get(&link.newer).is_some_and(|newer| newer.diverged_from().is_some());
+            link.is_valid &= is_trusted && !link.is_outlived && !is_undecided;
         }
         graph
     }
@@ -291,7 +295,10 @@ impl TimelineGraph {
     }
 
     fn is_parent(&self, older: &Timeline, newer: &Timeline) -> bool {
-        let Some(origin) = &self.summary(newer).origin else { return false };
+        let summary = self.summary(newer);
+        let Some(origin) = &summary.origin else {
+            return summary.diverged_from().is_some_and(|shared| shared.timeline == *older);
+        };
         // A reset keeps the data of the timeline that it replaces.
         let kept = origin.replaces.iter().filter(|_| origin.reason == RecordReason::Reset);
         origin.parent.iter().chain(kept).any(|parent| parent.timeline == *older)

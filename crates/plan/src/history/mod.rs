@@ -13,12 +13,14 @@
 //! | What does a store contain? | [`facts`], [`record`] |
 //! | Which timeline replaces which? | [`graph`] |
 //! | Which history is this cluster's? | [`choose`] |
+//! | Which other history does the operator have to decide on? | [`conflict`] |
 //! | What is its newest state? | [`newest`] |
 //! | Which timeline was being written at some time? | [`time`] |
 //! | Which timelines may be pruned? | [`prune`] |
 //! | Which record does a server have to write? | [`served`] |
 
 pub mod choose;
+pub mod conflict;
 pub mod facts;
 #[cfg(test)]
 mod fixtures;

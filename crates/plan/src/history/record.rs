@@ -39,6 +39,17 @@ impl RecordReason {
     }
 }
 
+/// Why the backups have writes that a cluster lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Divergence {
+    /// The cluster has started with older data.
+    WentBack,
+    /// A copy of the cluster has made those writes. A cause from a newer version of quorate is read as this cause.
+    #[serde(other)]
+    Copied,
+}
+
 /// The signed contents of a file in `.timelines`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineRecord {
@@ -59,6 +70,9 @@ pub struct TimelineRecord {
     pub outlived: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SavedSettings>,
+    /// Set if the parent's timeline, or the timeline of an outlived claim, has writes that nobody chose to discard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub divergence: Option<Divergence>,
 }
 
 /// The part of a server's configuration that a restore on a new machine needs.
@@ -79,7 +93,13 @@ impl TimelineRecord {
     pub fn new(timeline: Timeline, reason: RecordReason, node: &str, time_ms: u64) -> Self {
         let node = node.to_owned();
         let (replaces, outlived) = (Vec::new(), BTreeSet::new());
-        Self { timeline, reason, node, time_ms, parent: None, replaces, outlived, settings: None }
+        Self { timeline, reason, node, time_ms, parent: None, replaces, outlived, settings: None, divergence: None }
+    }
+
+    /// Adds that the timeline has left the timeline of `shared`, which is the last point that both are known to have.
+    #[must_use]
+    pub fn diverging(self, shared: ArchivePoint, cause: Divergence) -> Self {
+        Self { replaces: vec![shared.clone()], parent: Some(shared), divergence: Some(cause), ..self }
     }
 }
 

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::archive::clock::CLOCK_TOLERANCE_MS;
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
-use crate::history::facts::BackupFacts;
+use crate::history::facts::{BackupFacts, SnapshotFacts};
 use crate::history::graph::{LinkKind, TimelineGraph};
 use crate::history::record::{RecordReason, TimelineRecord};
 
@@ -61,6 +62,26 @@ pub struct ServedTimelines {
     /// True if the data was restored or imported on a server without a cluster, until that default has been decided.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_first_data: bool,
+    /// The first start since the server last compared its data with the bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked_start: Option<UncheckedStart>,
+}
+
+/// A start during which the bucket could not be read. New writes could otherwise hide that the data had gone back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UncheckedStart {
+    pub point: ArchivePoint,
+    pub time_ms: u64,
+}
+
+impl UncheckedStart {
+    /// Checks whether `snapshot` is from before this start, but has writes that the server then lacked.
+    #[must_use]
+    pub fn lacks(&self, snapshot: &SnapshotFacts) -> bool {
+        snapshot.timeline.as_ref() == Some(&self.point.timeline)
+            && snapshot.revision > self.point.revision
+            && snapshot.created_ms.saturating_add(CLOCK_TOLERANCE_MS) < self.time_ms
+    }
 }
 
 /// A server's change from one timeline to another.

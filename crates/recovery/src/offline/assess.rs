@@ -103,10 +103,16 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
         let has_exited = status.as_ref().is_some_and(|status| status.etcd.last_exit.is_some());
         Box::pin(check_data(config, data, has_exited, &mut found)).await?;
     }
-    if request.needs_backups || compares || (request.needs_comparison && found.is_unused) {
+    let mut problems = status.iter().flat_map(|status| &status.problems);
+    let went_back = !is_external && problems.any(|problem| problem.code == ErrorCode::EtcdWentBack);
+    if request.needs_backups || compares || (request.needs_comparison && (found.is_unused || went_back)) {
         match list_backups(config, data, &found).await {
             Ok(catalog) => {
                 describe_newest(&catalog, &mut found);
+                let conflicts = catalog.choice.chosen().map(|own| catalog.conflicts(own, &config.invocation));
+                if let Some(lost) = conflicts.into_iter().flatten().find(|one| one.code == ErrorCode::EtcdWentBack) {
+                    (found.shortfall, found.own_shortfall) = (Some(lost.clone()), Some(lost));
+                }
                 if compares && found.situation.data == LocalData::Intact {
                     Box::pin(compare_with_backups(config, &catalog, request.needs_backups, &mut found)).await;
                 }

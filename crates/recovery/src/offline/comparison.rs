@@ -38,7 +38,7 @@ diagnostic!(NoBackups => NoGoodSnapshot(
 ));
 
 #[derive(Debug, thiserror::Error)]
-#[error("there are newer backups that are signed with another token, such as {0}, so the token has changed")]
+#[error("there are newer backups that are signed with another token, such as {0}, so it was rotated or replaced")]
 struct NewerToken(String);
 
 diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
@@ -83,7 +83,14 @@ pub(super) async fn list_backups(
     let mut locator = known_backups::locator(config, data);
     locator.owner.has_quorum = situation.activity == ServerActivity::Serving && !found.is_unused;
     let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
-    tokio::time::timeout(limit, locator.catalog()).await.map_err(|_| StoreTimeout(limit))?
+    let listing = async {
+        let mut catalog = locator.catalog().await?;
+        if let Some(newest) = catalog.choice.chosen().and_then(|history| catalog.newest(history)) {
+            Box::pin(catalog.refuse_mixed(&newest.point)).await?;
+        }
+        Ok(catalog)
+    };
+    tokio::time::timeout(limit, listing).await.map_err(|_| StoreTimeout(limit))?
 }
 
 /// Fills in the fields of `found` that describe the newest state in the backups.

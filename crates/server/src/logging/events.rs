@@ -256,7 +256,7 @@ pub const EVENTS: &[(&str, &str)] = &[
         "archive-shortened",
         "The server has deleted the changes from `from` to `to` before their retention ended. `limit` is `free-space` or `etcd-archive-max-size`.",
     ),
-    ("archive-forked", "etcd has gone back to older data, so the archive continues on a new `timeline`."),
+    ("archive-forked", "The backups have writes that etcd lacks, so the archive continues on a new `timeline`."),
     (
         "archive-file-ignored",
         "The archive has a segment or a base that is not used, because it has no valid signature.",

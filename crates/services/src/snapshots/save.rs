@@ -311,7 +311,7 @@ async fn write_snapshot(
             .unwrap_or_default(),
         seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
         external: None,
-        timeline: service.archive.timeline(),
+        timeline: super::timelines::for_snapshot(service),
         live: (external.is_none() && uses_direct_copy(service)).then(|| pinned_database(service)),
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),
@@ -323,6 +323,7 @@ async fn write_snapshot(
         }
         None => Box::pin(save_from_child(service, &request, progress)).await?,
     };
+    service.archive.note_snapshot(&manifest.name);
     if manifest.lacks_quorum() {
         tracing::warn!(name = manifest.name, "no member has a quorum, so this snapshot may lack the latest writes");
     }

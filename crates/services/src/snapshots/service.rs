@@ -62,6 +62,10 @@ pub struct TimelineState {
     pub prunable: BTreeSet<Timeline>,
     /// The other heads that may be the same cluster.
     pub rivals: Vec<Timeline>,
+    /// Describes each of them on which the operator has to decide.
+    pub conflicts: Vec<ErrorReport>,
+    /// True once two timelines of this cluster ID have diverged.
+    pub has_forked: bool,
 }
 
 const MAX_ARCHIVE_SEARCHES: usize = 2;

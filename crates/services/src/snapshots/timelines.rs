@@ -14,8 +14,9 @@ use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
-use quorate_plan::history::record::{RecordReason, SavedSettings, TimelineRecord, Trust};
+use quorate_plan::history::record::{Divergence, RecordReason, SavedSettings, TimelineRecord, Trust};
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -25,6 +26,7 @@ use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::sleep;
 
 use crate::snapshots::archive::moments::connect;
+use crate::snapshots::bucket_watch::evidence::served_timeline;
 use crate::snapshots::manage::stores;
 use crate::snapshots::service::{SnapshotService, TimelineState, dir, owner};
 use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
@@ -33,6 +35,8 @@ use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often each server lists all backups. That also finds the copies that versions without records have started.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// How long the first base of another timeline is awaited.
+const FIRST_BASE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Returns this server's identity, extended by every cluster that it has served. An external etcd has no lineage. This
 /// blocks.
@@ -41,6 +45,18 @@ pub(crate) fn archive_owner(service: &SnapshotService) -> SnapshotOwner {
     let clusters = served::load(&service.context.data).clusters.into_iter();
     identity.lives.extend(clusters.map(|cluster_id| MemberIdentity { cluster_id, member_id: String::new() }));
     identity
+}
+
+/// Returns the timeline for the manifest of a new snapshot. A snapshot without one is placed by its time, which is
+/// wrong once a copy of the cluster may be writing beside it.
+pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
+    service.archive.timeline().or_else(|| served_timeline(service).filter(|_| service.timelines.borrow().has_forked))
+}
+
+/// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
+/// because the other history may need the backups from before they diverged.
+pub(super) fn has_conflict(service: &SnapshotService) -> bool {
+    !service.timelines.borrow().conflicts.is_empty()
 }
 
 /// Returns whether the bucket has the record of the timeline that this server is serving, or `None` without S3.
@@ -65,6 +81,8 @@ struct TimelineKeeper {
     uploaded: BTreeSet<String>,
     /// True if a claim on the timeline cannot be voided until the archive has been compared with the bucket.
     awaits_comparison: bool,
+    /// True once the claims that were made before this start have been answered.
+    has_caught_up: bool,
     bucket: Option<S3Store>,
     logged: ReportDeduplicator,
 }
@@ -76,6 +94,11 @@ fn poll_interval() -> Duration {
 /// Checks whether this server is the leader. A server that backs up an external etcd counts as its leader.
 pub(crate) fn is_leader(service: &SnapshotService) -> bool {
     service.context.external.is_some() || service.context.facts().is_ok_and(|facts| facts.is_leader)
+}
+
+/// Checks whether this server lists the records. A server that reports a conflict has to notice its resolution.
+fn polls(service: &SnapshotService) -> bool {
+    is_leader(service) || has_conflict(service)
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
@@ -98,7 +121,7 @@ pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()
             Ok(()) = health.changed() => {}
             Ok(()) = settings.changed() => {}
             Ok(()) = token.changed() => {}
-            () = schedule.wait(is_leader(&service)), if timeline.is_some() => {}
+            () = schedule.wait(polls(&service)), if timeline.is_some() => {}
             // The timeline is also unknown while the file with the S3 settings is unreadable, which no channel reports.
             () = sleep(MIN_RETRY_INTERVAL), if timeline.is_none() => {}
         }
@@ -114,6 +137,28 @@ async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Resu
     })
     .await??;
     tracing::info!(event = "timeline-recorded", %timeline, ?reason, "wrote a timeline record");
+    Ok(())
+}
+
+/// Records that `timeline` lacks the writes after `shared`. This must precede its first file, which would otherwise
+/// seem to replace those writes. The rollback of an external etcd is tracked with holds instead.
+pub(crate) async fn record_fork(
+    service: &SnapshotService,
+    timeline: &Timeline,
+    shared: ArchivePoint,
+    cause: Divergence,
+) -> Result<(), AppError> {
+    let (node, revision) = (&service.context.config.node_name, shared.revision);
+    if service.context.external.is_none() {
+        let record =
+            TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, clock::unix_millis(clock::now()));
+        write_record(service, record.diverging(shared, cause)).await?;
+    }
+    let why = match cause {
+        Divergence::WentBack => "etcd has gone back to older data",
+        Divergence::Copied => "a copy of this cluster has written to the bucket",
+    };
+    tracing::warn!(event = "archive-forked", %timeline, revision, "{why}, so the archive starts a new timeline");
     Ok(())
 }
 
@@ -139,7 +184,7 @@ impl TimelineKeeper {
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
         needs_survey |= service.archive.is_timeline_confirmed(&service.settings.borrow())
             && std::mem::take(&mut self.awaits_comparison);
-        if !needs_survey && is_leader(service) && schedule.take_poll() {
+        if !needs_survey && polls(service) && schedule.take_poll() {
             needs_survey = self.have_records_changed(service).await.unwrap_or(true);
         }
         if !needs_survey {
@@ -189,6 +234,10 @@ impl TimelineKeeper {
             blocking(move || served::update(&data, |served| served.serve(&served_now, now_ms))).await??.pending;
         let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
         let mut catalog = locator.catalog().await?;
+        if let Some(next) = Box::pin(timeline_without_archive(service, &catalog, timeline)).await? {
+            self.surveyed = Some((next, false));
+            return Ok(Duration::ZERO);
+        }
         let missing = pending.iter().filter_map(|change| change.missing_record(&catalog.facts, &catalog.graph, node));
         let mut missing: Vec<TimelineRecord> = missing.collect();
         // A server that returns to a timeline voids the claim on it at once, whether or not it is the leader.
@@ -199,7 +248,14 @@ impl TimelineKeeper {
             && let Some(record) = catalog.graph.outliving_record(timeline, node, clock::unix_millis(clock::now()))
             && connect(service).await?.head().await?.cluster_id == timeline.cluster_id
         {
-            missing.push(record);
+            // This server has replaced its own timeline, and has forgotten it, so its disk must be an older image.
+            let is_forgotten = |file: &RecordFile| {
+                record.outlived.contains(&file.id)
+                    && file.record.node == *node
+                    && !catalog.viewer.served.contains(&file.record.timeline.cluster_id)
+            };
+            let is_image = !self.has_caught_up && catalog.bucket_records.iter().any(is_forgotten);
+            missing.push(TimelineRecord { divergence: is_image.then_some(Divergence::WentBack), ..record });
         }
         missing.extend(settings_record(service, &catalog, timeline));
         if !missing.is_empty() {
@@ -227,6 +283,7 @@ impl TimelineKeeper {
         self.known = catalog.local_records.iter().chain(&catalog.bucket_records).map(|file| file.id.clone()).collect();
         let has_open_claims = !catalog.graph.open_claims(timeline).is_empty();
         self.awaits_comparison = is_deferred && has_open_claims;
+        self.has_caught_up |= !self.awaits_comparison;
         if !self.awaits_comparison {
             let data = service.context.data.clone();
             blocking(move || served::update(&data, |served| served.pending.retain(|change| !pending.contains(change))))
@@ -240,6 +297,31 @@ impl TimelineKeeper {
             poll_interval()
         })
     }
+}
+
+/// Returns the timeline to continue on, if the archive is off and a snapshot shows that etcd has gone back. Otherwise,
+/// the archive chooses the timeline.
+async fn timeline_without_archive(
+    service: &SnapshotService,
+    catalog: &Catalog,
+    timeline: &Timeline,
+) -> Result<Option<Timeline>, AppError> {
+    let (graph, context) = (&catalog.graph, &service.context);
+    let is_ahead = |revision| graph.summary(timeline).last_revision > revision;
+    if service.settings.borrow().archive.is_on || context.external.is_some() {
+        return Ok(None);
+    }
+    if let Some(followed) = graph.begun_by_others(timeline, &context.config.node_name) {
+        return Ok(Some(followed.clone()));
+    }
+    let head = connect(service).await?.head().await?;
+    if head.cluster_id != timeline.cluster_id || !is_ahead(head.revision) {
+        return Ok(None);
+    }
+    let (next, shared) =
+        (graph.unused_after(timeline), ArchivePoint { timeline: timeline.clone(), revision: head.revision });
+    record_fork(service, &next, shared, Divergence::WentBack).await?;
+    Ok(Some(next))
 }
 
 /// Returns a record with this server's settings, unless its newest record has them and is signed with the current
@@ -265,8 +347,8 @@ fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocato
     Ok(SnapshotLocator { owner: locator.owner.clone().in_cluster(cluster_id), ..locator })
 }
 
-/// Publishes what `catalog` shows, and warns about each new rival. Returns false if earlier timelines are only kept
-/// because the current timeline has no snapshot yet.
+/// Publishes what `catalog` shows, and warns about each new rival. Returns false if the result will change once some
+/// timeline has its first snapshot.
 fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
     let Some(own) = catalog.viewer.timeline.as_ref().map(|timeline| catalog.graph.history(timeline)) else {
         return true;
@@ -282,8 +364,27 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
             catalog.describe_history(rival)
         );
     }
-    let state =
-        TimelineState { prunable: catalog.prunable(), rivals: rivals.into_iter().map(|rival| rival.head).collect() };
+    let conflicts = match (&service.context.external, &catalog.bucket_failure) {
+        (Some(_), _) => Vec::new(),
+        // The bucket has the other history, and may have the operator's decision.
+        (None, Some(_)) => service.timelines.borrow().conflicts.clone(),
+        (None, None) => catalog.conflicts(&own, &service.context.config.invocation),
+    };
+    let is_fork =
+        |one: &Timeline| one.cluster_id == own.head.cluster_id && catalog.graph.summary(one).diverged_from().is_some();
+    let state = TimelineState {
+        has_forked: service.timelines.borrow().has_forked || catalog.graph.timelines().any(is_fork),
+        conflicts,
+        prunable: catalog.prunable(),
+        rivals: rivals.into_iter().map(|rival| rival.head).collect(),
+    };
     service.timelines.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
-    own.past.len() == 1 || catalog.graph.summary(&own.head).has_snapshots
+    // A copy writes its record before its first base.
+    let is_beginning = |one: &Timeline| {
+        let summary = catalog.graph.summary(one);
+        let age = Duration::from_millis(clock::unix_millis(clock::now()).abs_diff(summary.last_ms));
+        summary.diverged_from().is_some() && !summary.has_snapshots && age < FIRST_BASE_TIMEOUT
+    };
+    (own.past.len() == 1 || catalog.graph.summary(&own.head).has_snapshots)
+        && !catalog.graph.timelines().any(is_beginning)
 }

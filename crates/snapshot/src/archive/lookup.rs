@@ -12,7 +12,8 @@ use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::moment::{ArchivePosition, Moment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{
-    ArchivePoint, NearestWindows, RevisionError, choose_base, is_exact, look_up_time, nearest_to_time, resolve_revision,
+    ArchivePoint, NearestWindows, RevisionError, choose_base, is_exact, look_up_time, nearest_to_revision,
+    nearest_to_time, resolve_revision,
 };
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::graph::{History, TimelineGraph};
@@ -49,12 +50,29 @@ impl ArchiveReader {
     ) -> BoxFuture<'a, Result<ArchivePoint, AppError>> {
         Box::pin(async move {
             let history = self.select(moment.timeline.as_ref(), shown)?;
+            let is_past = moment.timeline.is_none() && moment.position != ArchivePosition::Latest;
+            let history = if is_past { self.catalog.graph.with_shared_past(history) } else { history };
             let query = MomentQuery { history, is_named: moment.timeline.is_some(), shown, freshness };
             let point = match moment.position {
                 ArchivePosition::Revision(revision) => self.resolve_revision(&query, revision).await?,
                 ArchivePosition::Latest => self.resolve_latest(&query)?,
                 ArchivePosition::Time(at_ms) => Box::pin(self.resolve_time(&query, at_ms)).await?,
             };
+            if let Some(shared) = self.catalog.graph.shared_before_copy(&query.history, &point)
+                && self.catalog.bucket.is_some()
+            {
+                let why =
+                    format!("a copy of the cluster may have written the changes after revision {}", shared.revision);
+                let local =
+                    "only a server's own archive, with `quorate etcd-snapshot export --etcd-s3=false`".to_owned();
+                let choices = vec![shared.to_string(), local];
+                return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
+            }
+            if let ArchivePosition::Revision(_) = moment.position {
+                Box::pin(self.catalog.keep_branch_of(&point)).await?;
+            } else {
+                Box::pin(self.catalog.refuse_mixed(&point)).await?;
+            }
             if !query.is_named {
                 self.notes.extend(self.catalog.rival_notes(&query.history));
                 self.notes.extend(
@@ -239,7 +257,12 @@ impl ArchiveReader {
         let point = self.revision_at(index, &timeline, at_ms, shown).await?;
         self.check_clocks(index, &point, at_ms, shown).await?;
         if !is_exact(index, &point) {
-            let nearest = nearest_to_time(index, at_ms);
+            // The time of the window's base is rounded up, so it can be after the time of a later change.
+            let window = index.all_windows(&timeline).into_iter().find(|window| window.contains(point.revision));
+            let nearest = match window.filter(|window| window.from_ms > at_ms) {
+                Some(_) => nearest_to_revision(&index.all_windows(&timeline), point.revision + 1),
+                None => nearest_to_time(index, at_ms),
+            };
             let why = if nearest.before.is_some() { GAP_REASON } else { outside_reason(&nearest) };
             return Err(self.gap(shown, why, nearest));
         }

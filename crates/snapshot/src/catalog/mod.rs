@@ -10,10 +10,14 @@
 //! | List older segments on demand, outline a whole timeline, and prune it | `segments`, `outline` |
 //! | Read and write timeline records | `records`, `served` |
 //! | Link the backups of earlier versions | `authority` |
+//! | Report another history of the same cluster | `conflict` |
+//! | Tell two writers on one timeline apart | `branches` |
 //! | Describe an answer, and what it has passed over | `describe` |
 //! | Find what a new machine would restore from the bucket | `safe_point` |
 
 mod authority;
+mod branches;
+mod conflict;
 pub mod describe;
 mod outline;
 pub mod records;
@@ -181,6 +185,9 @@ impl Catalog {
         let LocalFiles { mut listing, records: local_records, directories } = local;
         let (remote, bucket) = remote.unzip();
         let BucketFiles { listing: there, records: bucket_records, objects, cold, listed } = remote.unwrap_or_default();
+        let reports = bucket_records.iter().filter(|file| file.record.divergence.is_some());
+        let signed = reports.filter(|file| file.check_signature(&BackupKeys::load()).is_valid());
+        conflict::drop_diverged(&mut listing, signed.chain(&local_records).filter(|_| bucket.is_some()));
         listing.extend(there);
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
         let listing = listing.check(&KnownFiles::default());

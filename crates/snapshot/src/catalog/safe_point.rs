@@ -15,8 +15,8 @@ use crate::catalog::Catalog;
 use crate::store::s3::error::S3Error;
 use crate::store::s3::{Bucket, ListedObject, download, listing};
 
-pub const RETRIEVAL_NOTE: &str =
-    "the newest backup is in an archive storage class, so it has to be retrieved before it can be restored";
+pub const RETRIEVAL_NOTE: &str = "the newest backup is in an archive storage class, so it has to be retrieved before it can be restored. \
+     Check etcd-s3-storage-class and the bucket's lifecycle rules";
 
 /// The files on which a state in the bucket depends. Checking them takes one listing, whereas a catalog takes six.
 #[derive(Debug)]

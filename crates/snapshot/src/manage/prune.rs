@@ -11,12 +11,14 @@ use chrono::{DateTime, Datelike as _, Local, Timelike as _};
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::text::string_enum::{OpenEnum, StringEnum};
 use quorate_base::{clock, log_failure};
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::authenticity::{self, SignatureState};
 use quorate_plan::retention::{LocalTime, RetentionCandidate, RetentionDecision, RetentionPolicy};
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::{SnapshotOwner, SnapshotOwnership};
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::served;
 use crate::external::{ExternalHistory, ONE_SHOT_NODE, external_manifest};
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manage::stores::SnapshotStores;
@@ -164,13 +166,30 @@ pub async fn take_other_histories(
     stores: &SnapshotLocator,
 ) -> Result<Vec<ListedSnapshot>, AppError> {
     let owner = &stores.owner;
-    let is_inherited = |listed: &ListedSnapshot| {
+    let is_ours = |listed: &ListedSnapshot| {
         let origin = listed.origin();
-        let is_earlier = !origin.cluster_id.is_empty() && origin.cluster_id != owner.cluster_id;
-        is_earlier && owner.of(&origin).is_own() && external_manifest(listed).is_none()
+        let is_ours = origin.cluster_id == owner.cluster_id || owner.of(&origin).is_own();
+        !origin.cluster_id.is_empty() && is_ours && external_manifest(listed).is_none()
+    };
+    // A server only takes a snapshot with a lower revision than before if it is a clone or an image of itself.
+    let last = all.iter().rfind(|listed| is_ours(listed) && listed.origin().node == owner.node);
+    let last = last.and_then(|listed| listed.manifest.clone()).filter(|last| last.timeline.is_some());
+    let is_ahead = |listed: &mut ListedSnapshot| {
+        let mut pair = listed.manifest.iter().zip(&last);
+        pair.any(|(one, last)| {
+            (&one.timeline, &one.node) == (&last.timeline, &last.node) && one.revision > last.revision
+        })
+    };
+    let mut taken: Vec<ListedSnapshot> = all.extract_if(.., is_ahead).collect();
+    let current = served::load(&stores.data).current.filter(|current| current.cluster_id == owner.cluster_id);
+    let (first, current) = (Timeline::first(&owner.cluster_id).to_string(), current.map(|one| one.to_string()));
+    let is_inherited = |listed: &ListedSnapshot| {
+        let timeline = listed.manifest.as_ref().and_then(|manifest| manifest.timeline.as_ref()).unwrap_or(&first);
+        is_ours(listed)
+            && (listed.origin().cluster_id != owner.cluster_id || timeline != current.as_ref().unwrap_or(&first))
     };
     if owner.cluster_id.is_empty() || !all.iter().any(is_inherited) {
-        return Ok(Vec::new());
+        return Ok(taken);
     }
     let catalog = stores.catalog().await?;
     catalog.require_all_stores()?;
@@ -178,7 +197,8 @@ pub async fn take_other_histories(
     let is_protected = |listed: &mut ListedSnapshot| {
         is_inherited(listed) && catalog.timeline_of(listed).is_some_and(|timeline| !prunable.contains(&timeline))
     };
-    Ok(all.extract_if(.., is_protected).collect())
+    taken.extend(all.extract_if(.., is_protected));
+    Ok(taken)
 }
 
 /// Applies the policy to one store and adds the decisions to `pruned`. A dry run deletes nothing. If `stores` is given,

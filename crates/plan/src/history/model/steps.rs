@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use super::oracle::{Takeover, TrueTimeline};
 use super::sabotage::Sabotage;
 use super::store::{BackupFile, FileContent};
-use super::world::{BARE, EtcdData, MACHINES, Machine, ServerState, World};
+use super::world::{BARE, EtcdData, MACHINES, Machine, ServerState, World, node_name};
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::SnapshotFacts;
 use crate::history::prune::CLAIM_WAIT_MS;
-use crate::history::record::{RecordReason, TimelineRecord};
+use crate::history::record::{Divergence, RecordReason, TimelineRecord};
 use crate::history::served::DataOrigin;
 
 const MAX_STEPS: usize = 40;
@@ -48,8 +48,13 @@ pub enum Step {
     /// Starts a wiped machine with `--new-cluster`.
     NewCluster(usize),
     Wipe(usize),
-    /// The disk of a single server goes back to the data from before its last write.
+    /// The disk of a single server goes back to the data from before its last write, as versions before 0.6.0 recorded
+    /// it.
     RollBack(usize),
+    /// All members of a cluster come back from images, which lack its last write and their own backups.
+    BootImage(usize),
+    /// A machine becomes a clone of another server, which can only reach the bucket.
+    Clone(usize),
     /// Rotates the token and the CAs.
     Rotate,
     ShiftClock(usize, i64),
@@ -106,6 +111,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         4 => on(Step::Rehearse),
         2 => on(Step::ResetBesideQuorum),
         1 => on(Step::NewCluster),
+        2 => on(Step::BootImage),
+        2 => on(Step::Clone),
         2 => (0..MACHINES, offsets).prop_map(|(at, offset_ms)| Step::ShiftClock(at, offset_ms)),
     ]
 }
@@ -160,6 +167,8 @@ impl World {
             }
             Step::Wipe(at) => self.wipe(at),
             Step::RollBack(at) => self.roll_back(at),
+            Step::BootImage(at) => self.diverge(at, None),
+            Step::Clone(at) => self.diverge((at + 1) % MACHINES, Some(at)),
             Step::Rotate => self.rotate(),
             Step::ShiftClock(at, offset_ms) => {
                 self.machines[at].clock_offset_ms = offset_ms;
@@ -394,6 +403,29 @@ impl World {
         self.machines[at].data.as_mut().unwrap().timeline = old.next();
         self.machines[at].retired = None;
         self.serve(at);
+    }
+
+    /// Starts the older data of the server `original` on all members, or on a `clone`. Mirrors `choose_timeline`.
+    fn diverge(&mut self, original: usize, clone: Option<usize>) {
+        let is_upgraded = self.machines.iter().all(|machine| !machine.is_legacy);
+        let Some(old) = self.serving(original).filter(|_| is_upgraded) else { return };
+        let Some(&revision) = self.oracle.timelines[&old].revisions.keys().nth_back(2) else { return };
+        self.upload(original);
+        let new = self.catalog(original).graph.unused_after(&old);
+        if self.oracle.timelines.contains_key(&new) {
+            return;
+        }
+        let (members, shared) = (self.members(&old), ArchivePoint { timeline: old, revision });
+        self.branch(&new, &shared, revision);
+        self.oracle.has_split = true;
+        let image = Machine { retired: None, files: Vec::new(), ..self.machines[original].clone() };
+        for at in clone.map_or(members, |clone| vec![clone]) {
+            self.machines[at] = image.clone();
+            self.machines[at].data.as_mut().unwrap().timeline = new.clone();
+            let record = TimelineRecord::new(new.clone(), RecordReason::Continued, &node_name(at), self.clock(at));
+            self.save(at, &new, FileContent::Record(record.diverging(shared.clone(), Divergence::WentBack)));
+            self.serve(at);
+        }
     }
 
     fn rotate(&mut self) {

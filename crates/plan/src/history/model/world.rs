@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    fn save(&mut self, at: usize, timeline: &Timeline, content: FileContent) {
+    pub fn save(&mut self, at: usize, timeline: &Timeline, content: FileContent) {
         self.file_count += 1;
         self.machines[at].files.push(BackupFile {
             id: self.file_count,

@@ -14,6 +14,7 @@ use prometheus_client::registry::{Registry, Unit};
 use quorate_api::archive::ArchiveStoreStatus;
 use quorate_api::endpoint::TextReply;
 use quorate_base::clock;
+use quorate_base::error::ErrorCode;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::child::output;
 use quorate_etcd::log_line;
@@ -59,6 +60,9 @@ fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &Dr
         }
         None => register_child_metrics(&mut registry, server),
     }
+    let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
+    let help = "1 if the backups have writes that the cluster lacks, and nobody chose to discard them";
+    register_gauge(&mut registry, "etcd_went_back", help, None, f64::from(u8::from(went_back)));
     register_counter(
         &mut registry,
         "log_lines_dropped",

@@ -8,6 +8,9 @@
 //! writes.
 
 mod bucket_upkeep;
+pub(crate) mod compare;
+mod error;
+mod fork;
 pub mod moments;
 mod record;
 mod resume;
@@ -42,7 +45,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     let (running, mut exiting) = (service.archive.running.lock().await, service.archive.exiting.subscribe());
     let (recorded, is_recorded) = tokio::sync::oneshot::channel();
     let record = async {
-        let ended = Box::pin(record::run(&service)).await;
+        let ended = Box::pin(record::run(&service, &view)).await;
         drop(recorded);
         ended
     };

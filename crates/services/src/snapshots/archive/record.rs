@@ -26,8 +26,10 @@ use quorate_snapshot::save;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::cluster::view::ViewService;
+use crate::snapshots::archive::error::WatchError;
 use crate::snapshots::archive::moments::connect;
-use crate::snapshots::archive::resume::{OpenedWatch, WatchError, open_watch};
+use crate::snapshots::archive::resume::{OpenedWatch, open_watch};
 use crate::snapshots::archive::state::{BucketComparison, log_ignored};
 use crate::snapshots::archive::tail::EndedRecording;
 use crate::snapshots::archive::timing::{RevisionPoller, read_clocks};
@@ -53,7 +55,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Records changes whenever the archive is on and etcd is serving, until the server stops. Returns the end of
 /// the recording if it has lasted until then.
-pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<EndedRecording> {
+pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> Option<EndedRecording> {
     let (context, archive) = (&service.context, &service.archive);
     let (mut settings, mut health) = (service.settings.clone(), context.health.clone());
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
@@ -65,7 +67,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<EndedRecording
         if is_wanted {
             let before = archive.state.borrow().position.clone();
             let opened = tokio::select! {
-                opened = Box::pin(Recorder::open(service, &config)) => opened,
+                opened = Box::pin(Recorder::open(service, view, &config)) => opened,
                 () = archive.wait_until_closing() => return None,
             };
             let ended = match opened {
@@ -153,7 +155,7 @@ struct Recorder<'a> {
 
 impl<'a> Recorder<'a> {
     /// Connects to etcd, decides where to continue, and starts the watch.
-    async fn open(service: &'a SnapshotService, config: &SnapshotConfig) -> Result<Self, AppError> {
+    async fn open(service: &'a SnapshotService, view: &ViewService, config: &SnapshotConfig) -> Result<Self, AppError> {
         let local = LocalArchive(config.place(&service.context.data));
         let mut client = connect(service).await?;
         let began = read_clocks();
@@ -180,7 +182,8 @@ impl<'a> Recorder<'a> {
         let (dir, reserved) = (local.0.clone(), reserved_bytes(service));
         blocking(move || check_space(&dir, reserved)).await??;
 
-        let OpenedWatch { stream, after, digest } = open_watch(service, config, &mut client, &head, &index).await?;
+        let OpenedWatch { stream, after, digest } =
+            open_watch(service, view, config, &mut client, &head, &index).await?;
         let ArchivePoint { timeline, revision } = after.clone();
         let poller =
             Box::pin(RevisionPoller::start(client.clone(), RevisionRead { began, revision: head.revision })).await;

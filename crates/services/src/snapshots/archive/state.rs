@@ -1,6 +1,6 @@
 //! The state that the archive's loops share, and what the status and the health checks derive from it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -74,6 +74,14 @@ pub(super) struct ArchiveState {
     pub is_enforced: bool,
     /// The last revision that is stored, or after which recording has begun.
     pub position: Option<ArchivePoint>,
+    /// etcd's revision when this process first saw its cluster.
+    pub start: Option<ArchivePoint>,
+    /// The names of the snapshots that this process has taken.
+    pub taken: HashSet<String>,
+    /// Where the bucket ended when it last agreed with etcd.
+    pub agreed: Option<ArchivePoint>,
+    /// The timeline on which a listing has found writes that etcd lacks.
+    pub contested: Option<Timeline>,
     /// True while etcd is being watched, and is known to continue the timeline in `position`.
     pub is_recording: bool,
     /// The last revision that the watch has delivered.
@@ -243,6 +251,11 @@ impl ArchiveService {
     pub fn timeline(&self) -> Option<Timeline> {
         let state = self.state.borrow();
         state.position.as_ref().filter(|_| state.is_recording).map(|position| position.timeline.clone())
+    }
+
+    /// Remembers a snapshot of this server, so that it is not mistaken for the snapshot of a clone.
+    pub(crate) fn note_snapshot(&self, name: &str) {
+        self.note(|state| _ = state.taken.insert(name.to_owned()));
     }
 
     pub(super) async fn wait_until_closing(&self) {

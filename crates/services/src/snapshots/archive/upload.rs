@@ -18,7 +18,8 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::view::ViewService;
-use crate::snapshots::archive::resume::compare_with_bucket;
+use crate::snapshots::archive::error::NotCompared;
+use crate::snapshots::archive::fork::{compare_with_bucket, timeline_of_members};
 use crate::snapshots::archive::state::BucketComparison;
 use crate::snapshots::archive::uploader::{PRUNE_INTERVAL, Uploader, list_interval};
 use crate::snapshots::bucket_watch::state::place_of;
@@ -30,12 +31,6 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSING_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the uploader waits for the recorder to compare etcd with the bucket.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(90);
-
-#[derive(Debug, thiserror::Error)]
-#[error("cannot compare etcd's history with the archive in the bucket")]
-struct NotCompared;
-
-diagnostic!(NotCompared => ArchiveBehind("check that etcd is serving, and check the bucket: quorate etcd-snapshot s3-check"));
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LastUploadError {
@@ -73,7 +68,7 @@ pub(super) async fn run(
     if config.uploads_archive() && service.archive.state.borrow().position.is_some() {
         // The bucket may be back, and the comparison is the only step that needs etcd.
         if !is_compared(service) && service.context.facts().is_ok() {
-            let _ = timeout(CLOSING_COMPARISON_TIMEOUT, Box::pin(compare_with_bucket(service, &config))).await;
+            let _ = timeout(CLOSING_COMPARISON_TIMEOUT, Box::pin(compare_with_bucket(service, view, &config))).await;
         }
         if !is_failing {
             let _ = timeout(CLOSING_TIMEOUT, Box::pin(upload_everything(service, &mut uploader))).await;
@@ -113,6 +108,9 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
         let config = settings.borrow_and_update().clone();
         let has_position = changes.borrow_and_update().position.is_some();
         let (mut pause, checked) = (PRUNE_INTERVAL, service.bucket.next_check());
+        if archive.timeline().is_some_and(|own| timeline_of_members(view, &own.cluster_id) > Some(own)) {
+            archive.comparison.send_replace(BucketComparison::Requested);
+        }
         if !config.uploads_archive() {
             if uploader.take().is_some() {
                 archive.comparison.send_replace(BucketComparison::Missing);
@@ -206,5 +204,6 @@ async fn round(
     }
     let done = uploader.round(service, view).await;
     uploader.publish(service);
-    done
+    // If the round has found a copy's files, the next round follows the recorder to a new timeline.
+    if is_compared(service) { done } else { Ok(MIN_RETRY_INTERVAL) }
 }

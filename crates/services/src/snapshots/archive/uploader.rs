@@ -25,6 +25,7 @@ use quorate_plan::archive::upload::{
     MissingFiles, UploaderFacts, missing_files, should_upload, takeover_delay, vouched_changes,
 };
 use quorate_plan::at_risk::check::ReportedCheck;
+use quorate_plan::history::facts::BackupFacts;
 use quorate_snapshot::archive::error::ArchiveError;
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::protect::ProtectedSegment;
@@ -39,20 +40,24 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::bucket_upkeep;
 use crate::snapshots::archive::bucket_upkeep::BucketSurvey;
+use crate::snapshots::archive::compare::confirm_timeline;
+use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::state::log_ignored;
 use crate::snapshots::bucket_watch::evidence::current_check;
 use crate::snapshots::bucket_watch::state::place_of;
 use crate::snapshots::service::SnapshotService;
-use crate::snapshots::timelines::is_leader;
+use crate::snapshots::timelines::{has_conflict, is_leader};
 
 /// How often the end of the archive is listed while there are changes, and the other servers cannot be asked instead.
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
+/// After this time without a write, the uploader lists the end of the archive before it continues.
+const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The upload of a segment may take this fraction of the list interval before another server takes over.
 const UPLOADS_PER_LIST_INTERVAL: u32 = 6;
 /// How many list intervals another server is given to upload a base, which may be large.
 const BASE_TAKEOVER_INTERVALS: u32 = 10;
 /// How often the whole archive is listed and pruned.
-pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 /// How often a server that does not prune lists the whole archive, although no check has contradicted it.
 const OUTLINE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// The time until the first pruning after a start, and until another attempt after a failure.
@@ -227,7 +232,13 @@ impl Uploader {
         let state = service.archive.state.borrow();
         let current = state.position.as_ref().map(|position| &position.timeline);
         let mut all = MissingFiles::default();
-        for timeline in state.index.timelines().into_iter().filter(|one| (Some(*one) == current) == is_current) {
+        let timelines = state.index.timelines();
+        // On a timeline that the cluster has left, the bucket may have another writer's changes.
+        let is_left = |one: &Timeline| {
+            let mut all = timelines.iter().copied().chain(current);
+            service.context.external.is_none() && all.any(|other| other.cluster_id == one.cluster_id && other > one)
+        };
+        for timeline in timelines.iter().filter(|one| (Some(**one) == current) == is_current && !is_left(one)) {
             let missing = missing_files(&state.index, &self.index, timeline, is_current, max_age_ms);
             all.segments.extend(missing.segments);
             all.base = missing.base;
@@ -268,7 +279,8 @@ impl Uploader {
         let is_successor = !others.has_any && is_leader(service);
         let is_sole_uploader =
             self.is_uploading && others.is_certain && !others.has_any && self.last_listed(&timeline).is_some();
-        if !is_sole_uploader && self.next_listing(service, &timeline, is_successor).is_some_and(|wait| wait.is_zero()) {
+        let is_due = self.next_listing(service, &timeline, is_successor).is_some_and(|wait| wait.is_zero());
+        if (is_due && !is_sole_uploader) || self.is_ending_pause(service, &timeline) {
             let new_writers = self.list(service, &timeline).await?;
             self.decide(service, &timeline, &new_writers, others);
         }
@@ -337,6 +349,15 @@ impl Uploader {
         }
     }
 
+    /// Checks whether this server is about to upload the first writes after a pause. A clone that was started during
+    /// the pause has the same data, so it may have continued the timeline.
+    fn is_ending_pause(&self, service: &SnapshotService, timeline: &Timeline) -> bool {
+        let last_ms = self.index.segments_of(timeline).map(|segment| segment.name.last_ms).max().unwrap_or(0);
+        let follows_pause =
+            |next: &StoredSegment| Duration::from_millis(next.name.first_ms.abs_diff(last_ms)) > MIN_PAUSE;
+        self.is_uploading && self.missing(service, true).segments.first().is_some_and(follows_pause)
+    }
+
     fn last_listed(&self, timeline: &Timeline) -> Option<Instant> {
         self.listed.as_ref().filter(|(listed, _)| listed == timeline).map(|(_, at)| *at)
     }
@@ -374,7 +395,14 @@ impl Uploader {
         let previous = others.map(|segment| segment.name.last).max().or(base).unwrap_or(0);
         let needed = self.missing(service, true).segments.first().map(|oldest| oldest.name.first);
         let from = needed.filter(|_| !self.is_uploading).unwrap_or(previous);
-        let mut listed = self.bucket.list_from(timeline, from, self.known()).await?.index.segments;
+        let index = self.bucket.list_from(timeline, from, self.known()).await?.index;
+        let found = BackupFacts { index, ..BackupFacts::default() };
+        // A server that has lost its quorum must still upload its last writes, although it cannot compare them.
+        if let Ok(Ok(false)) = timeout(upload_grace(), confirm_timeline(service, &self.bucket, &found, timeline)).await
+        {
+            return Err(NotCompared.into());
+        }
+        let mut listed = found.index.segments;
         let known: HashSet<_> = self.index.segments_of(timeline).map(|segment| &segment.name).collect();
         let outlined: Vec<_> =
             self.index.segments_of(timeline).filter(|one| one.is_outline() && one.name.last >= from).collect();
@@ -531,7 +559,7 @@ impl Uploader {
         self.outlined = Instant::now();
         self.before_survey = (self.index.segments.len(), self.index.bases.clone());
         let retention_ms = service.settings.borrow().archive.retention_ms();
-        let retention_ms = (prunes && self.sending_base.is_empty()).then_some(retention_ms);
+        let retention_ms = (prunes && self.sending_base.is_empty() && !has_conflict(service)).then_some(retention_ms);
         self.surveying.spawn(bucket_upkeep::survey(service.clone(), self.bucket.clone(), timeline, retention_ms));
     }
 

@@ -17,7 +17,7 @@ pub(super) fn check_interval() -> Duration {
 }
 
 /// Returns the timeline that this server has last served, unless etcd is now serving another cluster.
-pub(super) fn served_timeline(service: &SnapshotService) -> Option<Timeline> {
+pub(crate) fn served_timeline(service: &SnapshotService) -> Option<Timeline> {
     let cluster_id = service.context.facts().ok().map(|facts| facts.cluster_id);
     let timeline = service.archive.timeline().or_else(|| service.served.borrow().clone());
     timeline.filter(|timeline| cluster_id.is_none_or(|id| id == timeline.cluster_id))

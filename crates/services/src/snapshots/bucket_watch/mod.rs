@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::evidence::{check_interval, current_check, served_timeline};
 use self::state::place_of;
 use crate::cluster::view::ViewService;
+use crate::snapshots::archive::compare::confirm_timeline;
 use crate::snapshots::archive::open_catalog;
 use crate::snapshots::service::SnapshotService;
 use crate::snapshots::timelines::is_leader;
@@ -172,6 +173,9 @@ impl BucketChecker {
                 for segment in &uploaded {
                     check.extend(segment);
                 }
+                if check.needs_retrieval && !uploaded.is_empty() {
+                    service.bucket.request_check();
+                }
                 if let Some((previous, _)) = &previous {
                     warn_of_loss(previous, &check);
                 }
@@ -208,10 +212,13 @@ impl BucketChecker {
             self.short_checks += 1;
             return Ok(self.last_full.insert((check, files)).0.clone());
         }
-        let catalog = open_catalog(service, self.connect(service, target).await?, timeline).await?;
+        let bucket = self.connect(service, target).await?;
+        let catalog = open_catalog(service, bucket, timeline).await?;
+        let is_confirmed = confirm_timeline(service, bucket, &catalog.facts, timeline).await.unwrap_or(false);
         let check = catalog.bucket_check(place, timeline);
         let files = catalog.newest_files(timeline, service.settings.borrow().uploads_archive());
-        (self.last_full, self.short_checks) = (Some(check.clone()).filter(|check| !check.is_replaced).zip(files), 0);
+        (self.last_full, self.short_checks) =
+            (Some(check.clone()).filter(|check| is_confirmed && !check.is_replaced).zip(files), 0);
         Ok(check)
     }
 

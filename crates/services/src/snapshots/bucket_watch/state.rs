@@ -50,6 +50,12 @@ impl BucketWatch {
 
     /// Records that a segment is now in the folder `place`.
     pub(crate) fn note_upload(&self, place: &str, segment: &SegmentName) {
+        // The segment may replace a snapshot that is in an archive storage class.
+        let is_replaced =
+            |check: &BucketCheck| check.current_copy().is_some_and(|safe| segment.contains(safe.point.revision));
+        if self.own_check().is_some_and(|check| check.needs_retrieval && is_replaced(&check)) {
+            self.request_check();
+        }
         self.state.send_if_modified(|state| {
             if state.target.as_ref().is_some_and(|(_, checked)| checked == place) {
                 state.check.iter_mut().for_each(|(check, _)| check.extend(segment));

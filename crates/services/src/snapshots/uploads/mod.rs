@@ -321,6 +321,9 @@ async fn prune_bucket(
     base: &NamePrefix,
     uploaded: &Manifest,
 ) -> Option<ErrorReport> {
+    if super::timelines::has_conflict(service) {
+        return None;
+    }
     let remote = S3Store::new(bucket.clone(), &service.context.data);
     let policy = service.settings.borrow().s3_policy(config);
     let listing = async {

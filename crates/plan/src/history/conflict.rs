@@ -1,0 +1,161 @@
+//! Finds the histories with writes that a cluster lacks, although nobody chose to discard them. They are left by a
+//! machine that returns from an image, by a clone, or by a reset on a server that was behind.
+//!
+//! Both histories stay heads until an operator restores or abandons one of them, so neither is pruned.
+
+use crate::archive::name::Timeline;
+use crate::archive::resolve::ArchivePoint;
+use crate::history::graph::{History, LinkKind, TimelineGraph};
+use crate::history::record::{Divergence, RecordReason};
+
+/// Another history of the same cluster, on which the operator has to decide.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryConflict {
+    pub cause: Divergence,
+    pub other: History,
+}
+
+impl TimelineGraph {
+    /// Returns the conflicts of the cluster whose history is `own`.
+    #[must_use]
+    pub fn conflicts(&self, own: &History) -> Vec<HistoryConflict> {
+        // A restore is a choice, so nothing before it counts.
+        let restored = own.past.iter().position(|one| self.began_with(one, RecordReason::Restored));
+        let unchosen = || own.past.iter().take(restored.map_or(usize::MAX, |at| at + 1));
+        let conflict = |other: History| {
+            let is_authentic = self.is_opened(&other.head) || !self.opens(own);
+            let cause = if unchosen().any(|timeline| self.has_lost(timeline, own, &other)) {
+                self.holds_keys(&other).then_some(Divergence::WentBack)
+            } else {
+                (other.head.cluster_id == own.head.cluster_id && !other.contains(&own.head))
+                    .then_some(Divergence::Copied)
+            };
+            cause.filter(|_| is_authentic).map(|cause| HistoryConflict { cause, other })
+        };
+        self.rivals(own).into_iter().filter_map(conflict).collect()
+    }
+
+    fn began_with(&self, timeline: &Timeline, reason: RecordReason) -> bool {
+        self.summary(timeline).origin.as_ref().is_some_and(|origin| origin.reason == reason)
+    }
+
+    /// Checks whether `timeline`, which is part of `own`, has gone back from `other`, and no cluster continues `other`.
+    fn has_lost(&self, timeline: &Timeline, own: &History, other: &History) -> bool {
+        let records = &self.summary(timeline).divergences;
+        let rollbacks = || records.iter().filter(|record| record.divergence == Some(Divergence::WentBack));
+        let is_theirs = |one: &Timeline| other.contains(one) && !own.contains(one);
+        let claims = || self.links.iter().filter(|link| link.newer == *timeline && is_theirs(&link.older));
+        let has_left = claims().any(|link| {
+            (link.kind == LinkKind::Claimed && self.began_with(timeline, RecordReason::Reset))
+                || rollbacks().any(|record| record.parent.is_some())
+        });
+        let has_returned = self
+            .links
+            .iter()
+            .any(|link| is_theirs(&link.newer) && rollbacks().any(|one| one.outlived.contains(&link.id)));
+        has_returned || (has_left && !claims().any(|link| link.is_outlived))
+    }
+
+    /// Adds the timelines from which `history` has diverged, because its earlier moments are there.
+    #[must_use]
+    pub fn with_shared_past(&self, mut history: History) -> History {
+        let mut at = 0;
+        while let Some(timeline) = history.past.get(at) {
+            let shared = self.summary(timeline).diverged_from().filter(|shared| !history.contains(&shared.timeline));
+            let mut earlier = shared.map(|shared| self.history(&shared.timeline).past).unwrap_or_default();
+            earlier.retain(|one| !history.contains(one));
+            history.past.extend(earlier);
+            at += 1;
+        }
+        history
+    }
+
+    /// Returns the last point that `history` shares with a copy, if that copy may have written `point`.
+    #[must_use]
+    pub fn shared_before_copy(&self, history: &History, point: &ArchivePoint) -> Option<&ArchivePoint> {
+        let records = history.past.iter().flat_map(|timeline| &self.summary(timeline).divergences);
+        let copies = records.filter(|record| record.divergence == Some(Divergence::Copied));
+        let shared = copies.filter_map(|record| record.parent.as_ref()).filter(|one| one.timeline == point.timeline);
+        shared.max_by_key(|one| one.revision).filter(|one| one.revision < point.revision)
+    }
+
+    /// Returns a timeline of the same cluster that follows `left` and every timeline in the stores.
+    #[must_use]
+    pub fn unused_after(&self, left: &Timeline) -> Timeline {
+        self.timelines().filter(|one| one.cluster_id == left.cluster_id).fold(left, Ord::max).next()
+    }
+
+    /// Returns the timeline with which other servers have just left `left`, so that `node` may be about to follow them.
+    #[must_use]
+    pub fn begun_by_others(&self, left: &Timeline, node: &str) -> Option<&Timeline> {
+        let last = self.timelines().rfind(|one| one.cluster_id == left.cluster_id)?;
+        let summary = self.summary(last);
+        let is_copy = self.links.iter().any(|link| (link.newer == *last && link.is_outlived) || link.older == *last);
+        (summary.diverged_from()?.timeline == *left && !is_copy && !summary.nodes.contains(node)).then_some(last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Divergence::{Copied, WentBack};
+    use RecordReason::{Abandoned, Continued, Reset, Restored};
+
+    use super::*;
+    use crate::history::choose::Viewer;
+    use crate::history::fixtures::{Folder, names, point, timeline};
+    use crate::history::record::TimelineRecord;
+
+    fn original() -> Folder {
+        Folder::default().snapshot("a", 4, 10).segment("a", 5, 15, 20)
+    }
+
+    /// The second record is from another member, which only knows that it has changed its timeline.
+    fn diverged(cause: Divergence) -> Folder {
+        let record = TimelineRecord::new(timeline("a-2"), Continued, "on-a", 30_000).diverging(point("a", 4), cause);
+        original().with(record).record("a-2", Continued, 31, &[("a", 15)]).snapshot("a-2", 4, 32)
+    }
+
+    #[test]
+    fn writes_that_nobody_chose_to_discard_are_a_conflict() {
+        let after = |folder: Folder, reason, ends| folder.record("b", reason, 50, ends).snapshot("b", 99, 51);
+        for (what, folder, own, expected) in [
+            ("an image", diverged(WentBack), "a-2", Some(WentBack)),
+            ("an image beside its original", diverged(WentBack).outlive("a", 40), "a-2", Some(Copied)),
+            ("the original of an image", diverged(WentBack), "a", Some(Copied)),
+            ("the side that noticed a copy", diverged(Copied), "a-2", Some(Copied)),
+            ("an accepted loss", diverged(WentBack).record("a-2", Abandoned, 40, &[("a", 15)]), "a-2", None),
+            ("recovered writes", after(diverged(WentBack), Restored, &[("a", 15), ("a-2", 4)]), "b", None),
+            ("any other restore", after(diverged(WentBack), Restored, &[("a-2", 4)]), "b", None),
+            ("a reset of an image", after(diverged(WentBack), Reset, &[("a-2", 4)]), "b", Some(WentBack)),
+            ("a reset that is behind", after(original(), Reset, &[("a", 4)]), "b", Some(WentBack)),
+            ("a reset that loses nothing", after(original(), Reset, &[("a", 15)]), "b", None),
+            ("a reset beside a quorum", after(original(), Reset, &[("a", 4)]).outlive("a", 60), "b", None),
+            ("a rehearsal", after(original(), Restored, &[("a", 15)]).outlive("a", 60), "a", None),
+        ] {
+            let graph = folder.graph();
+            let causes: Vec<_> = graph.conflicts(&graph.history(&timeline(own))).iter().map(|one| one.cause).collect();
+            assert_eq!(causes, Vec::from_iter(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn neither_side_replaces_or_prunes_the_other() {
+        let graph = diverged(WentBack).graph();
+        assert_eq!(graph.choose(&Viewer::default()).candidates().len(), 2);
+        for own in ["a", "a-2"] {
+            let viewer = Viewer { timeline: Some(timeline(own)), ..Viewer::default() };
+            assert_eq!(names(&graph.prunable(&viewer, u64::MAX)), own);
+        }
+    }
+
+    #[test]
+    fn the_shared_past_ends_where_a_copy_may_have_written() {
+        let graph = diverged(Copied).graph();
+        let history = graph.with_shared_past(graph.history(&timeline("a-2")));
+        assert_eq!(names(&history.past), "a a-2");
+        assert_eq!(
+            [4, 5].map(|revision| graph.shared_before_copy(&history, &point("a", revision)).is_some()),
+            [false, true]
+        );
+    }
+}

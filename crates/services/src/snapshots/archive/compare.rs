@@ -1,0 +1,171 @@
+//! Compares the bucket's files on a timeline with etcd's history. A server does so before it uploads anything, and
+//! again whenever it lists the bucket, because a clone may have begun to write there.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use quorate_base::error::AppError;
+use quorate_base::job::blocking;
+use quorate_config::SnapshotConfig;
+use quorate_etcd::changes::{ChangeBatch, ChangeStream};
+use quorate_etcd::client::EtcdClient;
+use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
+use quorate_plan::archive::name::{SegmentName, Timeline};
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::resume::{Agreement, MAX_CATCH_UP_REVISIONS, RevisionHistory};
+use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
+use quorate_plan::history::served::UncheckedStart;
+use quorate_snapshot::archive::protect::RevisionEvidence;
+use quorate_snapshot::archive::segment::{RevisionDigest, RevisionHasher};
+use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
+use quorate_snapshot::catalog::served;
+use quorate_snapshot::protection::keyring::BackupKeys;
+use tokio::time::timeout;
+
+use crate::snapshots::archive::error::{NotCompared, WatchError};
+use crate::snapshots::archive::moments::connect;
+use crate::snapshots::archive::state::BucketComparison;
+use crate::snapshots::service::SnapshotService;
+
+/// How long etcd may take to deliver an archived revision again.
+const FIRST_CHANGES_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of other writers' segments that are compared. The newest are chosen.
+const MAX_COMPARED_SEGMENTS: usize = 3;
+
+/// Compares the files of `timeline` in `listed`, which are in `bucket`, with etcd and with the local archive.
+pub(super) async fn compare(
+    service: &SnapshotService,
+    client: &mut EtcdClient,
+    bucket: &BucketArchive,
+    listed: &BackupFacts,
+    timeline: &Timeline,
+) -> Result<Agreement, AppError> {
+    // Read the revision after the listing, because another server may be uploading.
+    let current = client.revision().await?;
+    let data = service.context.data.clone();
+    let unchecked = blocking(move || served::load(&data).unchecked_start).await?;
+    let is_copied = |one: &SnapshotFacts| {
+        let is_lost = |start: &UncheckedStart| start.lacks(one) && is_own_name(service, &one.node);
+        one.timeline.as_ref() == Some(timeline)
+            && (is_from_copy(service, one) || unchecked.as_ref().is_some_and(is_lost))
+    };
+    if listed.index.last_revision(timeline) > Some(current) || listed.snapshots.iter().any(is_copied) {
+        return Ok(Agreement::Different);
+    }
+    let (config, local) = (service.settings.borrow().clone(), service.archive.state.borrow().index.clone());
+    let oldest = local.segments_of(timeline).map(|segment| segment.name.last).min().unwrap_or(i64::MAX);
+    let context = &service.context;
+    let is_alone = !context.binary.datastore.is_shared() && context.facts().is_ok_and(|facts| facts.members == 1);
+    let mut found = Agreement::Unknown;
+    for segment in newest_of_others(&listed.index, &local, timeline) {
+        let (name, revision) = (segment.name.clone(), segment.name.last);
+        let file = bucket.read(segment).await?.unwrap_or_default();
+        let Some(theirs) = blocking(move || BackupKeys::load().evidence(&name, &file, revision)).await? else {
+            continue;
+        };
+        let mut is_different =
+            differs(&theirs, local_evidence(service, &config, &local, timeline, revision).await?).await?;
+        if is_different.is_none() && current - revision <= MAX_CATCH_UP_REVISIONS {
+            is_different = differs(&theirs, live_digest(client, revision).await?.map(RevisionEvidence::Digest)).await?;
+        }
+        found = found.max(match is_different {
+            Some(false) => Agreement::Same,
+            // A single server would still have the segment if it had written it.
+            None if revision <= oldest || !is_alone || found == Agreement::Same => Agreement::Unknown,
+            None if !is_own_name(service, &segment.name.writer) => Agreement::Unknown,
+            Some(true) | None => Agreement::Different,
+        });
+    }
+    Ok(found)
+}
+
+/// Returns the newest segments in `listed` that are not copies of `local` segments.
+fn newest_of_others<'a>(listed: &'a ArchiveIndex, local: &ArchiveIndex, timeline: &Timeline) -> Vec<&'a StoredSegment> {
+    // The tag changes if a segment is encrypted on its way to the bucket.
+    let identity = |name: &SegmentName| (name.first, name.last, name.first_ms, name.last_ms);
+    let own: HashSet<_> = local.segments_of(timeline).map(|segment| identity(&segment.name)).collect();
+    let mut others: Vec<_> = listed.segments_of(timeline).filter(|one| !own.contains(&identity(&one.name))).collect();
+    others.sort_by_key(|segment| std::cmp::Reverse(segment.name.last));
+    others.truncate(MAX_COMPARED_SEGMENTS);
+    others
+}
+
+/// Checks whether only this server can be called `node`. The servers that back up an external etcd may share a name.
+fn is_own_name(service: &SnapshotService, node: &str) -> bool {
+    service.context.external.is_none() && node == service.context.config.node_name
+}
+
+/// Checks whether `snapshot` has this server's name, although it was taken neither before this start nor since.
+fn is_from_copy(service: &SnapshotService, snapshot: &SnapshotFacts) -> bool {
+    let state = service.archive.state.borrow();
+    let is_since =
+        |start: &ArchivePoint| start.timeline.cluster_id == snapshot.cluster_id && snapshot.revision > start.revision;
+    is_own_name(service, &snapshot.node)
+        && state.start.as_ref().is_some_and(is_since)
+        && !state.taken.contains(&snapshot.name)
+}
+
+/// Compares a listing of the timeline that is being recorded. If they differ, it has the recorder leave that timeline,
+/// and returns false.
+pub(crate) async fn confirm_timeline(
+    service: &SnapshotService,
+    bucket: &BucketArchive,
+    listed: &BackupFacts,
+    timeline: &Timeline,
+) -> Result<bool, AppError> {
+    let is_current = || service.archive.timeline().as_ref() == Some(timeline);
+    let Some(last) = listed.index.last_revision(timeline).filter(|_| is_current()) else { return Ok(true) };
+    service.context.facts().map_err(|_| NotCompared)?;
+    let agreement = Box::pin(compare(service, &mut connect(service).await?, bucket, listed, timeline)).await?;
+    if is_current() && agreement == Agreement::Different {
+        service.archive.note(|state| state.contested = Some(timeline.clone()));
+        service.archive.comparison.send_replace(BucketComparison::Requested);
+    } else if is_current() {
+        service.archive.note(|state| state.agreed = Some(ArchivePoint { timeline: timeline.clone(), revision: last }));
+    }
+    Ok(agreement != Agreement::Different)
+}
+
+/// Returns what the local archive reveals about a revision.
+pub(super) async fn local_evidence(
+    service: &SnapshotService,
+    config: &SnapshotConfig,
+    index: &ArchiveIndex,
+    timeline: &Timeline,
+    revision: i64,
+) -> Result<Option<RevisionEvidence>, AppError> {
+    let Some(name) = index.segment_with(timeline, revision).map(|segment| segment.name.clone()) else {
+        return Ok(None);
+    };
+    let local = LocalArchive(config.place(&service.context.data));
+    Ok(blocking(move || BackupKeys::load().evidence(&name, &local.read(&name).unwrap_or_default(), revision)).await?)
+}
+
+/// Returns the digest of a revision in etcd's history, unless it has been compacted.
+pub(super) async fn live_digest(client: &mut EtcdClient, revision: i64) -> Result<Option<RevisionDigest>, AppError> {
+    if client.history_of(revision).await? != RevisionHistory::Complete {
+        return Ok(None);
+    }
+    let mut stream = client.watch_all(revision).await?;
+    let batch = timeout(FIRST_CHANGES_TIMEOUT, first_changes(&mut stream)).await.map_err(|_| WatchError::Stalled)??;
+    let digest = batch.revisions().next().map(|first| RevisionHasher::of(first.changes()));
+    // A compaction in the meantime may have removed some of the changes.
+    let is_complete = client.history_of(revision).await? == RevisionHistory::Complete;
+    Ok(digest.filter(|_| is_complete))
+}
+
+/// Checks whether two records of a revision have different changes. Returns `None` if they cannot be compared.
+pub(super) async fn differs(one: &RevisionEvidence, other: Option<RevisionEvidence>) -> Result<Option<bool>, AppError> {
+    let one = one.clone();
+    Ok(blocking(move || BackupKeys::load().differs(&one, &other?)).await?)
+}
+
+/// Returns the first batch that has changes. etcd confirms a new watch with an empty batch.
+async fn first_changes(stream: &mut ChangeStream) -> Result<ChangeBatch, AppError> {
+    loop {
+        let batch = stream.next().await?.ok_or(WatchError::Ended)?;
+        if batch.revisions().next().is_some() {
+            return Ok(batch);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Reports the histories on which the operator has to decide, with a command for each choice.
+
+use quorate_base::error::{ActionCondition, Advice, ErrorReport, diagnostic};
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::command::CliInvocation;
+use quorate_plan::history::conflict::HistoryConflict;
+use quorate_plan::history::graph::History;
+use quorate_plan::history::record::Divergence;
+
+use crate::archive::describe::zoned_second;
+use crate::archive::listing::UncheckedListing;
+use crate::catalog::Catalog;
+use crate::catalog::describe::exact_name;
+use crate::catalog::records::RecordFile;
+
+#[derive(Debug, thiserror::Error)]
+enum ConflictProblem {
+    #[error("the cluster has gone back to older data, and lacks writes that the backups have, {end}")]
+    WentBack { end: String, next: Advice },
+    #[error("another copy of this cluster has written to the same backups, so a restore has to choose")]
+    Copied { next: Advice },
+}
+
+diagnostic! { ConflictProblem {
+    Self::WentBack { next, .. } => EtcdWentBack(next.clone()),
+    Self::Copied { next, .. } => SnapshotAmbiguous(next.clone()),
+}}
+
+/// Drops what this server recorded on a timeline after its cluster had diverged from it. From there on, the timeline
+/// belongs to the other writer, whose files are in the bucket.
+pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iterator<Item = &'a RecordFile>) {
+    for record in records.map(|file| &file.record).filter(|record| record.divergence.is_some()) {
+        let bases = local.snapshots.iter().filter_map(|found| Some(&found.base.as_ref()?.timeline));
+        let is_own =
+            bases.chain(local.segments.iter().map(|one| &one.name.timeline)).any(|one| *one == record.timeline);
+        let Some(ArchivePoint { timeline, revision }) = record.parent.as_ref().filter(|_| is_own) else { continue };
+        local.segments.retain(|one| one.name.timeline != *timeline || one.name.last <= *revision);
+        local.snapshots.retain(|one| {
+            one.base.as_ref().is_none_or(|base| base.timeline != *timeline || base.revision <= *revision)
+        });
+    }
+}
+
+impl Catalog {
+    /// Returns a warning if a clone may have written `point`.
+    pub(crate) fn copy_note(&self, point: &ArchivePoint) -> Option<String> {
+        let history = self.choice.chosen().filter(|_| self.bucket.is_some())?;
+        let revision = self.graph.shared_before_copy(history, point)?.revision;
+        Some(format!("another copy of the cluster may have written the changes after revision {revision}"))
+    }
+
+    /// Returns the revision after which the viewer's writes differ from those that lead to `point`, if `point` is on
+    /// another timeline of the same cluster ID.
+    pub(crate) fn shared_revision(&self, point: &ArchivePoint) -> Option<i64> {
+        let (own, other) = (self.viewer.timeline.as_ref()?, &point.timeline);
+        let start_of = |timeline: &Timeline| {
+            let bases = self.facts.index.bases_of(timeline).map(|base| base.revision);
+            bases.chain(self.graph.summary(timeline).diverged_from().map(|shared| shared.revision)).min()
+        };
+        let is_parent =
+            self.graph.summary(own.max(other)).diverged_from().is_none_or(|one| one.timeline == *own.min(other));
+        let starts = start_of(own.max(other)).into_iter().chain(start_of(own.min(other)).filter(|_| !is_parent));
+        starts.chain([point.revision]).min().filter(|_| own != other && own.cluster_id == other.cluster_id)
+    }
+
+    /// Returns a report for each conflict of the cluster whose history is `own`.
+    #[must_use]
+    pub fn conflicts(&self, own: &History, invocation: &CliInvocation) -> Vec<ErrorReport> {
+        let report = |HistoryConflict { cause, other }| {
+            let newest = self.newest(&other)?;
+            // Without the bucket, a clone only sees the past that it shares with its original.
+            let is_shared = self.shared_revision(&newest.point) == Some(newest.point.revision);
+            if self.bucket.is_none() && (cause == Divergence::Copied || is_shared) {
+                return None;
+            }
+            // A copy may still be writing.
+            let is_growing = cause == Divergence::Copied && newest.is_archived;
+            let name = if is_growing { format!("@latest:{}", newest.point.timeline) } else { exact_name(&newest) };
+            let end = format!("up to revision {} at {}", newest.point.revision, zoned_second(newest.time_ms));
+            let abandon = invocation.action(&["backups", "abandon", &other.head.to_string()]);
+            let abandon = abandon.when(ActionCondition::KeepThisSide);
+            let restore = invocation.restore_action(&[&name]).when(ActionCondition::KeepOtherSide);
+            Some(ErrorReport::of(&match cause {
+                Divergence::WentBack => {
+                    let text = format!(
+                        "to recover those writes, and discard the writes since the cluster went back, run: {restore}. \
+                         To accept the loss, run: {abandon}. If this machine is a clone, set `etcd-s3: false` instead"
+                    );
+                    ConflictProblem::WentBack { end, next: Advice::new(text, [restore, abandon]) }
+                }
+                Divergence::Copied => {
+                    let text = format!(
+                        "stop the clone, or set `etcd-s3: false` on it. Then, if this is the real cluster, run: \
+                         {abandon}. To continue here with the other data instead, run: {restore}"
+                    );
+                    ConflictProblem::Copied { next: Advice::new(text, [abandon, restore]) }
+                }
+            }))
+        };
+        self.graph.conflicts(own).into_iter().filter_map(report).collect()
+    }
+}
