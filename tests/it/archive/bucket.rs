@@ -208,3 +208,21 @@ fn failing_base_backs_off_until_a_reload() {
     node.wait_resolved(ErrorCode::UploadsFailing);
     node.stop();
 }
+
+/// Regression test. Each check took six listings, which exceeded the free requests of some providers.
+#[test]
+fn idle_bucket_is_checked_with_one_listing() {
+    let store = Store::start();
+    let mut node =
+        Node::new(&Etcd::usual()).config(&uploading_config(&store)).env("QUORATE_TEST_BUCKET_CHECK_MS", "300");
+    start_archiving(&mut node);
+    wait_uploaded(&node);
+    let mut in_a_row = 0;
+    eventually("ten listings of only the newest segments", || {
+        for listing in store.seen().iter().filter(|seen| seen.is("GET", "prefix=")) {
+            in_a_row = if listing.is("GET", "start-after=") { in_a_row + 1 } else { 0 };
+        }
+        (in_a_row >= 10).then_some(())
+    });
+    node.stop();
+}

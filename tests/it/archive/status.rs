@@ -73,16 +73,17 @@ fn a_backlog_is_as_old_as_the_last_archived_change() {
 #[test]
 fn a_failure_to_prune_is_a_problem_until_pruning_succeeds() {
     let mut node = archiving(Node::new(&Etcd::usual()))
-        .with_clock(-9 * 86_400)
+        .with_clock(-14 * 86_400)
         .arg("--etcd-disable-snapshots")
         .config("etcd-archive: true\n");
     start_archiving(&mut node);
     put(&node, "key", "old");
     flush(&node);
+    node.set_clock(-9 * 86_400);
     put(&node, "key", "not quite as old");
     flush(&node);
     // The changes expire once a later base has passed the cutoff.
-    node.quorate(&["etcd-snapshot", "save"]).succeeds();
+    node.wait_event("archive-base-saved", &["Old"]);
     // Not even root can unlink a directory.
     let oldest = segments(&archive_dir(&node)).remove(0);
     fs::remove_file(&oldest).unwrap();

@@ -91,3 +91,20 @@ fn changed_users_of_an_external_etcd_get_a_base_without_a_raft_entry() {
     assert_eq!(cluster.status(0)["raftIndex"], index);
     node.stop();
 }
+
+/// Regression test. The base that recorded the mistake was used, because it has the same revision.
+#[test]
+fn restore_to_a_time_brings_back_a_deleted_user() {
+    let store = Store::start();
+    let mut node = uploading(Node::new(&Etcd::usual()), &store);
+    node.start_settled();
+    node.etcdctl(&["user", "add", "app:secret"]);
+    wait_archived(&node, &store, (2, false));
+    super::put(&node, "key", "value");
+    let time = super::time_of(&node, "key");
+    node.etcdctl(&["user", "delete", "app"]);
+    wait_archived(&node, &store, (3, false));
+    node.quorate(&["restore", "--to", &time, "--yes"]).succeeds();
+    assert_eq!(node.etcdctl(&["user", "list"]).trim(), "app");
+    node.stop();
+}

@@ -121,9 +121,10 @@ fn a_database_that_fills_up() {
         page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_use_in_bytes "))?.parse::<f64>().ok()
     };
     eventually("a database near its quota", || {
-        let before = db_size()?;
         (0..5).for_each(|_| assert!(!put()));
-        (eventually("a commit", || db_size().filter(|size| *size > before)) >= limit).then_some(())
+        // Hashing commits the pending writes, which updates the size.
+        node.access().ask(async |client| client.hash().await.ok())?;
+        (db_size()? >= limit).then_some(())
     });
     prometheus.wait_for("QuorateDatabaseNearQuota warning");
     eventually("a full database", || (0..5).any(|_| put()).then_some(()));

@@ -4,6 +4,7 @@
 //! every write which an intact disk or the bucket held, and none that a restore has discarded. Before it
 //! heals anything, it restores a copy of the bucket, which must have what the status had promised.
 
+mod copies;
 mod ledger;
 mod mistakes;
 mod operator;
@@ -61,6 +62,8 @@ scenarios! {
         "s3-down, restart, s3-up, stop-all, wipe 123, recover";
     passing_faults_lose_nothing:
         "network | crash-etcd 1, recover, freeze 2, cut 3, clone 1, crash-launcher 2, recover";
+    older_images_lose_nothing_that_the_bucket_has:
+        "image 123, boot-image 2, recover, boot-image 123, recover, protected, wipe 123, recover";
     hung_disk_tolerates_no_failure:
         "network | hang-disk 2, heal, spare 1, recover";
 
@@ -179,6 +182,9 @@ mod soak {
         mistakes_are_repaired_after_a_total_loss: "encrypt | mistakes, protected, wipe 123, recover, repair 2";
         mistakes_are_repaired_after_a_crash_and_a_reset: "snapshots | mistakes, kill 123, recover, reset, recover, repair 2";
         mistakes_are_repaired_after_an_undo: "postgres | mistakes, rollback, undo, repair 3";
+        clone_writes_to_the_bucket: "sqlite | image 1, clone-image, wipe 1, recover";
+        sqlite_returns_from_an_image: "sqlite | image 1, boot-image 1, protected, wipe 1, recover";
+        backup_job_has_another_token: "encrypt | backup, other-token, backup, wipe 123, recover";
         sqlite_is_lost: "sqlite | backup, wipe 1, recover, backup, damage 1, recover";
         sqlite_during_a_restore: "sqlite snapshots | backup, rollback@vote::accept, kill 1, recover, rollback, undo, wipe 1, recover";
         postgres_servers_are_lost: "postgres snapshots | backup, wipe 12, recover 1, damage 3, recover, wipe 123, recover";

@@ -11,7 +11,8 @@ use super::{json, s3_flags, saved_name, with};
 use crate::kit::external::{ExternalCluster, snapshot_command};
 use crate::kit::s3::{Fault, Store};
 use crate::kit::seaweedfs::SeaweedFs;
-use crate::kit::{Etcd, Node, Ports, Ran, assert_no_drafts, eventually};
+use crate::kit::{Etcd, Node, Ports, Ran, TOKEN, assert_no_drafts, eventually};
+use crate::recovery::new_machine::{bare_machine, restore_from};
 
 crate::matrix!(backups_are_uploaded_and_pruned_but_survive_a_wipe: v3_7);
 
@@ -221,4 +222,39 @@ fn backup_is_uploaded_with_a_key_that_cannot_list() {
     let name = saved_name(&cluster.save(&with(&["-o", "json"], &s3)));
     assert!(store.seen().iter().any(|seen| seen.is("PUT", &name)));
     cluster.save(&with(&["--name=pruned", "--keep-last=1"], &s3)).fails(ErrorCode::S3AccessDenied, &["not pruned"]);
+}
+
+/// Regression test. The first token silently restored an old snapshot, until that snapshot was pruned.
+#[test]
+fn changed_token_is_reported_and_prunes_nothing_of_the_first_token() {
+    let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
+    cluster.start();
+    let (s3, machine) = (s3_flags(&store.endpoint()), bare_machine());
+    let backups = [TOKEN, "another-long-and-random-token-1234", "another-long-and-random-token-1234"].map(|token| {
+        let file = machine.dir.path().join("job-token");
+        std::fs::write(&file, token).unwrap();
+        cluster.put("key", token);
+        let flags = ["--encryption=token", "--keep-last=1", "-ojson", "--token-file", file.to_str().unwrap()];
+        let saved = cluster.save(&with(&flags, &s3));
+        assert_eq!(saved.err.contains("token has changed"), token != TOKEN, "{saved:#?}");
+        saved_name(&saved)
+    });
+    assert_eq!(backups.each_ref().map(|name| store.path("prod").join(name).exists()), [true, false, true]);
+    let out = format!("--members-out={}", machine.dir.path().join("out").display());
+    restore_from(&store, &machine, TOKEN, &[&out]).fails(ErrorCode::WrongToken, &[&backups[2]]);
+}
+
+/// Regression test. Data without a recorded default counted as a cluster from before 0.5.0.
+#[test]
+fn migrated_cluster_uploads_its_changes() {
+    let (store, mut cluster) = (Store::start(), ExternalCluster::plain(&Etcd::usual(), 1));
+    cluster.start();
+    cluster.put("key", "value");
+    let mut node = crate::kit::Node::new(&Etcd::usual()).config(&store.config());
+    let file = node.dir.path().join("last.db").display().to_string();
+    cluster.etcdctl(0, &["snapshot", "save", &file]).succeeds();
+    node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path", &file]).succeeds();
+    node.start_ready();
+    crate::archive::bucket::wait_uploaded(&node);
+    node.stop();
 }

@@ -43,6 +43,23 @@ impl Node {
         });
     }
 
+    /// Abandons each timeline that the problem `code` names, until it is resolved.
+    pub fn abandon_conflicts(&self, code: ErrorCode) {
+        self.hint(code, "backups abandon");
+        eventually("the decision", || {
+            let problems = self.problems()?;
+            let Some(problem) = problems.iter().find(|problem| problem["code"] == code.name()) else { return Some(()) };
+            self.quorate(&["backups", "abandon", argument_after(problem["next"].as_str()?, "abandon"), "--yes"]);
+            None
+        });
+    }
+
+    /// Restores the other history that the problem `code` names, and waits until it is resolved.
+    pub fn restore_conflict(&self, code: ErrorCode) {
+        self.quorate(&["restore", argument_after(&self.hint(code, "restore"), "restore"), "--yes"]).succeeds();
+        self.wait_resolved(code);
+    }
+
     fn problems(&self) -> Option<Vec<serde_json::Value>> {
         serde_json::from_str::<serde_json::Value>(&self.status().out).ok()?["problems"].as_array().cloned()
     }
@@ -118,4 +135,10 @@ impl Node {
         let mut shell = self.command_of("/bin/sh".as_ref());
         Ran::of(&shell.args(["-c", line]).env("PATH", path).envs(env.iter().cloned()).output().unwrap())
     }
+}
+
+/// Returns the first argument of the command `verb` in `advice` that is not a flag.
+fn argument_after<'a>(advice: &'a str, verb: &str) -> &'a str {
+    let mut words = advice.split_whitespace().skip_while(|word| *word != verb).skip(1);
+    words.find(|word| !word.starts_with('-')).unwrap().trim_matches(['.', '\''])
 }

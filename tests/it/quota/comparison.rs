@@ -154,9 +154,6 @@ fn run(workload: Workload, servers: usize, is_automatic: bool) -> Option<u64> {
         small.map(|node| Mount::tmpfs(&node.server_dir().join("db"), "size=1400m,mode=700")).collect::<Option<_>>()?;
     cluster.start_in_order();
     cluster.all(|node| wait_for_voters(node, servers));
-    if servers > 1 {
-        cluster[0].wait_event("timing-changed", &[]);
-    }
     let leader = eventually("a leader", || cluster.leader());
     let follower = cluster.nodes().iter().find(|node| node.name != leader.name).unwrap_or(leader);
     let (pids, outcome) = (cluster.all(Node::child_pid), &Outcome::default());

@@ -28,7 +28,7 @@ fn three_servers() -> Cluster {
 }
 
 #[track_caller]
-fn json(ran: &Ran) -> Value {
+pub fn json(ran: &Ran) -> Value {
     serde_json::from_str(ran.succeeds()).unwrap()
 }
 

@@ -286,3 +286,23 @@ fn repeated_response_header_is_accepted() {
     node.quorate(&["etcd-snapshot", "status", &name]).succeeds();
     node.stop();
 }
+
+/// Regression test. Nothing was reported to be at risk, although a restore had to wait for a retrieval.
+#[test]
+fn deep_archive_is_not_restorable_now_unless_changes_are_uploaded() {
+    let Some(moto) = Moto::start() else { return };
+    let config = format!("{}etcd-s3-storage-class: DEEP_ARCHIVE\n", moto.config("backups"));
+    let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_AT_RISK_MS", "0");
+    let mut node = node.config(&format!("{config}etcd-s3-archive: false\n"));
+    node.start_settled();
+    eventually("the reason", || node.status_json()["at_risk"].to_string().contains("storage class").then_some(()));
+    node.hint(ErrorCode::BackupsAtRisk, "");
+    node.stop();
+    node = node.config(&config);
+    node.start_ready();
+    node.wait_event("archive-uploader-changed", &[]);
+    node.etcdctl(&["put", "a", "1"]);
+    save(&node, &[]);
+    node.stop();
+    assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "a", "--s3"]).succeeds(), "1\n");
+}

@@ -1,0 +1,197 @@
+//! Machines that are cloned, or that come back from an older image, with their cluster's bucket in their configuration.
+
+use std::fs;
+
+use quorate_base::error::ErrorCode;
+
+use super::bucket::{copy_dir, uploading, uploading_config, wait_uploaded};
+use super::{put, segments, wait_restorable};
+use crate::kit::s3::Store;
+use crate::kit::{Etcd, Node, TOKEN, eventually};
+use crate::recovery::new_machine::{bare_machine, restore_from};
+
+fn machine(store: &Store) -> Node {
+    let node = uploading(Node::new(&Etcd::usual()), store).arg(&format!("--token={TOKEN}"));
+    node.env("QUORATE_TEST_BUCKET_CHECK_MS", "2000")
+}
+
+/// Returns a stopped server, and a stopped copy of it.
+fn original_and_copy(store: &Store, config: &str) -> [Node; 2] {
+    let [mut original, copy] = [(); 2].map(|()| machine(store).config(config));
+    original.start_settled();
+    put(&original, "key", "shared");
+    original.quorate(&["backup"]).succeeds();
+    original.stop();
+    copy_dir(&original.data_dir, &copy.data_dir);
+    [original, copy]
+}
+
+fn resume(node: &mut Node) {
+    node.start_ready();
+    wait_restorable(node);
+}
+
+fn write(node: &Node, count: usize, value: &str) -> i64 {
+    (0..count).map(|_| put(node, "key", value)).max().unwrap()
+}
+
+fn timeline(node: &Node) -> String {
+    node.status_json()["archive"]["timeline"].as_str().unwrap().to_owned()
+}
+
+fn in_bucket(node: &Node, moment: &str) -> String {
+    node.quorate(&["etcd-snapshot", "get", moment, "key", "--s3"]).succeeds().trim_end().to_owned()
+}
+
+fn assert_restore_asks(store: &Store, choices: &[&str]) {
+    restore_from(store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, choices);
+}
+
+/// Regression test. A restore returned the clone's keys, while the original was healthy.
+#[test]
+fn clone_and_original_keep_separate_histories() {
+    let store = Store::start();
+    let [image, mut clone] = original_and_copy(&store, &uploading_config(&store));
+    // The original moves to other ports, so that the clone cannot reach it.
+    let mut original = machine(&store);
+    copy_dir(&image.data_dir, &original.data_dir);
+    resume(&mut original);
+    resume(&mut clone);
+    write(&clone, 8, "test");
+    wait_uploaded(&clone);
+    let written = write(&original, 3, "real");
+    for (node, value) in [(&original, "real"), (&clone, "test")] {
+        node.hint(ErrorCode::SnapshotAmbiguous, "backups abandon");
+        wait_uploaded(node);
+        node.wait_resolved(ErrorCode::EtcdWentBack);
+        eventually("a timeline of its own", || {
+            (node.quorate(&["etcd-snapshot", "get", "@latest", "key", "--s3"]).out.trim() == value).then_some(())
+        });
+    }
+    assert!(!original.has_code(ErrorCode::EtcdWentBack));
+    assert_restore_asks(&store, &[&timeline(&original), &timeline(&clone)]);
+    clone.stop();
+
+    // The original stays on its own timeline, even if etcd's history can no longer be compared.
+    let own = timeline(&original);
+    original.etcdctl(&["compaction", &write(&original, 20, "real").to_string()]);
+    original.stop();
+    resume(&mut original);
+    assert_eq!(timeline(&original), own);
+    original.abandon_conflicts(ErrorCode::SnapshotAmbiguous);
+    let earlier = original.quorate(&["etcd-snapshot", "get", &format!("@{written}"), "key"]);
+    assert_ne!(earlier.out.trim(), "test");
+    clone = clone.config("");
+    resume(&mut clone);
+    clone.status().succeeds();
+    clone.stop();
+    original.stop();
+    let mut new = bare_machine();
+    restore_from(&store, &new, TOKEN, &[]).succeeds();
+    new.start_ready();
+    assert_eq!(new.etcdctl(&["get", "key", "--print-value-only"]).trim(), "real");
+    new.stop();
+}
+
+/// Version 0.5.0 let a clone write to its original's timeline.
+#[test]
+fn timeline_with_two_writers_needs_a_choice() {
+    let [store, other] = [(); 2].map(|()| Store::start());
+    let [mut original, clone] = original_and_copy(&store, &uploading_config(&store));
+    let mut clone = clone.config(&uploading_config(&other));
+    let ends = [(&mut original, 2, "real"), (&mut clone, 5, "test")].map(|(node, count, value)| {
+        resume(node);
+        write(node, count, value);
+        wait_uploaded(node);
+        let end = format!("@{}:{}", write(node, count, value), timeline(node));
+        node.stop();
+        end
+    });
+    for path in segments(&other.path("prod")) {
+        fs::copy(&path, store.path("prod").join(path.strip_prefix(other.path("prod")).unwrap())).unwrap();
+    }
+    assert_restore_asks(&store, &[&ends[0], &ends[1]]);
+    let plan = restore_from(&store, &bare_machine(), TOKEN, &["--to", &ends[0], "--dry-run"]);
+    assert!(!plan.succeeds().contains("no settings"), "{plan:#?}");
+    assert_eq!(ends.map(|end| in_bucket(&original, &end)), ["real", "test"]);
+}
+
+/// Returns a server that has come back from an image, and lacks the value `lost`.
+fn rolled_back(store: &Store, config: &str, restores: bool) -> Node {
+    let [mut node, image] = original_and_copy(store, config);
+    node.start_ready();
+    if restores {
+        node.quorate(&["restore", "latest", "--yes"]).succeeds();
+    }
+    write(&node, 11, "lost");
+    eventually("a backup", || (node.quorate(&["backup"]).code == Some(0)).then_some(()));
+    node.stop();
+    copy_dir(&image.data_dir, &node.data_dir);
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "backups abandon");
+    node
+}
+
+fn recover_lost_writes(node: &mut Node) {
+    node.restore_conflict(ErrorCode::EtcdWentBack);
+    assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]).trim(), "lost");
+    node.stop();
+}
+
+/// Regression test. The server was healthy, and its old data became the bucket's newest state.
+#[test]
+fn image_is_reported_until_its_lost_writes_are_recovered() {
+    let store = Store::start();
+    let mut node = rolled_back(&store, &uploading_config(&store), false);
+    write(&node, 20, "since");
+    node.stop();
+    assert_restore_asks(&store, &[]);
+    node.quorate(&["restore", "--yes"]).fails(ErrorCode::EtcdWentBack, &[]);
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "");
+    node.quorate(&["restore", "--yes"]).fails(ErrorCode::EtcdWentBack, &[]);
+    let lost = format!("@latest:{}", timeline(&node).replace("-2", "-1"));
+    let plan = crate::recovery::json(&node.quorate(&["restore", &lost, "--dry-run", "-ojson"]));
+    assert_eq!(plan["discards"]["prefixes"][0]["changes"], 20, "{plan}");
+    recover_lost_writes(&mut node);
+    restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
+}
+
+#[test]
+fn image_from_before_a_restore_is_reported() {
+    let store = Store::start();
+    recover_lost_writes(&mut rolled_back(&store, &uploading_config(&store), true));
+}
+
+#[test]
+fn image_without_streaming_prunes_nothing_until_the_loss_is_accepted() {
+    for option in ["etcd-s3-archive", "etcd-archive"] {
+        let store = Store::start();
+        let mut node = rolled_back(&store, &format!("{}{option}: false\n", store.config()), false);
+        let snapshots = || store.objects("prod").iter().filter(|name| name.starts_with("on-demand")).count();
+        node.quorate(&["backup"]).succeeds();
+        node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
+        assert_eq!(snapshots(), 3, "{option}");
+        node.abandon_conflicts(ErrorCode::EtcdWentBack);
+        node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
+        assert_eq!(snapshots(), 1, "{option}");
+        node.stop();
+    }
+}
+
+#[test]
+fn staging_keeps_its_token_unless_the_plan_says_otherwise() {
+    let store = Store::start();
+    let [production, _] = original_and_copy(&store, &uploading_config(&store));
+    let mut staging = Node::new(&Etcd::usual());
+    staging.start_settled();
+    put(&staging, "key", "staging");
+    let (token, file) = (staging.quorate(&["token", "show"]).out, staging.dir.path().join("prod.db"));
+    production.quorate(&["etcd-snapshot", "export", "@latest", file.to_str().unwrap(), "--s3"]).succeeds();
+    staging.quorate(&["restore", file.to_str().unwrap(), "--yes"]).succeeds();
+    assert_eq!(staging.etcdctl(&["get", "key", "--print-value-only"]).trim(), "shared");
+    assert_eq!(staging.quorate(&["token", "show"]).out, token);
+    staging.stop();
+    let plan = restore_from(&store, &staging, TOKEN, &["--dry-run", "--accept-loss"]);
+    assert!(plan.succeeds().contains("replaces this server's own token"), "{plan:#?}");
+}
