@@ -231,8 +231,10 @@ impl PeerCheck {
     /// Returns a node whose data is newer than this server's data.
     pub(super) fn fresher_node(&self) -> Option<String> {
         let members = self.answers.iter().filter(|answer| answer.cluster_id == self.own.cluster_id);
-        let newest = members.max_by_key(|answer| answer.last_entry);
-        let fresher = newest.filter(|newest| newest.last_entry > self.own.last_entry);
+        // A server whose database is damaged still has its log, but cannot recover the cluster.
+        let fresher = members.filter(|answer| answer.last_entry > self.own.last_entry);
+        let fresher =
+            fresher.max_by_key(|answer| (answer.revision.is_some() && !answer.is_crashing, answer.last_entry));
         fresher.map(|answer| &answer.node).or(self.survivors.first()).cloned()
     }
 
@@ -321,5 +323,20 @@ impl NotifiedPeers {
                 log_failure!(warn, ErrorReport::of(&error), "cannot withdraw the announcement of the reset");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intact_server_is_preferred_to_a_damaged_server_with_the_same_log() {
+        let last_entry = serde_json::from_str(r#"{"term": 2, "index": 9}"#).unwrap();
+        let answer =
+            |node: &str, revision| SurveyAnswer { node: node.into(), last_entry, revision, ..SurveyAnswer::default() };
+        let peers =
+            PeerCheck { answers: vec![answer("intact", Some(5)), answer("damaged", None)], ..PeerCheck::default() };
+        assert_eq!(peers.fresher_node().as_deref(), Some("intact"));
     }
 }
