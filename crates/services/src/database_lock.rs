@@ -9,14 +9,13 @@ use parking_lot::Mutex;
 use quorate_base::error::diagnostic;
 use quorate_base::job::JobControl;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// An announced compaction is forgotten after this time, in case its server has failed.
 const MAX_COMPACTION_TTL: Duration = Duration::from_secs(600);
-/// How long a snapshot waits for a compaction.
-const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it may take to open a snapshot.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_INTERRUPTION_INTERVAL: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Another operation holds the lock. The string describes that operation.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +38,8 @@ pub struct DatabaseLock {
     surveying: Arc<()>,
     /// The start and the latest end of the early compaction that each member has announced.
     compactions: Mutex<BTreeMap<u64, Range<Instant>>>,
+    /// When this server last began to open a snapshot.
+    opened: Mutex<Option<Instant>>,
     /// When a background snapshot was last cancelled to reclaim space.
     interrupted: Mutex<Option<Instant>>,
     /// The job that holds the lock, if it gives way to other operations.
@@ -106,7 +107,7 @@ impl DatabaseLock {
     pub(crate) fn expect_compaction(&self, member: u64, duration: Duration) {
         let (mut all, now) = (self.compactions.lock(), Instant::now());
         all.retain(|_, period| period.end > now);
-        // The local member may be slower than the member that has finished.
+        // The local member may not have begun when the other member has finished.
         let rest = all.get(&member).map_or(Duration::ZERO, |period| period.start.elapsed() / 2);
         all.insert(member, now..now + duration.max(rest).min(MAX_COMPACTION_TTL));
     }
@@ -124,12 +125,16 @@ impl DatabaseLock {
         }
     }
 
-    /// Waits until the announced compaction has ended, or `job` is cancelled.
-    pub(crate) async fn wait_for_compaction(&self, job: &JobControl) {
-        let deadline = Instant::now() + COMPACTION_TIMEOUT;
-        while self.expects_compaction() && !job.is_cancelled() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Notes that a snapshot is about to be opened, and returns false if it has to wait for a compaction instead.
+    pub(crate) fn try_open_snapshot(&self) -> bool {
+        let mut opened = self.opened.lock();
+        *opened = (!self.expects_compaction()).then(Instant::now);
+        opened.is_some()
+    }
+
+    /// Checks whether this server's snapshot may be too new to show in etcd's metrics.
+    pub(crate) fn is_opening_snapshot(&self) -> bool {
+        self.is_saving_snapshot() && self.opened.lock().is_some_and(|at| at.elapsed() < OPENING_TIMEOUT)
     }
 
     /// Waits until the lock is free.

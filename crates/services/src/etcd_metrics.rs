@@ -84,6 +84,13 @@ pub(crate) fn open_snapshots(page: &str) -> u64 {
         + sum("etcd_network_snapshot_send_inflights_total{", "")
 }
 
+/// Checks whether etcd has compacted its index, but is still deleting those revisions from the database.
+pub(crate) fn is_compacting(page: &str) -> bool {
+    let count = |name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    let begun = count("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds_count");
+    count("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count").is_some_and(|done| begun > Some(done))
+}
+
 #[derive(Debug)]
 struct Sample {
     page: Arc<str>,

@@ -10,7 +10,7 @@ use quorate_api::endpoints;
 use quorate_api::space::ReadinessRequest;
 use quorate_base::datadir::DataDir;
 use quorate_base::host;
-use quorate_base::job::blocking;
+use quorate_base::job::{JobControl, blocking};
 use quorate_boltdb::wal;
 use quorate_plan::defrag::has_room;
 use quorate_plan::health::is_near_quota;
@@ -19,10 +19,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::ServerContext;
 use crate::database_lock::DatabaseLock;
-use crate::etcd_metrics::open_snapshots;
+use crate::etcd_metrics::{is_compacting, open_snapshots};
 
 /// How long a snapshot may take to end before it counts as open. This includes a survey that has been cancelled.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a snapshot waits for a compaction.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,9 +75,30 @@ pub(crate) async fn has_open_snapshot(context: &ServerContext, lock: &DatabaseLo
     loop {
         let page = context.metrics.page(Duration::ZERO, OBSERVATION_TIMEOUT).await;
         let surveys = u64::from(lock.is_surveying() && !lock.expects_compaction());
-        let is_open = page.map_or(lock.is_saving_snapshot(), |page| open_snapshots(&page) > surveys);
+        let is_open = lock.is_opening_snapshot()
+            || page.map_or(lock.is_saving_snapshot(), |page| open_snapshots(&page) > surveys);
         if !is_open || Instant::now() >= deadline {
             return is_open;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until a snapshot would not overlap with a compaction, which could double the size of the database.
+pub(crate) async fn wait_for_compaction(context: &ServerContext, lock: &DatabaseLock, job: &JobControl) {
+    let deadline = Instant::now() + COMPACTION_TIMEOUT;
+    let is_large =
+        context.binary.datastore.is_etcd() && context.db_size().is_some_and(|size| size.file > context.quota() / 2);
+    while !job.is_cancelled() && Instant::now() < deadline {
+        let is_busy = lock.expects_compaction()
+            || (is_large
+                && context
+                    .metrics
+                    .page(Duration::ZERO, OBSERVATION_TIMEOUT)
+                    .await
+                    .is_some_and(|page| is_compacting(&page)));
+        if !is_busy && lock.try_open_snapshot() {
+            return;
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -188,6 +188,9 @@ fn run(workload: Workload, servers: usize, is_automatic: bool) -> Option<u64> {
          {defragmentations} defragmentations. Longest write {write:.0?}, read {read:.0?}, watch {watch:.0?}",
         outcome.rejected.get()
     );
+    if outcome.rejected.get() > 0 && workload != Workload::RunawayWriter {
+        println!("{}", cluster.timeline());
+    }
     if workload == Workload::RunawayWriter && is_automatic {
         let status = leader.status_json();
         assert_eq!(status["space"]["postponed"]["prefix"], "/jobs/state", "{status}");

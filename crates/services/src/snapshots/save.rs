@@ -343,7 +343,7 @@ async fn save_from_child(
     request: &SaveRequest,
     progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<Manifest, AppError> {
-    service.lock.wait_for_compaction(&request.job).await;
+    crate::reclaim_readiness::wait_for_compaction(&service.context, &service.lock, &request.job).await;
     let (mut client, facts) = match connect_to_source(service).await {
         Err(ServerSnapshotError::NotReady(_) | ServerSnapshotError::Client(_))
             if wait_for_restarting_etcd(service).await =>
