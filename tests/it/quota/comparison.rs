@@ -72,7 +72,7 @@ impl WorkloadClient<'_> {
         }
     }
 
-    async fn run(&mut self, workload: Workload, follower: &Node) {
+    async fn run(&mut self, workload: Workload, follower: &Node, members: &[Node]) {
         match workload {
             Workload::SlowSnapshot => {
                 let mut reader = follower.access().client().await;
@@ -104,7 +104,21 @@ impl WorkloadClient<'_> {
                     }
                 }
             }
-            Workload::RunawayWriter => self.overwrite(500_000, 16, 2400).await,
+            Workload::RunawayWriter => {
+                // With or without quorate, a member that still has room logs the writes that another member's alarm
+                // rejects, until its disk is full. The writer therefore follows the largest database.
+                for _ in 0..75 {
+                    let mut largest = 0;
+                    for member in members {
+                        let mut client = member.access().connect_for(Duration::from_secs(60)).await.unwrap();
+                        let size = client.status().await.unwrap().db_size();
+                        if size > largest {
+                            (self.client, largest) = (client, size);
+                        }
+                    }
+                    self.overwrite(500_000, 16, 32).await;
+                }
+            }
         }
     }
 }
@@ -171,7 +185,7 @@ fn run(workload: Workload, servers: usize, is_automatic: bool) -> Option<u64> {
         let mut client = connect(follower).await;
         let lease = client.lease_grant(LEASE_SECONDS, None).await.unwrap().id();
         tokio::select! {
-            () = writer.run(workload, follower) => {}
+            () = writer.run(workload, follower, cluster.nodes()) => {}
             () = read(client.clone(), outcome) => {}
             () = watch(client.clone(), outcome) => {}
             () = keep_alive(client.clone(), lease) => {}
