@@ -72,10 +72,11 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let upload = wanted.max_by_key(|upload| upload.failures);
     let is_external = state.context.external.is_some();
     let archive = state.snapshots.archive.facts(&state.snapshots.settings.borrow());
+    let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
     ServerFacts {
         external: state.context.external.as_ref().map(|service| service.facts()),
         archive,
-        history_conflicts: state.snapshots.timelines.borrow().conflicts.clone(),
+        history_conflicts,
         at_risk: at_risk(&state.snapshots, &state.view),
         not_serving,
         database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },

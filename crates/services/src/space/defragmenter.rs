@@ -51,12 +51,13 @@ impl AutoDefragmenter {
             return Ok(());
         };
         self.obstacle = None;
+        let threshold = service.maintenance.settings.borrow().defrag_threshold;
         let mut seen = DatabaseStats {
             size: member.db_size.unsigned_abs(),
             in_use: member.db_in_use.unsigned_abs(),
             quota: service.context.quota(),
             is_alarmed: has_nospace_alarm(&member),
-            threshold: service.maintenance.settings.borrow().defrag_threshold,
+            threshold,
             since_last: service.maintenance.since_last_attempt(),
         };
         if seen.is_alarmed && defrag::has_room(seen.size, seen.quota) {

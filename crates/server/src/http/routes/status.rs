@@ -266,9 +266,11 @@ fn given_binary(config: &Config) -> Option<String> {
 
 fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus {
     let history = state.snapshots.history();
+    let is_scheduled = Some(state.snapshots.settings.borrow().schedule.is_some());
+    let other_timelines = state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect();
     SnapshotsStatus {
         timeline_record: timelines::record_upload(&state.snapshots),
-        other_timelines: state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect(),
+        other_timelines,
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {
             name: manifest.name,
@@ -280,7 +282,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
         failures: history.failures,
         last_failure: history.last_failure,
         next: history.next.map(clock::rfc3339),
-        is_scheduled: Some(state.snapshots.settings.borrow().schedule.is_some()),
+        is_scheduled,
         s3: uploads_status(state, sample),
         drill: drills_status(&sample.drills, history.next_drill),
     }
