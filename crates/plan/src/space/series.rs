@@ -147,7 +147,9 @@ impl SpaceSeries {
         for sample in self.samples.iter().filter(|sample| sample.reading.revision > revision) {
             history += sample.traffic.total.history_bytes();
             if history >= bytes {
-                return Some(start);
+                // If a merged sample mostly has new keys, nearly all of its revisions would free nothing either.
+                let is_import = sample.traffic.total.gained_bytes() > sample.traffic.total.history_bytes();
+                return Some(if is_import { sample.reading.revision } else { start });
             }
             start = sample.reading.revision;
         }
