@@ -9,10 +9,8 @@ use quorate_plan::history::graph::History;
 use quorate_plan::history::record::Divergence;
 
 use crate::archive::describe::zoned_second;
-use crate::archive::listing::UncheckedListing;
 use crate::catalog::Catalog;
 use crate::catalog::describe::exact_name;
-use crate::catalog::records::RecordFile;
 
 #[derive(Debug, thiserror::Error)]
 enum ConflictProblem {
@@ -26,21 +24,6 @@ diagnostic! { ConflictProblem {
     Self::WentBack { next, .. } => EtcdWentBack(next.clone()),
     Self::Copied { next, .. } => SnapshotAmbiguous(next.clone()),
 }}
-
-/// Drops what this server recorded on a timeline after its cluster had diverged from it. From there on, the timeline
-/// belongs to the other writer, whose files are in the bucket.
-pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iterator<Item = &'a RecordFile>) {
-    for record in records.map(|file| &file.record).filter(|record| record.divergence.is_some()) {
-        let bases = local.snapshots.iter().filter_map(|found| Some(&found.base.as_ref()?.timeline));
-        let is_own =
-            bases.chain(local.segments.iter().map(|one| &one.name.timeline)).any(|one| *one == record.timeline);
-        let Some(ArchivePoint { timeline, revision }) = record.parent.as_ref().filter(|_| is_own) else { continue };
-        local.segments.retain(|one| one.name.timeline != *timeline || one.name.last <= *revision);
-        local.snapshots.retain(|one| {
-            one.base.as_ref().is_none_or(|base| base.timeline != *timeline || base.revision <= *revision)
-        });
-    }
-}
 
 impl Catalog {
     /// Returns a warning if a clone may have written `point`.

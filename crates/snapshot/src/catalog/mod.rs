@@ -187,7 +187,7 @@ impl Catalog {
         let BucketFiles { listing: there, records: bucket_records, objects, cold, listed } = remote.unwrap_or_default();
         let reports = bucket_records.iter().filter(|file| file.record.divergence.is_some());
         let signed = reports.filter(|file| file.check_signature(&BackupKeys::load()).is_valid());
-        conflict::drop_diverged(&mut listing, signed.chain(&local_records).filter(|_| bucket.is_some()));
+        stores::drop_diverged(&mut listing, signed.chain(&local_records).filter(|_| bucket.is_some()));
         listing.extend(there);
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
         let listing = listing.check(&KnownFiles::default());

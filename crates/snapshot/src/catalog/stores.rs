@@ -11,6 +11,7 @@ use quorate_base::job::blocking;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::intervals::{BaseIntervals, END};
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
 
 use crate::archive::listing::{KnownFiles, UncheckedListing};
 use crate::archive::store::{BucketArchive, LocalArchive, check_segment_count};
@@ -53,6 +54,21 @@ pub(super) fn list_local(dirs: &[PathBuf]) -> Result<LocalFiles, AppError> {
         files.directories.push((dir.clone(), snapshots));
     }
     Ok(files)
+}
+
+/// Drops what this server recorded on a timeline after its cluster had diverged from it. From there on, the timeline
+/// belongs to the other writer, whose files are in the bucket.
+pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iterator<Item = &'a RecordFile>) {
+    for record in records.map(|file| &file.record).filter(|record| record.divergence.is_some()) {
+        let bases = local.snapshots.iter().filter_map(|found| Some(&found.base.as_ref()?.timeline));
+        let is_own =
+            bases.chain(local.segments.iter().map(|one| &one.name.timeline)).any(|one| *one == record.timeline);
+        let Some(ArchivePoint { timeline, revision }) = record.parent.as_ref().filter(|_| is_own) else { continue };
+        local.segments.retain(|one| one.name.timeline != *timeline || one.name.last <= *revision);
+        local.snapshots.retain(|one| {
+            one.base.as_ref().is_none_or(|base| base.timeline != *timeline || base.revision <= *revision)
+        });
+    }
 }
 
 /// The files in a bucket, before their signatures have been checked.
