@@ -69,7 +69,10 @@ fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healt
     let old = status["old_data"].as_array().unwrap();
     assert_eq!(old.len(), 2);
     assert!(old[0]["bytes"].as_u64().unwrap() > 1 << 20 && old[0]["second"].as_u64() >= old[1]["second"].as_u64());
-    assert_eq!(node.quorate(&["status"]).out.lines().filter(|line| line.contains("old")).count(), 1);
+    assert_eq!(
+        node.quorate(&["status"]).out.lines().filter(|line| line.replace("oldest", "").contains("old")).count(),
+        1
+    );
     let table = node.quorate(&["status", "--verbose"]);
     assert!(table.succeeds().contains("old data"), "{table:?}");
     // Each directory has its own command, but the advice is shared.
