@@ -92,7 +92,8 @@ impl WorkloadClient<'_> {
                         assert!(backup.output().await.unwrap().status.success());
                     }
                 };
-                tokio::join!(backups, self.overwrite(50_000, 10, 400));
+                // During a snapshot, each write takes three times its size. These writes fit even if it never ends.
+                tokio::join!(backups, self.overwrite(50_000, 5, 200));
             }
             Workload::Sawtooth => {
                 for _ in 0..3 {
