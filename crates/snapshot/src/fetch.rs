@@ -302,7 +302,9 @@ impl SnapshotLocator {
                 && snapshot_select::is_latest(named)
                 && let Some(timeline) = catalog.timeline_of(&listed_from(manifest))
             {
-                Box::pin(catalog.refuse_mixed(&ArchivePoint { timeline, revision: manifest.revision })).await?;
+                let point = ArchivePoint { timeline, revision: manifest.revision };
+                Box::pin(catalog.refuse_mixed(&point)).await?;
+                Box::pin(catalog.refuse_moved(&point)).await?;
             }
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };

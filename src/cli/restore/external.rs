@@ -45,7 +45,8 @@ pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment,
         let stores = stores(context)?;
         let catalog = block_on(async {
             stores.flush_archive().await;
-            stores.locator(StoreSelection::default()).catalog().await
+            let mut catalog = stores.locator(StoreSelection::default()).catalog().await?;
+            catalog.refuse_contested_newest().await.map(|()| catalog)
         })??;
         offline::describe_newest(&catalog, &mut found);
     }

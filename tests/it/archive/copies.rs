@@ -93,6 +93,24 @@ fn clone_and_original_keep_separate_histories() {
     new.stop();
 }
 
+/// Regression test. A restore returned the clone's keys if the original was lost before it had noticed the clone.
+#[test]
+fn restore_asks_about_writes_from_another_machine() {
+    let store = Store::start();
+    let [original, mut clone] = original_and_copy(&store, &uploading_config(&store));
+    resume(&mut clone);
+    let (first, own) = (write(&clone, 1, "test"), timeline(&clone));
+    wait_uploaded(&clone);
+    clone.status().succeeds();
+    assert_eq!(in_bucket(&clone, "@latest"), "test");
+    clone.stop();
+    assert_restore_asks(&store, &[&format!("@{first}:{own}")]);
+    original.quorate(&["restore", "--to=latest", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &[]);
+    let members = format!("--members-out={}", original.dir.path().join("members").display());
+    restore_from(&store, &bare_machine(), TOKEN, &[&members]).fails(ErrorCode::SnapshotAmbiguous, &[]);
+    assert_eq!(in_bucket(&original, &format!("@{}:{own}", first - 1)), "shared");
+}
+
 /// Version 0.5.0 let a clone write to its original's timeline.
 #[test]
 fn timeline_with_two_writers_needs_a_choice() {

@@ -42,7 +42,7 @@ pub fn resume(archived: i64, current: i64, history: RevisionHistory) -> ResumeDe
 
 /// What the bucket's files on one timeline show about etcd's history, from the weakest finding to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Agreement {
+pub enum TimelineAgreement {
     /// None of them can be compared.
     Unknown,
     Same,
@@ -50,7 +50,7 @@ pub enum Agreement {
     Different,
 }
 
-impl Agreement {
+impl TimelineAgreement {
     /// Checks whether a server may record on the timeline. `is_own` is true if it or another member already does so.
     #[must_use]
     pub fn allows(self, is_own: bool) -> bool {

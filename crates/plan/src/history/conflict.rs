@@ -6,12 +6,12 @@
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::graph::{History, LinkKind, TimelineGraph};
-use crate::history::record::{Divergence, RecordReason};
+use crate::history::record::{DivergenceCause, RecordReason};
 
 /// Another history of the same cluster, on which the operator has to decide.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryConflict {
-    pub cause: Divergence,
+    pub cause: DivergenceCause,
     pub other: History,
 }
 
@@ -25,10 +25,10 @@ impl TimelineGraph {
         let conflict = |other: History| {
             let is_authentic = self.is_opened(&other.head) || !self.opens(own);
             let cause = if unchosen().any(|timeline| self.has_lost(timeline, own, &other)) {
-                self.holds_keys(&other).then_some(Divergence::WentBack)
+                self.holds_keys(&other).then_some(DivergenceCause::WentBack)
             } else {
                 (other.head.cluster_id == own.head.cluster_id && !other.contains(&own.head))
-                    .then_some(Divergence::Copied)
+                    .then_some(DivergenceCause::Copied)
             };
             cause.filter(|_| is_authentic).map(|cause| HistoryConflict { cause, other })
         };
@@ -42,7 +42,7 @@ impl TimelineGraph {
     /// Checks whether `timeline`, which is part of `own`, has gone back from `other`, and no cluster continues `other`.
     fn has_lost(&self, timeline: &Timeline, own: &History, other: &History) -> bool {
         let records = &self.summary(timeline).divergences;
-        let rollbacks = || records.iter().filter(|record| record.divergence == Some(Divergence::WentBack));
+        let rollbacks = || records.iter().filter(|record| record.divergence == Some(DivergenceCause::WentBack));
         let is_theirs = |one: &Timeline| other.contains(one) && !own.contains(one);
         let claims = || self.links.iter().filter(|link| link.newer == *timeline && is_theirs(&link.older));
         let has_left = claims().any(|link| {
@@ -74,7 +74,7 @@ impl TimelineGraph {
     #[must_use]
     pub fn shared_before_copy(&self, history: &History, point: &ArchivePoint) -> Option<&ArchivePoint> {
         let records = history.past.iter().flat_map(|timeline| &self.summary(timeline).divergences);
-        let copies = records.filter(|record| record.divergence == Some(Divergence::Copied));
+        let copies = records.filter(|record| record.divergence == Some(DivergenceCause::Copied));
         let shared = copies.filter_map(|record| record.parent.as_ref()).filter(|one| one.timeline == point.timeline);
         shared.max_by_key(|one| one.revision).filter(|one| one.revision < point.revision)
     }
@@ -97,7 +97,7 @@ impl TimelineGraph {
 
 #[cfg(test)]
 mod tests {
-    use Divergence::{Copied, WentBack};
+    use DivergenceCause::{Copied, WentBack};
     use RecordReason::{Abandoned, Continued, Reset, Restored};
 
     use super::*;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     /// The second record is from another member, which only knows that it has changed its timeline.
-    fn diverged(cause: Divergence) -> Folder {
+    fn diverged(cause: DivergenceCause) -> Folder {
         let record = TimelineRecord::new(timeline("a-2"), Continued, "on-a", 30_000).diverging(point("a", 4), cause);
         original().with(record).record("a-2", Continued, 31, &[("a", 15)]).snapshot("a-2", 4, 32)
     }

@@ -27,6 +27,7 @@ mod fixtures;
 pub mod graph;
 #[cfg(test)]
 mod model;
+pub mod moved;
 pub mod newest;
 pub mod prune;
 pub mod record;

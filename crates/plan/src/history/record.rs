@@ -42,7 +42,7 @@ impl RecordReason {
 /// Why the backups have writes that a cluster lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Divergence {
+pub enum DivergenceCause {
     /// The cluster has started with older data.
     WentBack,
     /// A copy of the cluster has made those writes. A cause from a newer version of quorate is read as this cause.
@@ -72,7 +72,21 @@ pub struct TimelineRecord {
     pub settings: Option<SavedSettings>,
     /// Set if the parent's timeline, or the timeline of an outlived claim, has writes that nobody chose to discard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub divergence: Option<Divergence>,
+    pub divergence: Option<DivergenceCause>,
+    /// Accompanies the settings since version 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<MachineStart>,
+}
+
+/// When a server first served its data on its present machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineStart {
+    pub time_ms: u64,
+    /// The state of the data at that time, if it had been served on another machine before.
+    pub moved_at: Option<ArchivePoint>,
+    /// The number of servers that then made a quorum.
+    pub quorum: usize,
 }
 
 /// The part of a server's configuration that a restore on a new machine needs.
@@ -93,12 +107,23 @@ impl TimelineRecord {
     pub fn new(timeline: Timeline, reason: RecordReason, node: &str, time_ms: u64) -> Self {
         let node = node.to_owned();
         let (replaces, outlived) = (Vec::new(), BTreeSet::new());
-        Self { timeline, reason, node, time_ms, parent: None, replaces, outlived, settings: None, divergence: None }
+        Self {
+            timeline,
+            reason,
+            node,
+            time_ms,
+            parent: None,
+            replaces,
+            outlived,
+            settings: None,
+            divergence: None,
+            machine: None,
+        }
     }
 
     /// Adds that the timeline has left the timeline of `shared`, which is the last point that both are known to have.
     #[must_use]
-    pub fn diverging(self, shared: ArchivePoint, cause: Divergence) -> Self {
+    pub fn diverging(self, shared: ArchivePoint, cause: DivergenceCause) -> Self {
         Self { replaces: vec![shared.clone()], parent: Some(shared), divergence: Some(cause), ..self }
     }
 }

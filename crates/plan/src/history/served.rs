@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::host::MachineIdentity;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::clock::CLOCK_TOLERANCE_MS;
@@ -12,7 +13,7 @@ use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::{BackupFacts, SnapshotFacts};
 use crate::history::graph::{LinkKind, TimelineGraph};
-use crate::history::record::{RecordReason, TimelineRecord};
+use crate::history::record::{MachineStart, RecordReason, TimelineRecord};
 
 /// The number of cluster IDs to remember. The oldest are dropped first.
 const MAX_SERVED_CLUSTERS: usize = 64;
@@ -65,6 +66,9 @@ pub struct ServedTimelines {
     /// The first start since the server last compared its data with the bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unchecked_start: Option<UncheckedStart>,
+    /// The machine on which the server last served.
+    pub machine: Option<MachineIdentity>,
+    pub machine_start: MachineStart,
 }
 
 /// A start during which the bucket could not be read. New writes could otherwise hide that the data had gone back.
@@ -161,6 +165,15 @@ impl ServedTimelines {
     fn unrecorded_restores(&self, cluster_id: &str) -> impl Iterator<Item = &DataOrigin> {
         let origins = self.origin.iter().chain(&self.unserved).chain(self.pending.iter().map(|change| &change.origin));
         origins.filter(move |one| one.reason == RecordReason::Restored && one.is_of(cluster_id))
+    }
+
+    /// Notes that the server runs on `machine`. `start` applies if it has moved. Call this before [`Self::serve`].
+    pub fn note_machine(&mut self, machine: MachineIdentity, mut start: MachineStart) {
+        if self.machine.as_ref().is_none_or(|last| !last.is_same(&machine)) {
+            start.moved_at.take_if(|point| self.machine.is_none() || self.current.as_ref() != Some(&point.timeline));
+            self.machine_start = start;
+        }
+        self.machine = Some(machine);
     }
 
     /// Notes that the server is serving `timeline` with a quorum.

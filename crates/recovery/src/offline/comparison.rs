@@ -85,9 +85,7 @@ pub(super) async fn list_backups(
     let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
     let listing = async {
         let mut catalog = locator.catalog().await?;
-        if let Some(newest) = catalog.choice.chosen().and_then(|history| catalog.newest(history)) {
-            Box::pin(catalog.refuse_mixed(&newest.point)).await?;
-        }
+        catalog.refuse_contested_newest().await?;
         Ok(catalog)
     };
     tokio::time::timeout(limit, listing).await.map_err(|_| StoreTimeout(limit))?

@@ -10,13 +10,19 @@ use std::time::Duration;
 
 use quorate_api::status::RecordUpload;
 use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::host::MachineIdentity;
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
-use quorate_plan::history::record::{Divergence, RecordReason, SavedSettings, TimelineRecord, Trust};
+use quorate_plan::history::moved::{ClusterMove, moves_on};
+use quorate_plan::history::record::{
+    DivergenceCause, MachineStart, RecordReason, SavedSettings, TimelineRecord, Trust,
+};
+use quorate_plan::history::served::ServedTimelines;
+use quorate_plan::membership::quorum;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -25,6 +31,8 @@ use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::sleep;
 
+use crate::snapshots::archive::compare::leave_timeline;
+use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::bucket_watch::evidence::served_timeline;
 use crate::snapshots::manage::stores;
@@ -146,7 +154,7 @@ pub(crate) async fn record_fork(
     service: &SnapshotService,
     timeline: &Timeline,
     shared: ArchivePoint,
-    cause: Divergence,
+    cause: DivergenceCause,
 ) -> Result<(), AppError> {
     let (node, revision) = (&service.context.config.node_name, shared.revision);
     if service.context.external.is_none() {
@@ -155,8 +163,8 @@ pub(crate) async fn record_fork(
         write_record(service, record.diverging(shared, cause)).await?;
     }
     let why = match cause {
-        Divergence::WentBack => "etcd has gone back to older data",
-        Divergence::Copied => "a copy of this cluster has written to the bucket",
+        DivergenceCause::WentBack => "etcd has gone back to older data",
+        DivergenceCause::Copied => "a copy of this cluster has written to the bucket",
     };
     tracing::warn!(event = "archive-forked", %timeline, revision, "{why}, so the archive starts a new timeline");
     Ok(())
@@ -228,13 +236,16 @@ impl TimelineKeeper {
     /// Writes and uploads the missing records, and publishes what may be pruned. Returns the time until the next
     /// survey.
     async fn survey(&mut self, service: &SnapshotService, timeline: &Timeline) -> Result<Duration, AppError> {
-        let (data, served_now, now_ms) =
-            (service.context.data.clone(), timeline.clone(), clock::unix_millis(clock::now()));
-        let pending =
-            blocking(move || served::update(&data, |served| served.serve(&served_now, now_ms))).await??.pending;
+        let ServedTimelines { pending, machine_start, .. } = note_served(service, timeline).await?;
         let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
         let mut catalog = locator.catalog().await?;
-        if let Some(next) = Box::pin(timeline_without_archive(service, &catalog, timeline)).await? {
+        let is_own_copy = |one: &ClusterMove<'_>| one.known.record.node == *node && one.time_ms > machine_start.time_ms;
+        let copied_at = moves_on(&catalog.settings_records, timeline).into_iter().find(is_own_copy);
+        let copied_at = copied_at.map(|copy| copy.point.clone());
+        if copied_at.is_some() {
+            leave_timeline(service, timeline);
+        }
+        if let Some(next) = Box::pin(timeline_without_archive(service, &catalog, timeline, copied_at)).await? {
             self.surveyed = Some((next, false));
             return Ok(Duration::ZERO);
         }
@@ -255,9 +266,9 @@ impl TimelineKeeper {
                     && !catalog.viewer.served.contains(&file.record.timeline.cluster_id)
             };
             let is_image = !self.has_caught_up && catalog.bucket_records.iter().any(is_forgotten);
-            missing.push(TimelineRecord { divergence: is_image.then_some(Divergence::WentBack), ..record });
+            missing.push(TimelineRecord { divergence: is_image.then_some(DivergenceCause::WentBack), ..record });
         }
-        missing.extend(settings_record(service, &catalog, timeline));
+        missing.extend(settings_record(service, &catalog, timeline, machine_start));
         if !missing.is_empty() {
             for record in missing {
                 write_record(service, record).await?;
@@ -299,12 +310,34 @@ impl TimelineKeeper {
     }
 }
 
-/// Returns the timeline to continue on, if the archive is off and a snapshot shows that etcd has gone back. Otherwise,
-/// the archive chooses the timeline.
+/// Notes that the server is serving `timeline` on this machine.
+async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<ServedTimelines, AppError> {
+    let (context, timeline, time_ms) = (&service.context, timeline.clone(), clock::unix_millis(clock::now()));
+    let mut start = MachineStart { time_ms, ..MachineStart::default() };
+    // A copy of a server whose data is elsewhere cannot diverge from it.
+    if context.external.is_none() && !context.binary.datastore.is_shared() {
+        let facts = context.facts().map_err(|_| NotCompared)?;
+        let revision = service.archive.state.borrow().start.as_ref().map_or(facts.revision, |start| start.revision);
+        start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
+        start.quorum = quorum(facts.members);
+    }
+    let (data, host) = (context.data.clone(), context.config.advertise_host.clone());
+    let update = move || {
+        served::update(&data, |served| {
+            served.note_machine(MachineIdentity::observe(data.root(), host.as_deref()), start);
+            served.serve(&timeline, time_ms);
+        })
+    };
+    Ok(blocking(update).await??)
+}
+
+/// Returns the timeline to continue on, if the archive is off, and a snapshot shows that etcd has gone back or a copy
+/// has started at `copied_at`. Otherwise, the archive chooses the timeline.
 async fn timeline_without_archive(
     service: &SnapshotService,
     catalog: &Catalog,
     timeline: &Timeline,
+    copied_at: Option<ArchivePoint>,
 ) -> Result<Option<Timeline>, AppError> {
     let (graph, context) = (&catalog.graph, &service.context);
     let is_ahead = |revision| graph.summary(timeline).last_revision > revision;
@@ -315,23 +348,32 @@ async fn timeline_without_archive(
         return Ok(Some(followed.clone()));
     }
     let head = connect(service).await?.head().await?;
-    if head.cluster_id != timeline.cluster_id || !is_ahead(head.revision) {
+    if head.cluster_id != timeline.cluster_id || (copied_at.is_none() && !is_ahead(head.revision)) {
         return Ok(None);
     }
-    let (next, shared) =
-        (graph.unused_after(timeline), ArchivePoint { timeline: timeline.clone(), revision: head.revision });
-    record_fork(service, &next, shared, Divergence::WentBack).await?;
+    let (next, cause) = (
+        graph.unused_after(timeline),
+        if copied_at.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack },
+    );
+    let shared = copied_at.unwrap_or(ArchivePoint { timeline: timeline.clone(), revision: head.revision });
+    record_fork(service, &next, shared, cause).await?;
     Ok(Some(next))
 }
 
 /// Returns a record with this server's settings, unless its newest record has them and is signed with the current
 /// token. Only a bucket outlives the machine, so a server without one writes no such record.
-fn settings_record(service: &SnapshotService, catalog: &Catalog, timeline: &Timeline) -> Option<TimelineRecord> {
+fn settings_record(
+    service: &SnapshotService,
+    catalog: &Catalog,
+    timeline: &Timeline,
+    machine: MachineStart,
+) -> Option<TimelineRecord> {
     let (config, node) = (service.settings.borrow(), &service.context.config.node_name);
     let own = catalog
         .settings_records
         .iter()
         .filter(|known| known.record.node == *node && known.record.timeline == *timeline);
+    let has_machine = own.clone().any(|known| known.record.machine.as_ref() == Some(&machine));
     let newest = own.max_by_key(|known| (known.record.time_ms, known.trust));
     let is_current = newest.is_some_and(|known| {
         known.record.settings.as_ref() == Some(&config.saved) && known.trust != Trust::FormerToken
@@ -339,7 +381,8 @@ fn settings_record(service: &SnapshotService, catalog: &Catalog, timeline: &Time
     // The new record must be the newest, even if the clock was set back.
     let time_ms = clock::unix_millis(clock::now()).max(newest.map_or(0, |known| known.record.time_ms + 1));
     let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
-    (config.s3.is_on && !is_current).then(|| TimelineRecord { settings: Some(config.saved.clone()), ..record })
+    let record = TimelineRecord { settings: Some(config.saved.clone()), machine: Some(machine), ..record };
+    (config.s3.is_on && !(is_current && has_machine)).then_some(record)
 }
 
 fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {

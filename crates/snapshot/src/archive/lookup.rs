@@ -72,6 +72,9 @@ impl ArchiveReader {
                 Box::pin(self.catalog.keep_branch_of(&point)).await?;
             } else {
                 Box::pin(self.catalog.refuse_mixed(&point)).await?;
+                if !query.is_named {
+                    Box::pin(self.catalog.refuse_moved(&point)).await?;
+                }
             }
             if !query.is_named {
                 self.notes.extend(self.catalog.rival_notes(&query.history));

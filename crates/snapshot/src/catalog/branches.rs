@@ -6,20 +6,20 @@
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
+use quorate_base::text::escape_control;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::moved::{ClusterMove, DOUBT_TTL_MS, moves_on};
 
 use crate::archive::describe::zoned_second;
 use crate::archive::protect::RevisionEvidence;
 use crate::catalog::Catalog;
+use crate::catalog::describe::exact_name;
 
-/// The number of revisions at which the writers of a timeline are compared.
-const MAX_COMPARED_ENDS: usize = 16;
 /// The number of segments that are compared at one revision.
 const MAX_COMPARED_SEGMENTS: usize = 8;
-/// How far back the search for such revisions goes. A clone of a busy cluster is behind when it starts, so it never
-/// shares that cluster's timeline.
+/// How far back the search for a second writer goes, if the servers would have noticed that writer themselves.
 const MAX_SEARCHED_INTERVALS: usize = 12;
 const MAX_SEARCHED_SEGMENTS: usize = 2000;
 
@@ -39,15 +39,30 @@ diagnostic! { MixedTimeline {
     ),
 }}
 
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster's data was started on another machine at {time}, so the later writes may be a clone's")]
+struct MovedCluster {
+    time: String,
+    before: String,
+    after: String,
+}
+
+diagnostic! { MovedCluster {
+    Self { before, after, .. } => SnapshotAmbiguous(
+        "if the cluster was moved, restore {after}. If that machine was a clone, restore {before}. After a bucket's URL, \
+         a name that begins with @ goes in --to"
+    ),
+}}
+
 impl Catalog {
-    /// Returns what `segment` reveals about `revision`. An unreadable file is reported when it is needed for a replay.
+    /// Returns what `segment` reveals about `revision`. A damaged file is reported when it is needed for a replay.
     async fn evidence_in(&self, segment: &StoredSegment, revision: i64) -> Result<Option<RevisionEvidence>, AppError> {
         let (name, keys, local) = (segment.name.clone(), self.keys.clone(), self.local.clone());
         if name.last == revision && keys.former.is_empty() && keys.check_segment_signature(&name).is_valid() {
             return Ok(Some(RevisionEvidence::EndOf(name)));
         }
         let downloaded = match self.bucket.as_ref().filter(|_| !segment.is_local) {
-            Some(bucket) => Some(bucket.read(segment).await.ok().flatten().unwrap_or_default()),
+            Some(bucket) => Some(bucket.read(segment).await?.unwrap_or_default()),
             None => None,
         };
         let read = move || keys.evidence(&name, &downloaded.or_else(|| local.read(&name).ok())?, revision);
@@ -88,7 +103,7 @@ impl Catalog {
     /// Returns the listed revisions at which a writer has stopped, and another writer has different changes.
     async fn disputed_ends(&self, timeline: &Timeline) -> Result<Vec<i64>, AppError> {
         let mut found = Vec::new();
-        for revision in self.facts.index.writer_ends(timeline).into_iter().take(MAX_COMPARED_ENDS) {
+        for revision in self.facts.index.writer_ends(timeline) {
             found.extend(self.is_disputed(timeline, revision).await?.then_some(revision));
         }
         Ok(found)
@@ -123,7 +138,7 @@ impl Catalog {
     }
 
     /// Fails if two writers disagree at or before `point`, which quorate has chosen.
-    pub async fn refuse_mixed(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
+    pub(crate) async fn refuse_mixed(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
         let ArchivePoint { timeline, revision } = point;
         // One writer's snapshot would otherwise hide where the other writer has stopped.
         let intervals = self.intervals(timeline);
@@ -136,12 +151,55 @@ impl Catalog {
                 base = *earlier.start();
             }
         }
+        let mut records = self.settings_records.iter().map(|known| &known.record);
+        if !records.any(|record| record.timeline == *timeline && record.machine.is_some()) {
+            let since_ms = self.written_ms(point).saturating_sub(DOUBT_TTL_MS);
+            let recent = self.facts.index.bases_of(timeline).filter(|one| one.created_ms >= since_ms);
+            let oldest = recent.map(|one| one.revision).fold(base, i64::min);
+            self.list_range(timeline, &(*intervals.ending_with(oldest).start()..=base)).await?;
+        }
         let ends = self.disputed_ends(timeline).await?;
         if ends.iter().any(|end| end <= revision) || (!ends.is_empty() && self.is_disputed(timeline, *revision).await?)
         {
             return Err(self.mixed_error(timeline, ends).await);
         }
         Ok(())
+    }
+
+    /// Returns roughly when `point` was written, in Unix milliseconds.
+    fn written_ms(&self, point: &ArchivePoint) -> u64 {
+        let restorable = self.graph.restorable(&self.facts, point);
+        restorable.map_or_else(|| self.graph.summary(&point.timeline).last_ms, |found| found.time_ms)
+    }
+
+    /// Fails if `point`, which quorate has chosen, was written soon after the cluster had started on other machines.
+    /// Those machines are not asked, because it is their own data.
+    pub(crate) async fn refuse_moved(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
+        let (moves, written_ms) = (moves_on(&self.settings_records, &point.timeline), self.written_ms(point));
+        let in_doubt = |one: &&ClusterMove<'_>| {
+            one.point.revision < point.revision && written_ms.saturating_sub(one.time_ms) < DOUBT_TTL_MS
+        };
+        let Some(last) = moves.iter().filter(in_doubt).max_by_key(|one| one.time_ms) else { return Ok(()) };
+        let own = moves.iter().filter(|one| one.known.record.node == self.viewer.node).max_by_key(|one| one.time_ms);
+        if self.viewer.served.contains(&point.timeline.cluster_id)
+            && self.machine_since_ms >= own.unwrap_or(last).time_ms
+        {
+            return Ok(());
+        }
+        let (shared, time) = (last.point.clone(), zoned_second(last.time_ms));
+        self.list_around(&shared).await?;
+        let name = |point| self.graph.restorable(&self.facts, point).map(|found| exact_name(&found));
+        let snapshots = self.snapshots_of(&self.graph.history(&point.timeline));
+        let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
+        let Some(before) = name(&shared).or(earlier.map(|one| escape_control(&one.name))) else { return Ok(()) };
+        Err(MovedCluster { time, before, after: name(point).unwrap_or_else(|| point.to_string()) }.into())
+    }
+
+    /// Fails if the newest state may be a clone's.
+    pub async fn refuse_contested_newest(&mut self) -> Result<(), AppError> {
+        let Some(newest) = self.choice.chosen().and_then(|history| self.newest(history)) else { return Ok(()) };
+        Box::pin(self.refuse_mixed(&newest.point)).await?;
+        Box::pin(self.refuse_moved(&newest.point)).await
     }
 
     /// Drops the segments that do not lead to `point`, which the operator has named.

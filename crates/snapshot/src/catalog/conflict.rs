@@ -6,7 +6,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::history::conflict::HistoryConflict;
 use quorate_plan::history::graph::History;
-use quorate_plan::history::record::Divergence;
+use quorate_plan::history::record::DivergenceCause;
 
 use crate::archive::describe::zoned_second;
 use crate::catalog::Catalog;
@@ -54,25 +54,25 @@ impl Catalog {
             let newest = self.newest(&other)?;
             // Without the bucket, a clone only sees the past that it shares with its original.
             let is_shared = self.shared_revision(&newest.point) == Some(newest.point.revision);
-            if self.bucket.is_none() && (cause == Divergence::Copied || is_shared) {
+            if self.bucket.is_none() && (cause == DivergenceCause::Copied || is_shared) {
                 return None;
             }
             // A copy may still be writing.
-            let is_growing = cause == Divergence::Copied && newest.is_archived;
+            let is_growing = cause == DivergenceCause::Copied && newest.is_archived;
             let name = if is_growing { format!("@latest:{}", newest.point.timeline) } else { exact_name(&newest) };
             let end = format!("up to revision {} at {}", newest.point.revision, zoned_second(newest.time_ms));
             let abandon = invocation.action(&["backups", "abandon", &other.head.to_string()]);
             let abandon = abandon.when(ActionCondition::KeepThisSide);
             let restore = invocation.restore_action(&[&name]).when(ActionCondition::KeepOtherSide);
             Some(ErrorReport::of(&match cause {
-                Divergence::WentBack => {
+                DivergenceCause::WentBack => {
                     let text = format!(
                         "to recover those writes, and discard the writes since the cluster went back, run: {restore}. \
                          To accept the loss, run: {abandon}. If this machine is a clone, set `etcd-s3: false` instead"
                     );
                     ConflictProblem::WentBack { end, next: Advice::new(text, [restore, abandon]) }
                 }
-                Divergence::Copied => {
+                DivergenceCause::Copied => {
                     let text = format!(
                         "stop the clone, or set `etcd-s3: false` on it. Then, if this is the real cluster, run: \
                          {abandon}. To continue here with the other data instead, run: {restore}"

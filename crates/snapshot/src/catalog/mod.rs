@@ -118,6 +118,8 @@ pub struct Catalog {
     /// An outline of the bucket's segments that have been listed, but are no longer in `facts`.
     passed: Vec<StoredSegment>,
     check: SegmentCheck,
+    /// When the viewer first served on its machine, in Unix milliseconds.
+    machine_since_ms: u64,
 }
 
 /// Returns what a manifest states about its snapshot, or `None` if it does not name the snapshot's cluster.
@@ -168,7 +170,7 @@ impl Catalog {
             }
         }
         let mut catalog = blocking(move || Self::of_files(local, remote, &owner, token, &data)).await?;
-        catalog.bucket_failure = bucket_failure;
+        (catalog.bucket_failure, catalog.machine_since_ms) = (bucket_failure, served.machine_start.time_ms);
         catalog.viewer.is_restore_unrecorded |= is_restore_unrecorded;
         catalog.complete().await?;
         Ok(catalog)
@@ -228,6 +230,7 @@ impl Catalog {
             listed,
             passed: Vec::new(),
             check,
+            machine_since_ms: 0,
         };
         catalog.add_records();
         catalog.graph = TimelineGraph::new(&catalog.facts);

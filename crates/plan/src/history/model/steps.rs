@@ -13,7 +13,7 @@ use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::SnapshotFacts;
 use crate::history::prune::CLAIM_WAIT_MS;
-use crate::history::record::{Divergence, RecordReason, TimelineRecord};
+use crate::history::record::{DivergenceCause, RecordReason, TimelineRecord};
 use crate::history::served::DataOrigin;
 
 const MAX_STEPS: usize = 40;
@@ -423,7 +423,7 @@ impl World {
             self.machines[at] = image.clone();
             self.machines[at].data.as_mut().unwrap().timeline = new.clone();
             let record = TimelineRecord::new(new.clone(), RecordReason::Continued, &node_name(at), self.clock(at));
-            self.save(at, &new, FileContent::Record(record.diverging(shared.clone(), Divergence::WentBack)));
+            self.save(at, &new, FileContent::Record(record.diverging(shared.clone(), DivergenceCause::WentBack)));
             self.serve(at);
         }
     }

@@ -12,7 +12,7 @@ use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::archive::resume::{Agreement, MAX_CATCH_UP_REVISIONS, RevisionHistory};
+use quorate_plan::archive::resume::{MAX_CATCH_UP_REVISIONS, RevisionHistory, TimelineAgreement};
 use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
 use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::protect::RevisionEvidence;
@@ -39,7 +39,7 @@ pub(super) async fn compare(
     bucket: &BucketArchive,
     listed: &BackupFacts,
     timeline: &Timeline,
-) -> Result<Agreement, AppError> {
+) -> Result<TimelineAgreement, AppError> {
     // Read the revision after the listing, because another server may be uploading.
     let current = client.revision().await?;
     let data = service.context.data.clone();
@@ -50,13 +50,13 @@ pub(super) async fn compare(
             && (is_from_copy(service, one) || unchecked.as_ref().is_some_and(is_lost))
     };
     if listed.index.last_revision(timeline) > Some(current) || listed.snapshots.iter().any(is_copied) {
-        return Ok(Agreement::Different);
+        return Ok(TimelineAgreement::Different);
     }
     let (config, local) = (service.settings.borrow().clone(), service.archive.state.borrow().index.clone());
     let oldest = local.segments_of(timeline).map(|segment| segment.name.last).min().unwrap_or(i64::MAX);
     let context = &service.context;
     let is_alone = !context.binary.datastore.is_shared() && context.facts().is_ok_and(|facts| facts.members == 1);
-    let mut found = Agreement::Unknown;
+    let mut found = TimelineAgreement::Unknown;
     for segment in newest_of_others(&listed.index, &local, timeline) {
         let (name, revision) = (segment.name.clone(), segment.name.last);
         let file = bucket.read(segment).await?.unwrap_or_default();
@@ -69,11 +69,11 @@ pub(super) async fn compare(
             is_different = differs(&theirs, live_digest(client, revision).await?.map(RevisionEvidence::Digest)).await?;
         }
         found = found.max(match is_different {
-            Some(false) => Agreement::Same,
+            Some(false) => TimelineAgreement::Same,
             // A single server would still have the segment if it had written it.
-            None if revision <= oldest || !is_alone || found == Agreement::Same => Agreement::Unknown,
-            None if !is_own_name(service, &segment.name.writer) => Agreement::Unknown,
-            Some(true) | None => Agreement::Different,
+            None if revision <= oldest || !is_alone || found == TimelineAgreement::Same => TimelineAgreement::Unknown,
+            None if !is_own_name(service, &segment.name.writer) => TimelineAgreement::Unknown,
+            Some(true) | None => TimelineAgreement::Different,
         });
     }
     Ok(found)
@@ -117,13 +117,28 @@ pub(crate) async fn confirm_timeline(
     let Some(last) = listed.index.last_revision(timeline).filter(|_| is_current()) else { return Ok(true) };
     service.context.facts().map_err(|_| NotCompared)?;
     let agreement = Box::pin(compare(service, &mut connect(service).await?, bucket, listed, timeline)).await?;
-    if is_current() && agreement == Agreement::Different {
-        service.archive.note(|state| state.contested = Some(timeline.clone()));
-        service.archive.comparison.send_replace(BucketComparison::Requested);
+    if agreement == TimelineAgreement::Different {
+        leave_timeline(service, timeline);
     } else if is_current() {
         service.archive.note(|state| state.agreed = Some(ArchivePoint { timeline: timeline.clone(), revision: last }));
     }
-    Ok(agreement != Agreement::Different)
+    Ok(agreement != TimelineAgreement::Different)
+}
+
+/// Has the recorder leave `timeline`, if it is still recording it.
+pub(crate) fn leave_timeline(service: &SnapshotService, timeline: &Timeline) {
+    if service.archive.timeline().as_ref() == Some(timeline) {
+        service.archive.note(|state| state.contested = Some(timeline.clone()));
+        service.archive.comparison.send_replace(BucketComparison::Requested);
+    }
+}
+
+/// Checks whether `listed` has a new segment with this server's name that this server has not written.
+pub(super) fn has_copied_segment(service: &SnapshotService, listed: &ArchiveIndex, timeline: &Timeline) -> bool {
+    let state = service.archive.state.borrow();
+    let agreed = state.agreed.as_ref().map_or(0, |point| point.revision);
+    let others = newest_of_others(listed, &state.index, timeline);
+    others.iter().any(|segment| segment.name.last > agreed && is_own_name(service, &segment.name.writer))
 }
 
 /// Returns what the local archive reveals about a revision.

@@ -22,6 +22,6 @@ diagnostic! { WatchError {
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot compare etcd's history with the archive in the bucket")]
-pub(super) struct NotCompared;
+pub(crate) struct NotCompared;
 
 diagnostic!(NotCompared => ArchiveBehind("check that etcd is serving, and check the bucket: quorate etcd-snapshot s3-check"));

@@ -1,7 +1,8 @@
 //! Chooses the timeline on which the archive continues.
 //!
-//! A server stays on the timeline of its own archive, or follows the other members to a later timeline. It only joins
-//! any other timeline if that provably has etcd's history. If the bucket has writes that etcd lacks, the server starts
+//! A server stays on the timeline of its own archive, or follows the other members to a later timeline. A new member
+//! takes its cluster's only timeline, and the servers of an external etcd take the last timeline. Any other timeline
+//! must provably have etcd's history. If the bucket has writes that etcd lacks, the server starts
 //! a timeline that replaces nothing, so that the operator decides.
 
 use std::time::Duration;
@@ -15,8 +16,8 @@ use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::ArchiveIndex;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::archive::resume::Agreement;
-use quorate_plan::history::record::Divergence;
+use quorate_plan::archive::resume::TimelineAgreement;
+use quorate_plan::history::record::DivergenceCause;
 use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::store::BucketArchive;
 use quorate_snapshot::catalog::served;
@@ -92,7 +93,7 @@ async fn find_in_bucket(
     let (contested, mut left) = (service.archive.state.borrow().contested.clone(), None);
     for timeline in candidates {
         let agreement = match &contested {
-            Some(contested) if contested == timeline => Agreement::Different,
+            Some(contested) if contested == timeline => TimelineAgreement::Different,
             _ => Box::pin(compare(service, client, &bucket, facts, timeline)).await?,
         };
         if agreement.allows([own, followed].contains(&Some(timeline))) {
@@ -103,7 +104,7 @@ async fn find_in_bucket(
                 left: None,
             });
         }
-        left = left.or((agreement == Agreement::Different).then(|| timeline.clone()));
+        left = left.or((agreement == TimelineAgreement::Different).then(|| timeline.clone()));
     }
     Ok(BucketFinding { choice: TimelineChoice { unused: unused.next(), timeline: unused }, revision: 0, left })
 }
@@ -152,7 +153,7 @@ pub(super) async fn choose_timeline(
             // If the bucket has agreed with this run of etcd before, someone else has changed it since.
             let has_gone_back = position.is_some_and(|position| position.revision > head.revision);
             let agreed = agreed.filter(|agreed| agreed.timeline == left && !has_gone_back);
-            let cause = if agreed.is_some() { Divergence::Copied } else { Divergence::WentBack };
+            let cause = if agreed.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack };
             let revision = agreed.map(|agreed| agreed.revision.max(start.revision));
             // The local archive may have more of the lost writes, unless it has been continued since.
             let revision = revision.or(index.last_revision(&left).filter(|last| *last > head.revision));

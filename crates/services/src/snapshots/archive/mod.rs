@@ -9,7 +9,7 @@
 
 mod bucket_upkeep;
 pub(crate) mod compare;
-mod error;
+pub(super) mod error;
 mod fork;
 pub mod moments;
 mod record;

@@ -40,7 +40,7 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::bucket_upkeep;
 use crate::snapshots::archive::bucket_upkeep::BucketSurvey;
-use crate::snapshots::archive::compare::confirm_timeline;
+use crate::snapshots::archive::compare::{confirm_timeline, has_copied_segment};
 use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::state::log_ignored;
 use crate::snapshots::bucket_watch::evidence::current_check;
@@ -397,9 +397,9 @@ impl Uploader {
         let from = needed.filter(|_| !self.is_uploading).unwrap_or(previous);
         let index = self.bucket.list_from(timeline, from, self.known()).await?.index;
         let found = BackupFacts { index, ..BackupFacts::default() };
-        // A server that has lost its quorum must still upload its last writes, although it cannot compare them.
-        if let Ok(Ok(false)) = timeout(upload_grace(), confirm_timeline(service, &self.bucket, &found, timeline)).await
-        {
+        let compared = timeout(upload_grace(), confirm_timeline(service, &self.bucket, &found, timeline)).await;
+        // A server that has lost its quorum must still upload its last writes, although it cannot ask etcd.
+        if !compared.ok().and_then(Result::ok).unwrap_or_else(|| !has_copied_segment(service, &found.index, timeline)) {
             return Err(NotCompared.into());
         }
         let mut listed = found.index.segments;
