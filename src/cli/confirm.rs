@@ -9,10 +9,10 @@ use crate::cli::output;
 
 /// The user did not answer yes.
 #[derive(Debug, thiserror::Error)]
-#[error("not confirmed; nothing was done")]
+#[error("not confirmed; nothing was changed")]
 struct NotConfirmed;
 
-diagnostic!(NotConfirmed => Cancelled("answer y, or add --yes"));
+diagnostic!(NotConfirmed => Cancelled);
 
 #[derive(Debug, thiserror::Error)]
 #[error("there is no terminal to ask for confirmation; nothing was changed")]

@@ -8,6 +8,7 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::host::HostFacts;
 use quorate_config::{Config, Datastore, LoadedConfig, RawOptions};
 use quorate_etcd::binary;
+use quorate_plan::restore::intent::{RestoreIntent, RestoreOverride};
 use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
 use quorate_snapshot::protection::keyring;
 use quorate_sql::kine::KineSource;
@@ -136,7 +137,7 @@ pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCo
     let options = RecoveryOptions {
         action: RecoveryAction::Migrate { to: target },
         dry_run: args.dry_run,
-        force: args.force,
+        intent: RestoreIntent { accepted: RestoreOverride::Force.given(args.force), ..RestoreIntent::default() },
         keep_leases: true,
         ..RecoveryOptions::default()
     };
@@ -159,7 +160,7 @@ fn import_options(
     Ok(RecoveryOptions {
         action: RecoveryAction::Import { source, replace: args.replace },
         dry_run: args.dry_run,
-        force: args.force,
+        intent: RestoreIntent { accepted: RestoreOverride::Force.given(args.force), ..RestoreIntent::default() },
         // The keys with a TTL are attached to leases.
         keep_leases: true,
         // The converted database is a temporary file without a trailer.

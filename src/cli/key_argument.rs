@@ -3,13 +3,9 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
+pub(super) use quorate_snapshot::display::shortened_key;
 use quorate_snapshot::display::{escape_key, parse_key_argument};
 use serde_json::{Value, json};
-
-use crate::cli::output;
-
-/// The width beyond which a key is shortened in a message or a summary.
-const MAX_KEY_COLUMNS: usize = 200;
 
 /// A key or a prefix on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,11 +34,6 @@ impl KeyArgument {
     pub(super) fn to_text(&self) -> String {
         escape_key(&self.0)
     }
-}
-
-/// Escapes a key, and shortens it in the middle if it is very long.
-pub(super) fn shortened_key(key: &[u8]) -> String {
-    output::truncate_middle(&escape_key(key), MAX_KEY_COLUMNS)
 }
 
 /// Returns a key for JSON output, in hexadecimal unless it is valid UTF-8.

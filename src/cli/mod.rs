@@ -37,7 +37,6 @@ mod mask;
 mod member;
 mod moment;
 mod options;
-mod other_archives;
 mod output;
 mod process;
 mod progress;

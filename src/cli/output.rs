@@ -9,9 +9,11 @@ use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
 use quorate_base::clock;
+use quorate_base::error::for_this_host;
 use quorate_base::error::{AppError, diagnostic, with_given_flags};
 use quorate_base::host::stderr_is_journal;
 use quorate_base::text::commands::{NextStepPart, find_commands, split_next_step};
+pub(super) use quorate_base::text::plural;
 use quorate_base::text::{escape_control, escape_json, is_control};
 use quorate_server::logging::terminal::ProgressAwareStderr;
 use serde::Serialize;
@@ -197,7 +199,7 @@ pub(super) fn format_advice(advice: &str, indent: usize) -> String {
         }
     };
     // Some advice already spans several lines.
-    let advice = advice.lines().map(escape_control).collect::<Vec<_>>().join("\n");
+    let advice = for_this_host(advice).lines().map(escape_control).collect::<Vec<_>>().join("\n");
     let mut text = String::new();
     for part in split_next_step(&advice) {
         match part {
@@ -215,7 +217,11 @@ pub(super) fn format_advice(advice: &str, indent: usize) -> String {
 /// Formats one row of a summary, with an indented label and a value that wraps in its column.
 pub(super) fn labelled_row(label: &str, value: &str) -> String {
     const VALUE_COLUMN: usize = 12;
-    format!("{:<VALUE_COLUMN$}{}\n", format!("  {label}"), wrap_text(value, VALUE_COLUMN, DEFAULT_WIDTH))
+    format!(
+        "{:<VALUE_COLUMN$}{}\n",
+        format!("  {label}"),
+        wrap_text(&for_this_host(value), VALUE_COLUMN, DEFAULT_WIDTH)
+    )
 }
 
 /// Fits a line to the terminal by wrapping it between words, and truncating long words in the middle. Returns the line
@@ -286,11 +292,6 @@ pub(super) fn timestamp(rfc3339: &str) -> String {
 /// Formats a time as RFC 3339 in the local time zone. If that zone is UTC, the time ends in `Z`, as in logs and JSON.
 pub(super) fn local_time(at: SystemTime) -> String {
     clock::local(at).replace("+00:00", "Z")
-}
-
-/// Formats a count with its noun, such as `1 key` or `2 keys`.
-pub(super) fn plural(count: usize, word: &str) -> String {
-    if count == 1 { format!("{count} {word}") } else { format!("{count} {word}s") }
 }
 
 /// Prints `value` as JSON or YAML and returns true. For the table format it prints nothing and returns false, so that

@@ -78,6 +78,7 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
         *backup = absolute_if_path(&spelled_out)?;
     }
     let host = RecoveryHost::Server(config.data());
+    request.stages_backup = !request.dry_run;
     // Do not stop etcd for a request that is going to be refused.
     let mut report = host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
     if !request.dry_run {
@@ -212,7 +213,7 @@ fn format_rejoin(report: &RecoveryReport, options: &RecoveryOptions) -> String {
     }];
     lines.extend(report.notes.iter().map(|note| format!("Note: {note}.")));
     lines.extend(report.old.as_deref().map(|old| format!("The old data is kept in {}", display_path(old))));
-    lines.iter().map(|line| format!("{}\n", output::wrap_text(line, 2, output::DEFAULT_WIDTH))).collect()
+    lines.iter().map(|line| output::format_advice(line, 0)).collect()
 }
 
 /// Formats the report of a completed operation.
@@ -276,7 +277,7 @@ fn format_details(report: &RecoveryReport, act: OperationKind, caller: RecoveryP
         row("verified", &format!("with a temporary, isolated etcd{how}"));
     }
     if let Some(keys) = report.keys {
-        row("contents", &output::plural(usize::try_from(keys).unwrap_or(usize::MAX), "key"));
+        row("contents", &output::plural(keys, "key"));
     }
     if let Some((before, after)) = report.revision {
         row("revision", &revision_summary(before, after));
@@ -395,6 +396,9 @@ fn format_dry_run(report: &RecoveryReport) -> String {
     }
     if let Some(loss) = report.loss {
         row("loses", loss.to_string());
+    }
+    if let Some(discards) = &report.discards {
+        row("discards", discards.to_string());
     }
     row("database", format_bytes(report.size));
     if let Some(keys) = report.keys {

@@ -13,8 +13,8 @@ use quorate_base::{clock, environment, systemd};
 use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
 use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions, ResolvedOptions};
 use quorate_etcd::rehearsal;
-use quorate_plan::snapshot_select::is_latest;
-use quorate_recovery::offline::is_newest_state;
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
+use quorate_recovery::backup_plan;
 use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_server::launcher;
 use quorate_server::launcher::ExitAction;
@@ -219,12 +219,11 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         keep_leases: args.keep_leases,
         no_pre_restore_snapshot: args.no_pre_restore_snapshot,
         new_identity: args.new_identity,
-        force: args.force,
-        is_newest: config.cluster_reset_restore_path.as_deref().is_some_and(is_newest_state),
-        is_latest_snapshot: config.cluster_reset_restore_path.as_deref().is_some_and(is_latest),
-        // RKE2's procedure names a snapshot, and resets one server while the others are still running.
-        refuses_second_cluster: (config.cluster_reset_restore_path.as_deref())
-            .is_some_and(|backup| is_latest(backup) || backup.starts_with('@')),
+        intent: backup_plan::intent(
+            RestoreEntrance::ServerFlag,
+            config.cluster_reset_restore_path.as_deref().unwrap_or_default(),
+            RestoreOverride::Force.given(args.force),
+        ),
         ..RecoverRequest::default()
     };
     if is_emergency && recovery_host::accepts_requests(&config.data()) {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_base::text::format_bytes;
+use quorate_base::text::{format_bytes, plural};
 use serde::{Deserialize, Serialize};
 
 /// The result of a copy or a dry run, as printed by `-o json`.
@@ -54,15 +54,15 @@ impl CopyBackSummary {
         let (copy, skip) =
             if self.dry_run { ("nothing was written; would copy", "would skip") } else { ("copied", "skipped") };
         let written = self.copied + self.overwritten;
-        let mut text = format!("{copy} {} ({})", count_of(written, "key"), format_bytes(self.bytes));
+        let mut text = format!("{copy} {} ({})", plural(written, "key"), format_bytes(self.bytes));
         if self.overwritten > 0 {
-            let _ = write!(text, ", overwriting {}", count_of(self.overwritten, "existing key"));
+            let _ = write!(text, ", overwriting {}", plural(self.overwritten, "existing key"));
         }
         if self.deleted > 0 {
-            let _ = write!(text, "; deleted {}", count_of(self.deleted, "key"));
+            let _ = write!(text, "; deleted {}", plural(self.deleted, "key"));
         }
         if self.existing > 0 {
-            let _ = write!(text, "; {skip} {}", count_of(self.existing, "existing key"));
+            let _ = write!(text, "; {skip} {}", plural(self.existing, "existing key"));
         }
         let ended = self.finished_keys() + self.unknown + self.too_large.len();
         for (what, count) in [
@@ -70,13 +70,9 @@ impl CopyBackSummary {
             ("not written", self.keys.saturating_sub(ended)),
         ] {
             if count > 0 {
-                let _ = write!(text, "; {} {what}", count_of(count, "key"));
+                let _ = write!(text, "; {} {what}", plural(count, "key"));
             }
         }
         text
     }
-}
-
-fn count_of(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -9,8 +9,10 @@ use quorate_base::version::EtcdVersion;
 use quorate_config::Datastore;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::history::record::SavedSettings;
+use quorate_plan::restore::intent::RestoreIntent;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::RestoreSituation;
+use quorate_snapshot::archive::recent::DiscardedChanges;
 use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
 use serde::{Deserialize, Serialize};
@@ -128,19 +130,12 @@ pub struct RecoverRequest {
     pub keep_leases: bool,
     pub no_pre_restore_snapshot: bool,
     pub new_identity: bool,
-    pub force: bool,
+    #[serde(flatten)]
+    pub intent: RestoreIntent,
     pub bump_revision: Option<u64>,
     /// Whether an undo is followed by a reset, if the previous data has no quorum on its own.
     pub resets_after_undo: bool,
-    /// True if `quorate restore` has planned the operation. The reset flag then does not block it.
-    pub is_planned: bool,
-    /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
-    /// in `excluded` has survived.
-    pub is_newest: bool,
-    /// True if quorate has chosen the backup as `latest`, the newest snapshot, and not for a rehearsal.
-    pub is_latest_snapshot: bool,
-    /// Whether to refuse any backup if a server that it names has a quorum, and is not in `excluded`.
-    pub refuses_second_cluster: bool,
+    /// The servers whose data is no obstacle.
     pub excluded: Vec<String>,
     /// Whether to roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
@@ -193,6 +188,8 @@ pub struct RecoveryReport {
     pub origin: Option<BackupOrigin>,
     /// What that backup lacks of the current data.
     pub loss: Option<RestoreLoss>,
+    /// In a plan, the prefixes of those changes, if the archive has them.
+    pub discards: Option<DiscardedChanges>,
     /// The path to which the previous data was moved, or `None` if there was no data.
     pub old: Option<PathBuf>,
     /// The safety snapshot of the previous data.

@@ -14,6 +14,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, RestoredEtcdStatus, VoteMessage};
+use quorate_snapshot::archive::recent::DiscardedChanges;
 use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
 use quorate_snapshot::manifest::Manifest;
@@ -43,10 +44,15 @@ pub struct RestoreRequest {
     pub without_quorum: bool,
     #[serde(default)]
     pub dry_run: bool,
-    /// Whether a dry run skips the trial restore of the snapshot. Only `kubernetes`, `disables_auth` and `servers` in
-    /// the result are then meaningful.
+    /// Whether a dry run skips the trial restore, and keeps the backup for the restore that follows.
     #[serde(default)]
     pub preview: bool,
+    /// Whether a dry run with the trial restore keeps the backup too.
+    #[serde(default)]
+    pub stages_backup: bool,
+    /// Whether to continue if a time may select outdated data.
+    #[serde(default)]
+    pub accept_loss: bool,
     /// Whether to also restore leases and the keys that are attached to them. An undo always restores them.
     #[serde(default)]
     pub keep_leases: bool,
@@ -59,14 +65,6 @@ pub struct RestoreRequest {
     /// The key of the snapshot's file, which the client has unwrapped from the response to `POST /v1/restore/header`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_key: Option<FileKey>,
-}
-
-impl RestoreRequest {
-    /// Checks whether this is a dry run that skips the trial restore.
-    #[must_use]
-    pub fn is_preview(&self) -> bool {
-        self.dry_run && self.preview
-    }
 }
 
 /// Whether a server takes part in a restore.
@@ -108,6 +106,9 @@ pub struct RestorePlan {
     /// What that backup lacks of the current data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<RestoreLoss>,
+    /// In a plan, the prefixes of those changes, if the archive has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discards: Option<DiscardedChanges>,
     pub revision: i64,
     /// The number of keys, including quorate's own keys.
     pub keys: u64,

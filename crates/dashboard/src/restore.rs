@@ -155,6 +155,7 @@ async fn plan_view(
             exclude_unreachable: true,
             without_quorum: true,
             dry_run: true,
+            stages_backup: true,
             ..request
         };
         let planned = |plan: RestorePlan| ActionOutcome::Planned(Box::new(plan), point);

@@ -54,6 +54,6 @@ impl RecoveryOperation<'_> {
             return Ok(false);
         }
         let record = quorate_etcd::cluster::record_file::load(self.data)?;
-        Ok(self.options.force || record.is_none_or(|record| record.member_count() != 1))
+        Ok(self.options.intent.is_forced() || record.is_none_or(|record| record.member_count() != 1))
     }
 }

@@ -26,6 +26,7 @@ use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, CaSource, PkiError};
 use quorate_plan::renewal::EtcdState;
 use quorate_plan::restore;
+use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::restore::{GivenToken, IdentityDecision, LocalCas, SealedCas};
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::protection::keyring::BackupKeys;
@@ -94,7 +95,9 @@ impl RecoveryOperation<'_> {
         };
         let mut sealed = SealedCas::Missing;
         let (mut opened, mut is_later) = (None, false);
-        if let Some(snapshot) = snapshot.filter(|_| !self.options.new_identity || self.options.asks_backup_servers()) {
+        if let Some(snapshot) = snapshot
+            .filter(|_| !self.options.new_identity || self.options.intent.stops_at(RestoreObstacle::SecondCluster))
+        {
             let own = self.seals(snapshot).await?;
             sealed = if own.is_empty() { sealed } else { SealedCas::Closed };
             // The snapshot's own CAs may have been revoked since, so the newest CAs in its history come first.

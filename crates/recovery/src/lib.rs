@@ -34,6 +34,7 @@
 
 pub mod archive_tail;
 pub mod authentication;
+pub mod backup_plan;
 pub mod build;
 mod bump;
 pub mod ca_recovery;

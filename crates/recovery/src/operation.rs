@@ -27,6 +27,7 @@ use quorate_plan::history::record::RecordReason;
 use quorate_plan::history::served::DataOrigin;
 use quorate_plan::restore as plan;
 use quorate_plan::restore::JournalPhase;
+use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::KnownSnapshot;
 use quorate_snapshot::catalog::served;
@@ -344,7 +345,7 @@ impl RecoveryOperation<'_> {
     /// Fails if the reset flag exists. The server must start normally before it can be reset or restored again.
     pub(crate) fn check_reset_flag(&self) -> Result<(), plan::RestoreRefusal> {
         let flag = self.data.reset_flag();
-        if !flag.exists() || self.options.is_planned {
+        if !flag.exists() || !self.options.intent.stops_at(RestoreObstacle::ResetFlag) {
             return Ok(());
         }
         let set_in = self.config.cluster_reset_in.clone();

@@ -8,10 +8,14 @@ use parking_lot::Mutex;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::clock;
 use quorate_config::Datastore;
+use quorate_plan::restore::intent::RestoreIntent;
 use quorate_snapshot::fetch::FetchedBackup;
 use quorate_sql::kine::KineSource;
 
 use crate::source::SnapshotInput;
+
+/// How long the backup of a plan is kept for the restore. A later restore fetches it again.
+const STAGED_BACKUP_TTL: Duration = Duration::from_secs(300);
 
 /// What to do with the data of a server whose etcd is stopped.
 #[derive(Clone, Debug, Default)]
@@ -73,19 +77,10 @@ pub struct RecoveryOptions {
     pub no_pre_restore_snapshot: bool,
     /// Ignore the CAs that are sealed in the snapshot.
     pub new_identity: bool,
-    /// Proceed even if the other servers or the shared database have data that would be lost.
-    pub force: bool,
+    pub intent: RestoreIntent,
     /// Keep this server's CAs and token, regardless of what the snapshot contains.
     pub keeps_identity: bool,
-    /// True if `quorate restore` or `restore-if-new` has planned the operation. The reset flag then does not block it.
-    pub is_planned: bool,
-    /// True if quorate has chosen the backup as the newest state. The restore is then refused if a server that is not
-    /// in `excluded` has survived.
-    pub is_newest: bool,
-    /// True if quorate has chosen the backup as `latest`, the newest snapshot, and not for a rehearsal.
-    pub is_latest_snapshot: bool,
-    /// Refuse any backup if a server that it names has a quorum, and is not in `excluded`.
-    pub refuses_second_cluster: bool,
+    /// The servers whose data is no obstacle.
     pub excluded: Vec<String>,
     /// Roll back an undecided restore of all servers first, provided that it is still stalled.
     pub leaves_stalled_restore: bool,
@@ -112,12 +107,13 @@ struct PlannedBackup {
 }
 
 impl StagedBackup {
-    pub(crate) fn keep(&self, location: String, backup: FetchedBackup, input: SnapshotInput) {
+    pub fn keep(&self, location: String, backup: FetchedBackup, input: SnapshotInput) {
         *self.0.lock() = Some(PlannedBackup { location, since: clock::monotonic(), input, backup });
     }
 
     /// Takes the backup if it came from `location`, and otherwise deletes it.
-    pub(crate) fn take(&self, location: &str) -> Option<(FetchedBackup, SnapshotInput)> {
+    #[must_use]
+    pub fn take(&self, location: &str) -> Option<(FetchedBackup, SnapshotInput)> {
         self.0
             .lock()
             .take()
@@ -129,8 +125,14 @@ impl StagedBackup {
         *self.0.lock() = None;
     }
 
-    pub fn discard_older_than(&self, age: Duration) {
-        self.0.lock().take_if(|planned| planned.since.elapsed() >= age);
+    /// Deletes the backup unless a restore takes it soon, because a server is not told if its plan is rejected.
+    pub fn expire(&self) {
+        let staged = Arc::downgrade(&self.0);
+        tokio::spawn(async move {
+            tokio::time::sleep(STAGED_BACKUP_TTL).await;
+            let is_expired = |planned: &mut PlannedBackup| planned.since.elapsed() >= STAGED_BACKUP_TTL;
+            tokio::task::spawn_blocking(move || staged.upgrade()?.lock().take_if(is_expired).map(drop));
+        });
     }
 
     /// Returns the temporary directory that holds the backup.
@@ -166,12 +168,8 @@ impl RecoveryOptions {
             keep_leases: request.keep_leases,
             no_pre_restore_snapshot: request.no_pre_restore_snapshot,
             new_identity: request.new_identity,
-            force: request.force,
+            intent: request.intent,
             keeps_identity: false,
-            is_planned: request.is_planned,
-            is_newest: request.is_newest,
-            is_latest_snapshot: request.is_latest_snapshot,
-            refuses_second_cluster: request.refuses_second_cluster,
             excluded: request.excluded.clone(),
             leaves_stalled_restore: request.leaves_stalled_restore,
             replaces_unused: request.replaces_unused,
@@ -179,11 +177,6 @@ impl RecoveryOptions {
             caller,
             staged: StagedBackup::default(),
         }
-    }
-
-    /// Checks whether the restore looks for running servers at the addresses in the backup.
-    pub(crate) const fn asks_backup_servers(&self) -> bool {
-        (self.is_newest || self.refuses_second_cluster) && !self.force
     }
 
     /// Returns the command-line flags for the options that a suggested restore command must repeat. Each flag has a

@@ -169,7 +169,7 @@ async fn leave_separate_cluster(
     }
     let mut notes = vec!["this server takes that cluster's CAs, so its clients need new certificates".to_owned()];
     if first.cluster_id.is_empty() {
-        if !options.force && !first_start::is_unused(data, !options.dry_run) {
+        if !options.intent.is_forced() && !first_start::is_unused(data, !options.dry_run) {
             return Err(NoClusterYet(serving).into());
         }
         notes.push("those servers have no cluster yet, so the new cluster has none of this server's data".to_owned());

@@ -17,6 +17,8 @@ use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use quorate_plan::etcd_version::DataVersionFacts;
 use quorate_plan::incarnation::{Incarnation, RestoredState, end_with_backup};
+use quorate_plan::restore::intent::RestoreObstacle;
+use quorate_plan::restore::intent::{BackupSelection, RestoreEntrance};
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::DataState;
 use quorate_plan::{etcd_version, reset_check};
@@ -109,9 +111,10 @@ impl RecoveryOperation<'_> {
         let spec = self.data_dir_spec(expected, bump)?;
         let mut lives = self.earlier_incarnations(before.as_ref(), opened.as_ref()).await?;
         // A named backup may be from an unrelated cluster, whose servers would reject this server forever.
-        let is_related = self.options.is_newest || (identity.of_snapshot.is_some() && !self.options.new_identity);
+        let is_related =
+            self.options.intent.wants_newest() || (identity.of_snapshot.is_some() && !self.options.new_identity);
         let named = match &opened {
-            Some(snapshot) if is_related && self.options.asks_backup_servers() => {
+            Some(snapshot) if is_related && self.options.intent.stops_at(RestoreObstacle::SecondCluster) => {
                 survivors::published_servers(snapshot).await?
             }
             _ => Vec::new(),
@@ -193,7 +196,10 @@ impl RecoveryOperation<'_> {
     ) {
         // On a server that has its data, `latest` is a rollback that the operator has chosen.
         let has_lost_data = || !has_data(self.data) || database_revision(self.data) == 0;
-        let is_recovery = self.options.is_newest || (self.options.is_latest_snapshot && has_lost_data());
+        let intent = self.options.intent;
+        let is_latest =
+            intent.selection == BackupSelection::LatestSnapshot && intent.entrance != RestoreEntrance::Rehearsal;
+        let is_recovery = self.options.intent.wants_newest() || (is_latest && has_lost_data());
         let Some(point) = self.provenance.point.as_ref().filter(|_| is_recovery) else { return };
         let (auth_revision, keys) = (built.inspection.auth_revision, built.inspection.keys + built.dropped.keys);
         end_with_backup(

@@ -18,6 +18,7 @@ use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::listed;
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
+use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::restore::survivors::{self, BackupPosition};
 use std::sync::Arc;
 
@@ -227,21 +228,21 @@ impl RecoveryOperation<'_> {
         revision: i64,
         cas: &CaSelection,
     ) -> Result<Vec<String>, AppError> {
-        if !self.options.asks_backup_servers() {
+        if !self.options.intent.stops_at(RestoreObstacle::SecondCluster) {
             return Ok(Vec::new());
         }
         let servers = published_servers(snapshot).await?;
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
         let backup = RestoredData {
             // A time after the end of the archive asks for the newest state too.
-            is_newest: self.options.is_newest || self.provenance.is_past_end,
+            is_newest: self.options.intent.stops_at(RestoreObstacle::SurvivingServer) || self.provenance.is_past_end,
             position: BackupPosition { cluster_id, revision },
             cas: cas.of_snapshot.as_ref(),
             servers: &servers,
         };
         Box::pin(check(self.config, backup, &self.options.excluded)).await.map_err(|failure| {
             // Only `quorate restore` has the flags that the refusals suggest.
-            if self.options.is_planned || failure.exit() != AppExitCode::Refused {
+            if self.options.intent.is_planned() || failure.exit() != AppExitCode::Refused {
                 return failure;
             }
             let plan = self.config.invocation.recover();

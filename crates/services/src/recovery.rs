@@ -5,7 +5,6 @@
 //! launcher, which stops etcd, runs the operation and starts again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_api::recovery::{AssessRequest, RecoverRequest, RecoveryAssessment, RecoveryReport, RequestedRecovery};
@@ -18,9 +17,6 @@ use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-
-/// How long the backup of a plan is kept for the restore. A later restore fetches it again.
-const STAGED_BACKUP_TTL: Duration = Duration::from_secs(300);
 
 /// A request that has passed the checks, and is waiting for the launcher.
 pub struct PendingRecovery {
@@ -102,18 +98,17 @@ impl RecoveryService {
     ) -> Result<RecoveryReport, AppError> {
         let permit = self.slot.clone().try_acquire_owned().map_err(|_| HandoverError::Busy)?;
         let (config, job) = (self.config().await?, CancelOnDrop(JobControl::default()));
-        let assessment =
-            AssessRequest { access: request.access.clone(), is_quick: request.is_planned, ..AssessRequest::default() };
+        let assessment = AssessRequest {
+            access: request.access.clone(),
+            is_quick: request.intent.is_planned(),
+            ..AssessRequest::default()
+        };
         check(&request, &offline::assess(&config, &assessment).await?.situation)?;
         let staged = self.staged.clone();
         if request.dry_run {
             let planned =
                 offline::run_request(&config, &request, RecoveryProcess::Server, &staged, &job.0, progress).await;
-            // The server is not told if the operator rejects the plan.
-            tokio::spawn(async move {
-                tokio::time::sleep(STAGED_BACKUP_TTL).await;
-                let _ = blocking(move || staged.discard_older_than(STAGED_BACKUP_TTL)).await;
-            });
+            staged.expire();
             return planned;
         }
         if request.action == RequestedRecovery::Rejoin {
@@ -134,10 +129,12 @@ fn check(request: &RecoverRequest, situation: &RestoreSituation) -> Result<(), H
         RequestedRecovery::NewCluster if situation.data == LocalData::Intact => return Err(HandoverError::HasData),
         RequestedRecovery::Reset => true,
         // `quorate restore` only plans an offline restore for a server that is not serving.
-        RequestedRecovery::Restore(_) => (request.is_planned && !request.replaces_unused) || situation.has_peers,
+        RequestedRecovery::Restore(_) => {
+            (request.intent.is_planned() && !request.replaces_unused) || situation.has_peers
+        }
         RequestedRecovery::Undo(_) => situation.has_peers && !situation.undo.is_some_and(|undo| undo.rejoins),
         RequestedRecovery::Rejoin | RequestedRecovery::NewCluster => false,
     };
-    let is_refused = would_disrupt && situation.activity == ServerActivity::Serving && !request.force;
+    let is_refused = would_disrupt && situation.activity == ServerActivity::Serving && !request.intent.is_forced();
     if is_refused { Err(HandoverError::Serving) } else { Ok(()) }
 }

@@ -105,6 +105,17 @@ pub fn escape_key(key: &[u8]) -> String {
     text
 }
 
+/// Escapes a key, and shortens it in the middle if it is very long.
+#[must_use]
+pub fn shortened_key(key: &[u8]) -> String {
+    const MAX_CHARS: usize = 200;
+    let mut chars: Vec<char> = escape_key(key).chars().collect();
+    if chars.len() > MAX_CHARS {
+        chars.splice(MAX_CHARS / 3..chars.len() - MAX_CHARS * 2 / 3, ['…']);
+    }
+    chars.into_iter().collect()
+}
+
 /// Converts text to a key, and replaces each `\xNN` with that byte. All other characters stand for themselves.
 #[must_use]
 pub fn unescape_key(text: &str) -> Vec<u8> {

@@ -17,7 +17,7 @@ use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
-use quorate_plan::snapshot_select::{self, LATEST};
+use quorate_plan::snapshot_select;
 
 use crate::archive::error::ArchiveError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
@@ -102,6 +102,15 @@ pub struct FetchedBackup {
     pub open: Option<Box<VerifiedFile>>,
     pub source: SnapshotSource,
     pub scratch: Option<ScratchDir>,
+}
+
+impl FetchedBackup {
+    /// Describes a file that is in none of this server's stores.
+    #[must_use]
+    pub fn unlisted(path: PathBuf, shown: String, scratch: ScratchDir) -> Self {
+        let (source, scratch) = (SnapshotSource::Unlisted, Some(scratch));
+        Self { path, manifest: None, shown, summary: None, notes: Vec::new(), open: None, source, scratch }
+    }
 }
 
 /// Where the data of a restore comes from.
@@ -239,19 +248,6 @@ impl Provenance {
     /// Fails if a time may have selected outdated data.
     pub fn refuse_uncertain(&self) -> Result<(), AppError> {
         self.uncertain.clone().map_or(Ok(()), |report| Err(report.into()))
-    }
-
-    /// Fails if a time may have selected outdated data, or if `latest` has selected data that a restore has discarded.
-    /// `name` is the full name of that snapshot.
-    pub fn refuse_unintended(&self, name: &str) -> Result<(), AppError> {
-        self.refuse_uncertain()?;
-        let Some(discarded) = self.discarded.clone() else { return Ok(()) };
-        let next = format!(
-            "to find the newest state, run: quorate backups. To restore the discarded data anyway, replace `{LATEST}` \
-             with the snapshot's full name: {}",
-            escape_control(name)
-        );
-        Err(discarded.with_next(next).into())
     }
 }
 
@@ -418,18 +414,9 @@ impl ResolvedBackup {
                     replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
                 };
-                let (manifest, summary, shown) = (Some(manifest), Some(summary), format!("@{}", point.revision));
-                let (source, scratch) = (SnapshotSource::Unlisted, Some(scratch));
-                return Ok(FetchedBackup {
-                    path,
-                    manifest,
-                    shown,
-                    summary,
-                    notes,
-                    source,
-                    scratch,
-                    open: Some(Box::new(open)),
-                });
+                let file = FetchedBackup::unlisted(path, format!("@{}", point.revision), scratch);
+                let (manifest, summary, open) = (Some(manifest), Some(summary), Some(Box::new(open)));
+                return Ok(FetchedBackup { manifest, summary, notes, open, ..file });
             }
         };
         let (source, path, scratch) = match located {

@@ -1,7 +1,6 @@
 //! Implements `quorate etcd snapshot-restore`, which restores a snapshot on every server, or undoes or resumes such a
 //! restore.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use quorate_api::client::ControlTarget;
@@ -120,28 +119,33 @@ fn restore(
         );
     }
     interrupt::set_message("nothing was changed");
-    let s3: BTreeMap<String, String> = context::cli_overrides(given);
-    let snapshot = named.map(absolute_if_path).transpose()?.unwrap_or_default();
-    let request = |dry_run| RestoreRequest {
-        snapshot: snapshot.clone(),
+    let mut request = RestoreRequest {
+        snapshot: named.map(absolute_if_path).transpose()?.unwrap_or_default(),
         undo: args.undo.as_deref().map(api_operation_id),
-        s3: s3.clone(),
+        s3: context::cli_overrides(given),
         exclude: args.exclude.clone(),
-        dry_run,
-        preview: false,
+        dry_run: true,
+        preview: !args.dry_run,
         keep_leases: args.keep_leases,
         skip_hash_check: args.skip_hash_check,
         allow_empty: args.allow_empty,
         ..RestoreRequest::default()
     };
-    let file_key = file_key::unwrap(target, &request(true))?;
-    let request = |dry_run| RestoreRequest { file_key: file_key.clone(), ..request(dry_run) };
-    let preview = RestoreRequest { preview: true, ..request(true) };
-    let confirmed = if args.dry_run { None } else { confirm_restore(target, &preview, args.yes)? };
+    request.file_key = file_key::unwrap(target, &request)?;
+    if args.dry_run {
+        let plan = request_dry_run(target, &request)?;
+        if !output::print_structured(&plan, args.output)? {
+            let (rows, verified) =
+                (format_plan(&plan), output::labelled_row("verified", "with a temporary, isolated etcd"));
+            output::print_stdout(&format!(
+                "Dry run of the restore: nothing was changed. The plan is:\n{rows}{verified}"
+            ))?;
+        }
+        return Ok(AppExitCode::Done);
+    }
     // A newer snapshot may have been saved while the operator was reading the plan.
-    let request =
-        |dry_run| RestoreRequest { snapshot: confirmed.clone().unwrap_or(snapshot.clone()), ..request(dry_run) };
-    if let Some(operation) = args.undo.as_ref().filter(|_| !args.dry_run) {
+    request.snapshot = confirm_restore(target, &request, args.yes)?.unwrap_or(request.snapshot);
+    if let Some(operation) = &args.undo {
         interrupt::set_message("");
         if roll_back_if_undecided(target, operation)? {
             output::print_stdout("the restore was undone; the servers are using the previous data\n")?;
@@ -149,14 +153,7 @@ fn restore(
         }
         interrupt::set_message("nothing was changed");
     }
-    if args.dry_run {
-        let plan = request_dry_run(target, &request(true))?;
-        if !output::print_structured(&plan, args.output)? {
-            output::print_stdout(&format_plan(&plan))?;
-        }
-        return Ok(AppExitCode::Done);
-    }
-    let (plan, awaited) = driver::start(target, &request(false), invocation)?;
+    let (plan, awaited) = driver::start(target, &RestoreRequest { dry_run: false, ..request }, invocation)?;
     let source = escape_control(&plan.snapshot);
     output::print_stderr(&format!("restoring {source}; the cluster will continue from revision {}\n", plan.revision));
     for note in &plan.notes {
@@ -182,16 +179,7 @@ fn confirm_restore(
     } else {
         (Some(request_dry_run(target, preview)?), "Restore the snapshot on all servers, and lose all later writes?")
     };
-    if let Some(plan) = plan.as_ref().filter(|_| preview.undo.is_none()) {
-        output::print_stderr(&format!("snapshot: {}\n", escape_control(&plan.snapshot)));
-    }
-    if let Some(loss) = plan.as_ref().and_then(|plan| plan.loss) {
-        output::print_stderr(&format!("loses: {loss}\n"));
-    }
-    for note in plan.iter().flat_map(|plan| &plan.notes) {
-        let note = output::wrap_text(&format!("note: {}", escape_control(note)), 2, output::DEFAULT_WIDTH);
-        output::print_stderr(&format!("{note}\n"));
-    }
+    output::print_stderr(&plan.as_ref().map(format_plan).unwrap_or_default());
     confirm::confirm(question, false)?;
     Ok(plan.and_then(|plan| plan.exact_name))
 }
@@ -247,15 +235,17 @@ fn shared_database_summary(status: &ServerStatus, sharing: &SharingServers, what
     text
 }
 
-/// Formats the result of a dry run as a labelled table, with one row for each server.
+/// Formats the plan of a dry run or a prompt as a labelled table, with one row for each server.
 fn format_plan(plan: &RestorePlan) -> String {
-    let mut text = "Dry run of the restore: nothing was changed. The plan is:\n".to_owned();
+    let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
     row("restore", &plan.snapshot);
     if let Some(loss) = plan.loss {
         row("loses", &loss.to_string());
     }
-    row("verified", "with a temporary, isolated etcd");
+    if let Some(discards) = &plan.discards {
+        row("discards", &discards.to_string());
+    }
     row("database", &format_bytes(plan.db_size));
     row("keys", &plan.keys.to_string());
     row("revision", &plan.revision.to_string());

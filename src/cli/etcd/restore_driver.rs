@@ -181,9 +181,18 @@ pub(in crate::cli) fn request_dry_run(
     request: &RestoreRequest,
 ) -> Result<RestorePlan, AppError> {
     let mut progress = ProgressDisplay::with_steps("preparing");
-    call_server(target, endpoints::RESTORE, request, "quorate status", |what, done, all| {
-        progress.set_step(what, done, all);
-    })
+    let mut plan = |request: &RestoreRequest| {
+        call_server(target, endpoints::RESTORE, request, "quorate status", |what, done, all| {
+            progress.set_step(what, done, all);
+        })
+    };
+    match plan(request)? {
+        // Before version 0.6.0, a preview did not read the backup, so it lacked some warnings.
+        RestorePlan { revision: 0, .. } if request.preview => {
+            plan(&RestoreRequest { preview: false, ..request.clone() })
+        }
+        complete => Ok(complete),
+    }
 }
 
 /// Waits until the servers have committed or rolled back the restore. Returns the decision, and the reason for a

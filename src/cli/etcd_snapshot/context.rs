@@ -22,7 +22,9 @@ use quorate_base::text::escape_control;
 use quorate_base::{durable, environment, shell};
 use quorate_config::s3::S3Config;
 use quorate_config::{Config, OptionOrigin, RawOptions, options, s3};
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
 use quorate_plan::snapshot_owner::SnapshotOwner;
+use quorate_recovery::backup_plan;
 use quorate_recovery::isolated_etcd::IsolatedProgram;
 use quorate_recovery::{export, retired};
 use quorate_services::snapshots::archive::moments::FLUSH_TIMEOUT;
@@ -88,6 +90,8 @@ pub(in crate::cli) struct SnapshotContext {
     pub(in crate::cli) store_flags: String,
     /// True if a running server is recording the archive of changes.
     pub(in crate::cli) is_archiving: bool,
+    /// The risk that the operator accepts if a backup is fetched for a restore.
+    pub(in crate::cli) accepted: RestoreOverride,
 }
 
 /// A snapshot that is available as a local file. If the file is temporary, it is deleted when this value is dropped.
@@ -256,7 +260,15 @@ impl SnapshotContext {
         let mut config = config.clone();
         config.etcd.binary = config.etcd.binary.or(etcd);
         let store_flags = dir_flag + &s3_flags(given);
-        Ok(Self { stores, config, has_key_of_environment, encryption, store_flags, is_archiving })
+        Ok(Self {
+            stores,
+            config,
+            has_key_of_environment,
+            encryption,
+            store_flags,
+            is_archiving,
+            accepted: RestoreOverride::None,
+        })
     }
 
     /// Returns the command that abandons a timeline in these stores. The operator has to fill in the timelines.
@@ -357,11 +369,17 @@ impl SnapshotContext {
             Ok(ScratchDir { path, pending: Some(dir) })
         };
         let (fetched, origin) = block_on(async {
-            let resolved = locator.resolve(named, flush).await?;
-            let origin = if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
-            if request.refuses_discarded {
-                origin.refuse_unintended(&resolved.name())?;
-            }
+            let (resolved, origin) = if request.refuses_discarded {
+                let intent = backup_plan::intent(RestoreEntrance::Restore, named, self.accepted);
+                let (resolved, origin) = backup_plan::resolve(&locator, named, intent, flush).await?;
+                backup_plan::check_not_discarded(intent, &origin, &resolved.name())?;
+                (resolved, origin)
+            } else {
+                let resolved = locator.resolve(named, flush).await?;
+                let origin =
+                    if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
+                (resolved, origin)
+            };
             if request.refuses_uncertain && resolved.snapshot().is_none() {
                 resolved.provenance(&locator).await.refuse_uncertain()?;
             }

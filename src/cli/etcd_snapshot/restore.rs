@@ -181,7 +181,7 @@ pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Resul
     let summary = format!(
         "{}: {}, revision {}, for etcd {}; member {} ({member:x}) of cluster {cluster:x}, {}\n",
         escape_control(&out.display().to_string()),
-        output::plural(usize::try_from(built.inspection.keys).unwrap_or(usize::MAX), "key"),
+        output::plural(built.inspection.keys, "key"),
         built.inspection.revision,
         target.minor_text(),
         escape_control(&args.name),

@@ -128,7 +128,7 @@ pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -
         "Built the data for {}: {}, revision {}, new cluster ID {cluster_id:x}.\nNothing has been stopped or replaced \
          yet.\n\n{}",
         names.join(", "),
-        output::plural(usize::try_from(built.inspection.keys).unwrap_or(usize::MAX), "key"),
+        output::plural(built.inspection.keys, "key"),
         built.inspection.revision,
         steps.render()
     );

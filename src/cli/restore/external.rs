@@ -5,12 +5,12 @@ use quorate_api::recovery::RecoveryAssessment;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_config::Config;
 use quorate_plan::restore::method::RestoreMethod;
-use quorate_recovery::offline;
+use quorate_recovery::offline::decision::RequestedData;
+use quorate_recovery::{backup_plan, offline};
 
 use super::context::RestoreContext;
 use super::plan::RestoreSummary;
-use super::source::RequestedData;
-use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
+use crate::cli::etcd_snapshot::context::StoreSelection;
 use crate::cli::etcd_snapshot::restore_members::{self, MembersRestore};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
@@ -34,15 +34,11 @@ pub(super) fn is_configured(config: &Config) -> bool {
     config.external.is_some() || config.data().external().exists()
 }
 
-fn stores(context: &RestoreContext<'_>) -> Result<SnapshotContext, AppError> {
-    SnapshotContext::load(&context.config, &context.given, None)
-}
-
 pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment, AppError> {
     let mut found = RecoveryAssessment::default();
     found.situation.is_external = true;
     if matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup) {
-        let stores = stores(context)?;
+        let stores = context.stores()?;
         let catalog = block_on(async {
             stores.flush_archive().await;
             let mut catalog = stores.locator(StoreSelection::default()).catalog().await?;
@@ -54,13 +50,13 @@ pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment,
 }
 
 pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError> {
-    let (args, stores) = (context.args, stores(context)?);
+    let (args, stores) = (context.args, context.stores()?);
     let out = args.members_out.as_deref().ok_or(NeedsDirectory)?;
     let (name, locator) = (context.backup()?, stores.locator(StoreSelection::default()));
     let (origin, notes) = block_on(async {
-        let resolved = locator.resolve(&name, stores.flush_archive()).await?;
-        let provenance = resolved.provenance(&locator).await;
-        provenance.refuse_unintended(&resolved.name())?;
+        let (resolved, provenance) =
+            backup_plan::resolve(&locator, &name, context.intent(), stores.flush_archive()).await?;
+        backup_plan::check_not_discarded(context.intent(), &provenance, &resolved.name())?;
         let moment = resolved.snapshot().is_none().then(|| resolved.name());
         let origin =
             BackupOrigin::new(resolved.exact_name(), resolved.location(), moment, resolved.manifest(), &provenance);
@@ -72,7 +68,7 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
     (plan.servers, plan.writes) = (Vec::new(), vec![out.to_path_buf()]);
     "none yet; you put the new directories in place yourself".clone_into(&mut plan.effect);
     if args.dry_run {
-        return plan.review(context.args).map(drop);
+        return plan.review(context).map(drop);
     }
     let is_text = args.output == OutputFormat::Table;
     if is_text {

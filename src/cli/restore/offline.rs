@@ -7,15 +7,15 @@ use quorate_base::shell::quote_path;
 use quorate_config::Config;
 use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
+use quorate_plan::restore::intent::{BackupSelection, RestoreIntent};
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
-use quorate_plan::snapshot_select::is_latest;
 use quorate_recovery::offline::UNRECORDED_WARNING;
+use quorate_recovery::offline::decision::RequestedData;
 use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use super::context::RestoreContext;
 use super::new_machine::{self, NewConfiguration};
 use super::plan::{RestoreSummary, sentence_list};
-use super::source::RequestedData;
 use crate::cli::output::{OutputFormat, plural};
 use crate::cli::recovery_host::{self, RecoveryHost};
 use crate::cli::{interrupt, process};
@@ -36,10 +36,10 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
         new_identity: args.new_identity,
         bump_revision: context.config.revision_bump(),
         resets_after_undo: method == RestoreMethod::OfflineUndoAndReset,
-        is_planned: true,
-        is_newest: method == RestoreMethod::Offline && context.wants_newest(),
-        is_latest_snapshot: !args.copy && matches!(&context.data, RequestedData::Named(name) if is_latest(name)),
-        refuses_second_cluster: !args.copy,
+        intent: match method {
+            RestoreMethod::Offline => context.intent(),
+            _ => RestoreIntent { selection: BackupSelection::default(), ..context.intent() },
+        },
         leaves_stalled_restore: context.found.situation.is_stalled,
         stages_backup: !args.dry_run,
         replaces_unused: context.replaces_unused(),
@@ -62,8 +62,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     } else {
         plan.add_notes(new_machine::no_uploads_note(&context));
     }
-    plan.add_later_changes(&context)?;
-    if !plan.review(context.args)? {
+    if !plan.review(&context)? {
         return Ok(());
     }
     if let Some(origin) = planned.origin {
@@ -101,7 +100,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
 fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
     let (found, situation) = (&context.found, &context.found.situation);
     let mut plan = RestoreSummary::new(context, method, planned.origin.clone(), planned.loss);
-    plan.keys = planned.keys;
+    (plan.keys, plan.discards) = (planned.keys, planned.discards.clone());
     let node = &found.node;
     plan.effect = if planned.datastore.is_shared() {
         format!("{node} writes the data to the {} database, and the other servers load it", planned.datastore)
@@ -182,7 +181,7 @@ fn growth_advice(context: &RestoreContext<'_>, config: &Config, report: &Recover
 }
 
 fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, report: &RecoveryReport) -> Vec<String> {
-    let keys = report.keys.map(|keys| plural(usize::try_from(keys).unwrap_or(usize::MAX), "key"));
+    let keys = report.keys.map(|keys| plural(keys, "key"));
     let done = match (plan.method, keys) {
         (RestoreMethod::Reset, Some(keys)) => format!("Recovered {keys} from this server's data."),
         (RestoreMethod::Offline, Some(keys)) => format!("Restored {keys}."),

@@ -13,7 +13,7 @@ use super::context::RestoreContext;
 use super::plan::{RestoreSummary, sentence_list};
 use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
-use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
+use crate::cli::etcd_snapshot::context::DownloadedSnapshot;
 use crate::cli::output::{self, plural};
 use crate::cli::request::get_json;
 use crate::cli::timeline_record;
@@ -24,7 +24,7 @@ const COPY_DIR_LABEL: &str = "quorate-restore";
 /// Turns `name` into a plain file in the data directory, from where the server can restore it.
 fn prepare_file(context: &RestoreContext<'_>, name: &str) -> Result<DownloadedSnapshot, AppError> {
     let near = context.config.data().db().join(COPY_DIR_LABEL);
-    let stores = SnapshotContext::load(&context.config, &context.given, None)?;
+    let stores = context.stores()?;
     if is_moment(name) { stores.fetch_for_restore(name, &near) } else { stores.fetch(name, Some(&near)) }
 }
 
@@ -45,6 +45,7 @@ fn request(
         keep_leases: args.keep_leases,
         skip_hash_check: args.skip_hash_check,
         allow_empty: args.allow_empty,
+        accept_loss: args.accept_loss,
         ..RestoreRequest::default()
     };
     let file = match context.found.previous.as_ref().filter(|_| method == RestoreMethod::OnlineUndo) {
@@ -88,13 +89,12 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
     plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
-    plan.keys = args.dry_run.then_some(planned.keys);
+    (plan.keys, plan.discards) = (Some(planned.keys), planned.discards);
     let stopped = (!sharing.stopped.is_empty()).then(|| {
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
     });
     plan.add_notes(planned.notes.into_iter().chain(stopped).chain(super::new_machine::no_uploads_note(context)));
-    plan.add_later_changes(context)?;
-    if !plan.review(context.args)? {
+    if !plan.review(context)? {
         return Ok(());
     }
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
@@ -123,7 +123,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
     };
     plan.servers = outcome.nodes;
     plan.effect = sentence_list(&plan.servers);
-    if !plan.review(context.args)? {
+    if !plan.review(context)? {
         return Ok(());
     }
     let operation = outcome.operation.as_deref().unwrap_or(LAST_RESTORE);

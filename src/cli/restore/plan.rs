@@ -8,16 +8,17 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{LocalData, RestoreMethod, ServerActivity};
+use quorate_recovery::backup_plan;
+use quorate_recovery::offline::decision::RequestedData;
 use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::archive::recent::DiscardedChanges;
 use quorate_snapshot::fetch::BackupOrigin;
 use serde::Serialize;
 
-use super::args::RestoreArgs;
 use super::context::RestoreContext;
-use super::later_changes::{self, DiscardedChanges};
-use super::source::RequestedData;
 use crate::cli::confirm;
 use crate::cli::output::{self, OutputFormat};
+use crate::cli::request::block_on;
 
 #[derive(Debug, thiserror::Error)]
 enum ConfirmationError {
@@ -109,11 +110,10 @@ impl RestoreSummary {
             let loss = loss.unwrap_or(RestoreLoss::new(None, 0, !context.args.keep_leases));
             loss.uncounted_if(found.situation.data != LocalData::Intact).reaching(found.revision)
         });
-        let previous = found.previous.as_ref().filter(|_| context.data == RequestedData::Previous);
         let (restores, loses) = if let Some((origin, loss)) = source.as_ref().zip(loss) {
             let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
             (describe_backup(origin), format!("{place}{loss}"))
-        } else if let Some(old) = previous {
+        } else if let (Some(old), RequestedData::Previous) = (&found.previous, &context.data) {
             let replaced = old.reason.map_or("replaced", |reason| reason.words());
             (
                 format!("the data that was {replaced} at {}", time_and_age(old.second)),
@@ -155,23 +155,16 @@ impl RestoreSummary {
             revision: None,
             needs_start: false,
         };
-        plan.add_notes(found.notes.iter().filter(|_| is_newest).cloned());
+        if is_newest {
+            plan.add_notes(found.notes.iter().cloned());
+        }
         // While the cluster is serving, another member is only ever ahead for a moment.
-        let fresher = found.situation.fresher.as_ref().filter(|_| found.situation.activity != ServerActivity::Serving);
-        plan.add_notes(
-            fresher.filter(|_| loss.is_some()).map(|node| format!("{node} has newer data than this server")),
-        );
+        if loss.is_some() && found.situation.activity != ServerActivity::Serving {
+            plan.add_notes(
+                found.situation.fresher.iter().map(|node| format!("{node} has newer data than this server")),
+            );
+        }
         plan
-    }
-
-    /// Names the keys whose changes a restore of a named backup discards. It fails if a time has selected an outdated
-    /// revision.
-    pub(super) fn add_later_changes(&mut self, context: &RestoreContext<'_>) -> Result<(), AppError> {
-        let is_rollback = matches!(context.data, RequestedData::Named(_)) && !context.args.copy;
-        let Some(origin) = self.source.as_ref().filter(|_| is_rollback) else { return Ok(()) };
-        later_changes::check_end(context, origin)?;
-        self.discards = DiscardedChanges::find(context, origin);
-        Ok(())
     }
 
     /// Adds the notes that the plan does not have yet, and returns them.
@@ -204,8 +197,7 @@ impl RestoreSummary {
         let mut text = String::new();
         let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
         row("restore", &self.restores);
-        if let Some(from) = self.source.as_ref().and_then(|origin| origin.cluster.as_ref().or(origin.timeline.as_ref()))
-        {
+        if let Some(BackupOrigin { cluster: None, timeline: Some(from), .. }) = &self.source {
             row("from", from);
         }
         if let Some(keys) = self.keys {
@@ -213,7 +205,10 @@ impl RestoreSummary {
         }
         row("loses", &self.loses);
         if let Some(discards) = &self.discards {
-            row("including", &discards.to_text());
+            row(
+                "discards",
+                &format!("{discards}. To undo only some of them, use `quorate revert` or `quorate undelete` instead"),
+            );
         }
         row("servers", &self.effect);
         if !self.excluded.is_empty() {
@@ -232,7 +227,14 @@ impl RestoreSummary {
     }
 
     /// Shows the plan, and returns whether to carry it out. A dry run is complete if this returns false.
-    pub(super) fn review(&self, args: &RestoreArgs) -> Result<bool, AppError> {
+    pub(super) fn review(&self, context: &RestoreContext<'_>) -> Result<bool, AppError> {
+        let args = context.args;
+        // A server of version 0.5.0 leaves this check to the command.
+        if context.host.is_server()
+            && let Some(origin) = &self.source
+        {
+            block_on(backup_plan::check_end(&context.config.data(), context.named(), context.intent(), origin))??;
+        }
         if args.dry_run {
             if !output::print_structured(self, args.output)? {
                 output::print_stdout(&format!("Dry run: nothing was changed. The plan is:\n{}", self.to_text()))?;

@@ -4,40 +4,11 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
-use quorate_plan::restore::method::RestoreGoal;
+use quorate_recovery::offline::decision::RequestedData;
 use quorate_snapshot::archive::local_moment;
 
 use super::args::RestoreArgs;
 use crate::cli::etcd::restore_driver::absolute_if_path;
-
-/// The data that the operator has asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RequestedData {
-    /// The newest state, which may be this server's own data.
-    Newest,
-    /// The newest state in the backups, whether that is in a snapshot or in the archive.
-    NewestBackup,
-    /// A snapshot or a moment.
-    Named(String),
-    Previous,
-}
-
-impl RequestedData {
-    /// Returns the time or revision that the operator has named, if any.
-    pub(super) fn moment(&self) -> Option<Moment> {
-        let Self::Named(name) = self else { return None };
-        is_moment(name).then(|| local_moment::parse(name).ok()).flatten()
-    }
-
-    pub(super) const fn goal(&self) -> RestoreGoal {
-        match self {
-            Self::Newest => RestoreGoal::Newest,
-            Self::NewestBackup => RestoreGoal::NewestBackup,
-            Self::Named(_) => RestoreGoal::Backup,
-            Self::Previous => RestoreGoal::Undo,
-        }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BucketFolder {

@@ -326,7 +326,7 @@ impl StatusTable {
         };
         self.row("snapshots", format!("{last}; {next}"));
         if let (Some(failure), count @ 1..) = (&snapshots.last_failure, snapshots.failures) {
-            let failed = plural(usize::try_from(count).unwrap_or(usize::MAX), "snapshot");
+            let failed = plural(count, "snapshot");
             self.row("", format!("{failed} FAILED in a row; last error: {failure}"));
         }
         if !snapshots.other_timelines.is_empty() {

@@ -8,6 +8,7 @@ mod download;
 mod error;
 mod exchange;
 pub mod local;
+pub mod other_archives;
 pub mod other_servers;
 pub mod remote;
 pub mod save_all;

@@ -134,6 +134,12 @@ pub fn format_ago(at: u64, now: u64) -> String {
     }
 }
 
+/// Formats a count with its noun, such as `1 key` or `2 keys`.
+#[must_use]
+pub fn plural<N: std::fmt::Display + PartialEq + From<u8> + Copy>(count: N, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == N::from(1) { "" } else { "s" })
+}
+
 /// Capitalizes the first letter, unless the text begins with a name such as `etcd` or `node3`.
 #[must_use]
 pub fn capitalize(text: &str) -> String {

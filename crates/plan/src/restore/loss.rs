@@ -54,12 +54,11 @@ impl fmt::Display for RestoreLoss {
             Some(count) => write!(f, "{count} later changes"),
             None => f.write_str("any later writes"),
         }?;
-        if !self.drops_leases {
-            return Ok(());
+        if self.drops_leases {
+            f.write_str(". Keys with a lease are dropped, unless you add --keep-leases")
+        } else {
+            Ok(())
         }
-        // A plan does not count the current leases, so it must not suggest that there are some.
-        let link = if self.revisions == Some(0) { "but" } else { "and" };
-        write!(f, ", {link} any leases with their keys")
     }
 }
 
@@ -87,8 +86,8 @@ mod tests {
     }
 
     #[test]
-    fn loss_does_not_claim_that_there_are_leases() {
-        assert_eq!(RestoreLoss::new(Some(5), 7, true).to_string(), "2 later changes, and any leases with their keys");
+    fn loss_names_the_flag_that_keeps_leases() {
+        assert!(RestoreLoss::new(Some(5), 7, true).to_string().ends_with("--keep-leases"));
         assert_eq!(RestoreLoss::new(Some(5), 5, false).to_string(), "no changes to keys");
     }
 }

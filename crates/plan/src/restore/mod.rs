@@ -11,6 +11,7 @@
 //! choosing a backup over the data of another server.
 
 mod identity;
+pub mod intent;
 mod interruption;
 pub mod loss;
 pub mod method;

@@ -7,6 +7,7 @@ use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_etcd::cluster::record_file;
+use quorate_plan::restore::intent::RestoreEntrance;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::catalog::served;
@@ -25,7 +26,7 @@ use crate::operation::RecoveryOperation;
 use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
 use crate::source::SnapshotInput;
-use crate::{known_backups, revision};
+use crate::{backup_plan, known_backups, revision};
 
 /// The label in the name of the temporary directory for a replay.
 const REPLAY_DIR_LABEL: &str = "quorate-replay";
@@ -71,15 +72,11 @@ impl RestoredBackup {
         tracing::info!(snapshot = named, "looking for the snapshot");
         let search = async {
             let named = &newest::choose(config, options, named).await?;
-            let resolved = locator.resolve(named, async { ArchiveFreshness::Unknown }).await?;
-            let mut provenance = resolved.provenance(&locator).await;
-            if options.is_latest_snapshot && !options.force {
-                provenance.discarded =
-                    provenance.discarded.take().or(discarded_without_record(&config.data(), &provenance));
-                provenance.refuse_unintended(&resolved.name())?;
-            } else if !options.force {
-                provenance.refuse_uncertain()?;
-            }
+            let (resolved, mut provenance) =
+                backup_plan::resolve(&locator, named, options.intent, async { ArchiveFreshness::Unknown }).await?;
+            provenance.discarded =
+                provenance.discarded.take().or(discarded_without_record(&config.data(), &provenance));
+            backup_plan::check_not_discarded(options.intent, &provenance, &resolved.name())?;
             Ok(Self { resolved, provenance })
         };
         tokio::select! {
@@ -122,7 +119,7 @@ impl RestoredBackup {
             Some(staged) => Ok(staged),
             None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await.map(|mut fetched| {
                 // A dry run must make the same choice as the real run, because it affects the space that is needed.
-                let input = SnapshotInput::of(&mut fetched, !operation.options.is_planned);
+                let input = SnapshotInput::of(&mut fetched, !operation.options.intent.is_planned());
                 (fetched, input)
             }),
         };
@@ -155,6 +152,11 @@ impl RestoredBackup {
         let is_file = matches!(source, SnapshotSource::File { .. });
         let from = Some(if is_file { path.clone() } else { shown.into() });
         if expected.is_none() {
+            let intent = operation.options.intent;
+            if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
+                let locator = known_backups::locator(operation.config, data);
+                report.discards = backup_plan::discarded_changes(locator, &origin).await;
+            }
             operation.options.staged.keep(location, fetched, std::mem::take(&mut operation.input));
         }
         Ok(RecoveryReport { from, origin: Some(origin), loss, ..report })

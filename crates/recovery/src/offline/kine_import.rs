@@ -160,7 +160,7 @@ impl KineImport {
         let mut progress = |done, all| (operation.progress)("reading the source", done, all);
         let writing = self.reader.write_etcd_database(&path, operation.control, &mut progress);
         unless_cancelled(operation.control, writing).await?;
-        if !operation.options.force
+        if !operation.options.intent.is_forced()
             && let Some(suspicion) = self.suspicions().next()
         {
             // A file that changes while it is being read can appear to be damaged.
@@ -182,7 +182,7 @@ impl KineImport {
     }
 
     async fn check_held_open(&mut self, operation: &RecoveryOperation<'_>) -> Result<(), KineError> {
-        if operation.options.force {
+        if operation.options.intent.is_forced() {
             return Ok(());
         }
         unless_cancelled(operation.control, self.reader.check_not_held_open()).await

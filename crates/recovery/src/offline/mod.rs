@@ -10,6 +10,7 @@ mod access;
 mod assess;
 mod backups;
 mod comparison;
+pub mod decision;
 mod input;
 mod kine_import;
 mod newest;
@@ -19,7 +20,6 @@ mod stalled;
 pub use assess::{assess, is_restore_unfinished};
 pub use comparison::describe_newest;
 use futures_util::future::BoxFuture;
-pub use newest::{is_newest_state, with_override};
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::{DataDir, datastore_of, lock};
@@ -191,7 +191,7 @@ async fn run_operation(
         installed: Some(binary),
     };
     let (peers, report) = if options.dry_run {
-        check_no_undecided_restore(data, options.force || options.leaves_stalled_restore)?;
+        check_no_undecided_restore(data, options.intent.is_forced() || options.leaves_stalled_restore)?;
         let peers = Box::pin(preflight(&mut operation, kind)).await?;
         (peers, Box::pin(execute(&mut operation, kind, found)).await?)
     } else {
@@ -231,10 +231,11 @@ async fn run_operation(
 /// the server is serving.
 fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<String> {
     let is_undo = matches!(options.action, RecoveryAction::Undo { .. });
-    let is_rollback = matches!(options.action, RecoveryAction::Restore { .. }) && (options.force || !options.is_newest);
+    let is_rollback = matches!(options.action, RecoveryAction::Restore { .. })
+        && (options.intent.is_forced() || !options.intent.wants_newest());
     let discards = !options.dry_run && (is_undo || is_rollback || options.leaves_stalled_restore);
     // After `--undo-reset`, the server may have to wait for the other servers.
-    let ends_early = options.caller == RecoveryProcess::Command || (is_undo && !options.is_planned);
+    let ends_early = options.caller == RecoveryProcess::Command || (is_undo && !options.intent.is_planned());
     (discards && ends_early && config.snapshot.s3.is_on).then(|| UNRECORDED_WARNING.to_owned())
 }
 
@@ -292,7 +293,7 @@ async fn preflight(operation: &mut RecoveryOperation<'_>, kind: OperationKind) -
     if kind == OperationKind::Migration || !target_datastore_after(config, data, options)?.is_shared() {
         return PeerCheck::ask(config, data, kind, options).await;
     }
-    if kind == OperationKind::Reset && options.is_planned {
+    if kind == OperationKind::Reset && options.intent.is_planned() {
         operation.warnings.extend(survivors::check_other_copies(config, &options.excluded).await?);
     }
     // A dry run must not create the database.
@@ -392,7 +393,7 @@ async fn run_locked(
     if operation.options.leaves_stalled_restore && !is_stalled {
         return Err(PlanOutdated("the unfinished restore is no longer stalled").into());
     }
-    vote::clear_for_reset(data, operation.options.force || is_stalled)?;
+    vote::clear_for_reset(data, operation.options.intent.is_forced() || is_stalled)?;
     swap::resume(data)?;
     // Without the CAs, this server could not ask the other servers whether they are still serving the cluster.
     if let Err(failure) = ca_recovery::recover(config, data).await {

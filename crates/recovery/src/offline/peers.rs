@@ -141,7 +141,7 @@ impl PeerCheck {
         if binary::datastore(config, data).is_shared() {
             return Ok(Self::default());
         }
-        let force = options.force;
+        let force = options.intent.is_forced();
         let mut peers = Self::survey(config, data, !force).await?;
         // An undo counts as a restore, because it also replaces the data.
         let (is_restore, again) = (kind != OperationKind::Reset, forced_command(config, options));
@@ -265,7 +265,7 @@ impl NotifiedPeers {
         peers: &PeerCheck,
         options: &RecoveryOptions,
     ) -> Result<Self, AppError> {
-        let is_forced = options.force;
+        let is_forced = options.intent.is_forced();
         if peers.urls.is_empty() {
             return Ok(Self::default());
         }

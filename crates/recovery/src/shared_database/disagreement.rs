@@ -110,7 +110,7 @@ pub(crate) async fn check_ownership(
 ) -> Result<(), AppError> {
     // A damaged database is allowed too, because a restore is how a damaged image is repaired.
     let DatabaseState::Cluster(cluster) = inspector.state else { return Ok(()) };
-    if options.force {
+    if options.intent.is_forced() {
         return Ok(());
     }
     match is_related(inspector.data, &inspector.database, cluster).await {
@@ -138,7 +138,7 @@ pub(crate) async fn check_restore_without_data(
     }
     let refusal = last_refusal::read(inspector.data).map(|refusal| refusal.code);
     let was_empty = matches!(refusal, Some(ErrorCode::SnapshotsExist | ErrorCode::DataLost));
-    if was_empty && !options.force && matches!(inspector.state, DatabaseState::Cluster(_)) {
+    if was_empty && !options.intent.is_forced() && matches!(inspector.state, DatabaseState::Cluster(_)) {
         return Err(SharedRefusal::AlreadyRecovered.into());
     }
     Ok(Some(format!(
@@ -167,7 +167,7 @@ async fn is_related(data: &DataDir, database: &DatabaseHandle, cluster: u64) -> 
 pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<(), AppError> {
     let (database, member) = (access::configured_database(config)?, data.etcd_member());
     local_copy::check_single_primary(&*database).await?;
-    let Some(cluster) = cluster_id_in(&database).await?.filter(|_| !options.force) else { return Ok(()) };
+    let Some(cluster) = cluster_id_in(&database).await?.filter(|_| !options.intent.is_forced()) else { return Ok(()) };
     let standing = match local_copy::read_history(&member) {
         Ok(copy) => local_copy::relation(&mut *database.tables(), cluster, &member, &copy)
             .await
@@ -219,7 +219,7 @@ pub(crate) async fn check_intact(data: &DataDir, options: &RecoveryOptions) -> R
     else {
         return Ok(());
     };
-    if !options.force {
+    if !options.intent.is_forced() {
         return Err(refusal.into());
     }
     tracing::warn!("the data does not match its checksum, but --force was given");
@@ -231,7 +231,7 @@ pub(crate) async fn check_intact(data: &DataDir, options: &RecoveryOptions) -> R
 pub(crate) fn check_undo(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<bool, AppError> {
     let old = retired::find(data, options.action.undo_target())?.map(|(old, _)| old);
     let Some(old) = old.filter(|old| old.reason == Some(RetiredReason::CopyReplaced)) else { return Ok(false) };
-    if options.force {
+    if options.intent.is_forced() {
         return Ok(true);
     }
     let name = old.path.file_name().unwrap_or_default().to_string_lossy();
@@ -256,7 +256,7 @@ pub(crate) async fn prepare_to_leave(
         if cluster_id_in(&database).await?.is_none() {
             return Ok(());
         }
-        if !options.force {
+        if !options.intent.is_forced() {
             let running = servers::running_except(&mut *database.clone().tables(), &name)
                 .await
                 .map_err(SharedAccessError::from)?;
@@ -273,7 +273,7 @@ pub(crate) async fn prepare_to_leave(
     };
     match prepared.await.map_err(|failure| failure.to_report()) {
         Ok(()) => Ok(()),
-        Err(failure) if options.force => {
+        Err(failure) if options.intent.is_forced() => {
             log_failure!(
                 warn,
                 failure,

@@ -16,7 +16,8 @@ use quorate_base::job::JobControl;
 use quorate_base::{durable, faults, log_failure, systemd};
 use quorate_config::{Config, RawOptions};
 use quorate_plan::initial_backup::InitialBackup;
-use quorate_plan::snapshot_select::is_latest;
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
+use quorate_recovery::backup_plan;
 use quorate_recovery::known_backups;
 use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
@@ -198,12 +199,10 @@ pub(super) async fn restore_new_cluster(
     let Some(checked) = stay_alive(config, signals, Box::pin(check)).await else { return Ok(NextStep::Exit) };
     checked.map_err(|failure| not_restored(failure.to_report()))?;
     let request = RecoverRequest {
-        is_latest_snapshot: is_latest(&backup),
+        intent: backup_plan::intent(RestoreEntrance::RestoreIfNew, &backup, RestoreOverride::None),
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
         allow_empty: wants_newest,
-        is_newest: wants_newest,
-        is_planned: true,
         ..RecoverRequest::default()
     };
     match run_until_stopped(

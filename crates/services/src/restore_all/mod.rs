@@ -13,6 +13,7 @@
 //! Until the vote is decided, every server can roll back to its previous data. `vote` stores that state on disk, and
 //! `undo` reverts a committed restore.
 
+mod contents;
 pub mod decide;
 mod dispatch;
 pub mod error;
@@ -22,7 +23,6 @@ mod interrupted;
 mod mixed_versions;
 mod participants;
 pub mod prepare;
-mod preview;
 mod search;
 pub mod service;
 pub mod shared_database;
@@ -34,23 +34,25 @@ use std::sync::Arc;
 use error::RestoreAllError;
 use participants::RestoreParticipants;
 use quorate_api::restore_all::{
-    PrepareRequest, RestorePlan, RestoreRequest, RestoreRole, RestoreServer, SnapshotHeader,
+    PrepareRequest, PrepareResponse, RestorePlan, RestoreRequest, RestoreRole, RestoreServer, SnapshotHeader,
 };
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::job::{JobControl, blocking, blocking_future};
 use quorate_base::{clock, durable, log_failure, random};
-use quorate_plan::restore::{AuthChange, check_not_empty};
+use quorate_plan::restore::check_not_empty;
 use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
 use quorate_recovery::build::DroppedLeases;
-use quorate_recovery::drill::{DrillReport, RestoreDrill};
+use quorate_recovery::drill::RestoreDrill;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
-use quorate_recovery::{authentication, identity, revision};
+use quorate_recovery::{authentication, backup_plan, identity, revision};
 use quorate_snapshot::kubernetes;
 use quorate_snapshot::manifest::Manifest;
+use quorate_snapshot::verify::VerifyOptions;
 use source::RestoreSource;
 
+use crate::snapshots::archive::moments;
 use crate::state::ServerState;
 
 /// The text that replaces the snapshot's name in messages about an undo.
@@ -118,7 +120,11 @@ async fn coordinate(
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
     };
     let plan = Box::pin(restore_from(state, request, participants, &source, job, progress)).await;
-    source.record_if_corrupt(&state.context.data, plan).await
+    let plan = source.record_if_corrupt(&state.context.data, plan).await?;
+    if request.dry_run && (request.preview || request.stages_backup) {
+        source.stage(&state.restore.staged);
+    }
+    Ok(plan)
 }
 
 /// Previews, rehearses or starts the restore of `source`, depending on the request.
@@ -130,38 +136,24 @@ async fn restore_from(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<RestorePlan, AppError> {
-    let size = std::fs::metadata(&source.path).map_or(0, |found| found.len());
+    let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
-    let is_undo = request.undo.is_some();
-    let had_auth = preview::serves_with_auth(state).await;
-    if request.is_preview() {
-        // Unpacking the snapshot takes time, so only do that if the restore could disable authentication.
-        if had_auth == Some(true)
-            && !is_undo
-            && let Some(has_auth) = preview::is_auth_enabled_in(source.path.clone()).await
-        {
-            add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, has_auth));
-        }
-        let is_kubernetes = if is_undo {
-            preview::serves_kubernetes(state).await
-        } else {
-            preview::is_kubernetes_snapshot(source.path.clone(), source.manifest.as_ref()).await?
-        };
-        return Ok(with_kubernetes_warning(plan, is_kubernetes));
+    let had_auth = contents::serves_with_auth(state).await;
+    if request.undo.is_none() {
+        mixed_versions::check(participants.outdated.clone(), request, &source.backup.path, job).await?;
     }
-    if !is_undo {
-        mixed_versions::check(participants.outdated.clone(), request, &source.path, job).await?;
-    }
-    if request.dry_run {
-        return Box::pin(dry_run(state, request, source, plan, had_auth, job, progress)).await;
-    }
-    let preparation = prepare_request(state, request, participants, source, size).await?;
-    let built = dispatch::prepare_and_stop(state, &preparation, &source.path, job, progress).await?;
-    plan.operation = Some(preparation.operation);
-    plan.notes.extend(built.dropped.note());
-    add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, built.is_auth_enabled));
-    let plan = RestorePlan { revision: built.revision, keys: built.keys, dropped: built.dropped, ..plan };
-    Ok(with_kubernetes_warning(plan, built.has_kubernetes_keys))
+    let data = if request.dry_run {
+        Box::pin(dry_run(state, request, source, &mut plan, job, progress)).await?
+    } else {
+        let preparation = prepare_request(state, request, participants, source, size).await?;
+        plan.operation = Some(preparation.operation.clone());
+        dispatch::prepare_and_stop(state, &preparation, &source.backup.path, job, progress).await?
+    };
+    let PrepareResponse { revision, keys, dropped, has_kubernetes_keys: kubernetes, .. } = data;
+    let auth = authentication::change(&state.context.config, had_auth, data.is_auth_enabled);
+    plan.notes.extend(dropped.note().into_iter().chain(auth.note()));
+    plan.notes.extend(kubernetes.then(|| kubernetes::STOP_CONTROLLERS.to_owned()));
+    Ok(RestorePlan { revision, keys, dropped, kubernetes, disables_auth: auth.disables_auth(), ..plan })
 }
 
 /// Builds the part of the plan that is known without reading the snapshot, whose file has `size` bytes. Fails if a
@@ -173,7 +165,7 @@ async fn draft_plan(
     source: &RestoreSource,
     size: u64,
 ) -> Result<RestorePlan, AppError> {
-    let manifest = source.manifest.as_ref();
+    let manifest = source.backup.manifest.as_ref();
     let (data, seal) = (state.context.data.clone(), manifest.and_then(|manifest| manifest.seal.clone()));
     let note = blocking(move || identity::different_cas_warning(&data, &seal?)).await?;
     // A compressed snapshot is smaller than the database that it contains.
@@ -203,6 +195,7 @@ async fn draft_plan(
     Ok(RestorePlan {
         // Without a quorum, another member may have writes that this member has never applied.
         loss: loss.map(|loss| loss.uncounted_if(request.without_quorum)),
+        discards: None,
         operation: None,
         snapshot: if request.undo.is_some() { UNDO_SOURCE_LABEL.into() } else { source.location() },
         exact_name: source.exact_name.clone(),
@@ -220,22 +213,33 @@ async fn draft_plan(
     })
 }
 
-/// Rehearses the restore on this server only, and completes `plan` with the result.
+/// Returns what a real restore would build, and adds what it would discard to `plan`. Unless this is a preview, it also
+/// runs an isolated etcd on the data.
 async fn dry_run(
     state: &Arc<ServerState>,
     request: &RestoreRequest,
     source: &RestoreSource,
-    mut plan: RestorePlan,
-    had_auth: Option<bool>,
+    plan: &mut RestorePlan,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
-) -> Result<RestorePlan, AppError> {
-    let skip_hash = request.undo.is_some() || request.skip_hash_check;
-    let passed = drill(state, source, skip_hash, job, progress).await?;
-    // Apply the same check as a real restore.
-    check_not_empty(passed.keys, request.allow_empty)?;
-    let dropped = prepare::dropped_leases(&source.path, keeps_leases(request), job).await?;
-    let bump = revision_bump(state, source.manifest.as_ref()).await?;
+    progress: impl Fn(&'static str, u64, u64) + Send + Sync + 'static,
+) -> Result<PrepareResponse, AppError> {
+    let (context, skip_hash) = (&state.context, request.undo.is_some() || request.skip_hash_check);
+    let (passed, leases) = contents::inspect(&source.backup, VerifyOptions { skip_hash }, job, &progress)?;
+    check_not_empty(passed.keys, request.allow_empty || request.undo.is_some())?;
+    if !request.preview {
+        let (program, dir) = (&prepare::isolated_program(context), &context.data.db());
+        let trying = move |done, all| progress("testing the snapshot with an isolated etcd", done, all);
+        let drill = RestoreDrill { config: &context.config, program, dir, skip_hash };
+        drill.run(&source.backup.path, source.backup.manifest.as_ref(), job, trying).await?;
+    }
+    if let Some(origin) = &plan.origin {
+        // Without a quorum, the flush would only time out.
+        if !request.without_quorum {
+            Box::pin(moments::flush(&state.snapshots)).await;
+        }
+        plan.discards = backup_plan::discarded_changes(search::locator(state, request)?, origin).await;
+    }
+    let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
     if !bump.is_none() {
         // The real restore computes the bump again, from a later time and revision.
         let (before, after) = (passed.revision, bump.apply(passed.revision)?);
@@ -244,11 +248,15 @@ async fn dry_run(
              again"
         ));
     }
-    plan.notes.extend(dropped.note());
-    add_auth_note(&mut plan, authentication::change(&state.context.config, had_auth, passed.is_auth_enabled));
-    let keys = passed.keys.saturating_sub(dropped.keys);
-    let plan = RestorePlan { revision: passed.revision, keys, dropped, ..plan };
-    Ok(with_kubernetes_warning(plan, passed.has_kubernetes_keys))
+    let dropped = if keeps_leases(request) { DroppedLeases::default() } else { leases };
+    Ok(PrepareResponse {
+        revision: passed.revision,
+        keys: passed.keys.saturating_sub(dropped.keys),
+        hash_kv: passed.hash_kv,
+        dropped,
+        has_kubernetes_keys: passed.has_kubernetes_keys,
+        is_auth_enabled: passed.auth_enabled,
+    })
 }
 
 /// Builds the request from which every participant prepares the same data. `size` is the snapshot's size in bytes.
@@ -259,13 +267,13 @@ async fn prepare_request(
     source: &RestoreSource,
     size: u64,
 ) -> Result<PrepareRequest, AppError> {
-    let bump = revision_bump(state, source.manifest.as_ref()).await?;
+    let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
     let no_random = || system_error("generate random numbers");
     Ok(PrepareRequest {
         operation: random::random_bytes::<16>().map(hex::encode).map_err(no_random())?,
         coordinator: state.context.config.node_name.clone(),
         started: clock::rfc3339(clock::now()),
-        snapshot: source.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        snapshot: source.backup.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         is_undo: request.undo.is_some(),
         skip_hash_check: request.skip_hash_check,
         drop_leases: !keeps_leases(request),
@@ -285,18 +293,6 @@ async fn prepare_request(
 /// Returns true if the restored data keeps its leases, which an undo always does.
 fn keeps_leases(request: &RestoreRequest) -> bool {
     request.keep_leases || request.undo.is_some()
-}
-
-fn add_auth_note(plan: &mut RestorePlan, change: AuthChange) {
-    plan.disables_auth = change.disables_auth();
-    plan.notes.extend(change.note());
-}
-
-/// Adds the warning to stop the controllers if the data belongs to Kubernetes.
-fn with_kubernetes_warning(mut plan: RestorePlan, is_kubernetes: bool) -> RestorePlan {
-    plan.kubernetes = is_kubernetes;
-    plan.notes.extend(is_kubernetes.then(|| kubernetes::STOP_CONTROLLERS.to_owned()));
-    plan
 }
 
 /// Chooses the revision bump. The coordinator chooses it for all servers, so that differences between their clocks and
@@ -319,21 +315,4 @@ fn check_room(servers: &[RestoreServer]) -> Result<(), RestoreAllError> {
         needed: full.needed,
         is_alone: servers.len() == 1,
     })
-}
-
-/// Checks the snapshot by running an isolated etcd on it.
-async fn drill(
-    state: &Arc<ServerState>,
-    source: &RestoreSource,
-    skip_hash: bool,
-    job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
-) -> Result<DrillReport, AppError> {
-    let (path, manifest) = (source.path.as_path(), source.manifest.as_ref());
-    let context = &state.context;
-    let program = prepare::isolated_program(context);
-    let near = context.data.db();
-    let drill = RestoreDrill { config: &context.config, program: &program, dir: &near, skip_hash };
-    let trying = move |done, all| progress("testing the snapshot with an isolated etcd", done, all);
-    Ok(drill.run(path, manifest, job, trying).await?)
 }

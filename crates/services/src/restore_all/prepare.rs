@@ -4,7 +4,7 @@
 //! in use is never touched.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use quorate_api::restore_all::{NewClusterMember, PrepareRequest, PrepareResponse};
@@ -15,7 +15,7 @@ use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_plan::cluster_record::ServerRecord;
 use quorate_plan::restore_vote::AcceptorState;
-use quorate_recovery::build::{DroppedLeases, ExpectedCluster};
+use quorate_recovery::build::ExpectedCluster;
 use quorate_recovery::database_cas::DatabaseCas;
 use quorate_recovery::isolated_etcd::{IsolatedEtcdError, IsolatedProgram};
 use quorate_recovery::journal::OperationKind;
@@ -27,7 +27,6 @@ use quorate_recovery::source::SnapshotInput;
 use quorate_recovery::swap;
 use quorate_recovery::vote::VoteRecord;
 use quorate_snapshot::fetch::Provenance;
-use quorate_snapshot::file;
 use quorate_snapshot::protection::keyring::LentFileKey;
 
 use crate::context::ServerContext;
@@ -42,18 +41,6 @@ const PREPARED_TTL: Duration = Duration::from_secs(600);
 /// Returns this server's etcd executable, for running an isolated etcd.
 pub(super) fn isolated_program(context: &ServerContext) -> IsolatedProgram {
     IsolatedProgram::of(&context.binary)
-}
-
-/// Counts the leases and keys that a restore of this snapshot drops. The counts are zero if `is_kept` is true.
-///
-/// # Errors
-/// Fails if the snapshot cannot be read or the job is cancelled.
-pub(super) async fn dropped_leases(path: &Path, is_kept: bool, job: &JobControl) -> Result<DroppedLeases, AppError> {
-    if is_kept {
-        return Ok(DroppedLeases::default());
-    }
-    let (path, job) = (path.to_path_buf(), job.clone());
-    blocking(move || Ok(DroppedLeases::find(&file::open(&path)?, &job)?)).await?
 }
 
 /// Builds the new data next to the data in use, and records that this server takes part in the restore.

@@ -9,10 +9,11 @@ use quorate_base::text::escape_control;
 use quorate_pki::backup::stream::AgeHeader;
 use quorate_plan::archive::moment::is_moment;
 use quorate_plan::authenticity::{self, SignatureState, SignedBackup};
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreObstacle, RestoreOverride};
 use quorate_plan::restore_choice::{self, ServerMatch};
 use quorate_plan::snapshot_name;
 use quorate_plan::snapshot_select::LATEST;
-use quorate_recovery::offline::is_newest_state;
+use quorate_recovery::backup_plan;
 use quorate_recovery::revision::database_revision;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::fetch::{Provenance, ResolvedBackup, listed_from};
@@ -130,6 +131,13 @@ async fn current_revision(state: &ServerState) -> Result<i64, AppError> {
     Ok(blocking(move || database_revision(&data)).await?)
 }
 
+pub(super) fn locator(state: &ServerState, request: &RestoreRequest) -> Result<SnapshotLocator, AppError> {
+    // `--s3` selects the snapshot in the bucket, even if this server has one with the same name.
+    let places = manage::stores(&state.snapshots, request.s3.clone())?;
+    let dirs = with_rke1_dirs(places.dir.clone());
+    Ok(SnapshotLocator { dirs, ..places.locator(false, log_notice) })
+}
+
 /// Finds the snapshot or the moment that the request names.
 pub(super) async fn find(
     state: &ServerState,
@@ -138,21 +146,21 @@ pub(super) async fn find(
     progress: &(impl Fn(&'static str, u64, u64) + Sync),
 ) -> Result<SearchResult, AppError> {
     progress("looking for the snapshot", 0, 0);
-    // `--s3` selects the snapshot in the bucket, even if this server has one with the same name.
-    let places = manage::stores(&state.snapshots, request.s3.clone())?;
-    let dirs = with_rke1_dirs(places.dir.clone());
-    let locator = SnapshotLocator { dirs, ..places.locator(false, log_notice) };
+    let (locator, accepted) = (locator(state, request)?, RestoreOverride::AcceptLoss.given(request.accept_loss));
+    let intent = backup_plan::intent(RestoreEntrance::Restore, &request.snapshot, accepted);
     // Read this before the flush, because clients keep writing.
-    let current = if is_newest_state(&request.snapshot) { Some(current_revision(state).await?) } else { None };
+    let current = if intent.stops_at(RestoreObstacle::NewerData) { Some(current_revision(state).await?) } else { None };
     let (here, mut notes, provenance) =
-        match locator.resolve(&request.snapshot, Box::pin(moments::flush(&state.snapshots))).await {
+        match backup_plan::resolve(&locator, &request.snapshot, intent, Box::pin(moments::flush(&state.snapshots)))
+            .await
+        {
             Err(failure) if matches!(failure.code(), ErrorCode::SnapshotNotFound | ErrorCode::NoGoodSnapshot) => {
                 let notes = (failure.code() == ErrorCode::NoGoodSnapshot).then(|| failure.to_report().message);
                 (Err(failure), notes.into_iter().collect(), Provenance::default())
             }
             resolved => {
-                let resolved = resolved?;
-                let (notes, provenance) = (resolved.notes.clone(), resolved.provenance(&locator).await);
+                let (resolved, provenance) = resolved?;
+                let notes = resolved.notes.clone();
                 (Ok(SnapshotMatch::of_resolved(resolved).await?), notes, provenance)
             }
         };
@@ -187,7 +195,7 @@ pub(super) async fn find(
             return Err(failure.into());
         }
         let found = here?;
-        provenance.refuse_unintended(&found.name)?;
+        backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
         return Ok(SearchResult { found, notes, relies_on_signature: false, provenance });
     }
     let mut all: Vec<SnapshotMatch> = here.into_iter().chain(offers.into_iter().map(SnapshotMatch::of_offer)).collect();
@@ -209,7 +217,7 @@ pub(super) async fn find(
     } else {
         provenance
     };
-    provenance.refuse_unintended(&found.name)?;
+    backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
     let relies_on_signature = choice.is_enforced && choice.ignored[chosen].is_none();
     Ok(SearchResult { found, notes, relies_on_signature, provenance })
 }

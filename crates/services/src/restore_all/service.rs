@@ -23,6 +23,7 @@ use quorate_base::{clock, faults};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, RestoredEtcdStatus, VoteMessage, voter_of};
+use quorate_recovery::options::StagedBackup;
 use quorate_recovery::vote;
 use quorate_recovery::vote::VoteRecord;
 use serde::Serialize;
@@ -81,6 +82,8 @@ pub struct RestoreService {
     /// The file that this server offers to a coordinator, which is either a local snapshot or the previous data for an
     /// undo.
     pub(super) exported: Mutex<Option<OfferedSnapshot>>,
+    /// The backup of the last plan, which the restore then uses.
+    pub(super) staged: StagedBackup,
     /// Each participant's current step, by node name.
     progress: Mutex<BTreeMap<String, StepProgress>>,
     /// Serializes changes to the vote record.
@@ -129,6 +132,7 @@ impl RestoreService {
             preparing: Mutex::default(),
             offered: Mutex::default(),
             exported: Mutex::default(),
+            staged: StagedBackup::default(),
             progress: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             changed: Notify::new(),

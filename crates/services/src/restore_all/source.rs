@@ -1,21 +1,23 @@
 //! Finds the data for a restore of all servers, and makes it available as a file on the coordinator.
 //!
 //! The data is a snapshot on this server, on another server or in S3, or the previous data in the case of an undo.
-//! Downloads go to the download directory, which the caller removes.
+//! A restore searches and checks again, but takes over the file of its plan if it finds the same data.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use quorate_api::restore_all::{NewClusterMember, RestoreRequest};
 use quorate_base::datadir::DataDir;
+use quorate_base::durable;
 use quorate_base::error::{AppError, system_error};
 use quorate_base::job::{JobControl, blocking};
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::FileKey;
 use quorate_recovery::archive_tail;
 use quorate_recovery::known_backups::point_before;
+use quorate_recovery::options::StagedBackup;
+use quorate_recovery::source::SnapshotInput;
 use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
-use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::decrypt::KeyMissing;
 use quorate_snapshot::protection::keyring::{BackupKeys, LentFileKey};
 use quorate_snapshot::store::select::LocatedSnapshot;
@@ -29,15 +31,16 @@ use crate::restore_all::{fetch, file_key, search, undo};
 use crate::snapshots::service;
 use crate::state::ServerState;
 
+/// The label in the name of the temporary directory for the backup.
+const PLAN_DIR_LABEL: &str = "quorate-plan";
+
 /// The file to restore, and where it came from.
 pub(super) struct RestoreSource {
-    pub(super) path: PathBuf,
-    pub(super) manifest: Option<Manifest>,
-    origin: SnapshotSource,
+    pub(super) backup: FetchedBackup,
+    /// Where the search has found the data.
+    place: String,
     /// The control URL of the server that the file was downloaded from, if any.
     copied_from: Option<ServerUrl>,
-    /// Describes the moment, if the file was replayed from the archive.
-    moment: Option<String>,
     /// What the operator should know about the search or the replay.
     pub(super) notes: Vec<String>,
     /// A name that refers to this data, whatever is saved later. An undo has none.
@@ -50,43 +53,30 @@ pub(super) struct RestoreSource {
 }
 
 impl RestoreSource {
-    fn unlisted(path: PathBuf, copied_from: Option<ServerUrl>) -> Self {
-        Self {
-            path,
-            manifest: None,
-            origin: SnapshotSource::Unlisted,
-            copied_from,
-            moment: None,
-            notes: Vec::new(),
-            exact_name: None,
-            provenance: Provenance::default(),
-            file_key: None,
-            _lent_key: None,
-        }
+    /// Keeps the file for the restore that follows this plan.
+    pub(super) fn stage(mut self, staged: &StagedBackup) {
+        self.backup.open = None;
+        staged.keep(self.exact_name.unwrap_or_default() + &self.place, self.backup, SnapshotInput::default());
+        staged.expire();
     }
 
-    /// Compares the file with the SHA-256 in its manifest. `location` names the original in the error.
-    async fn check_signed_contents(&self, location: String) -> Result<(), AppError> {
-        let path = self.path.clone();
+    /// Compares the file with the SHA-256 in its manifest.
+    async fn check_signed_contents(&self) -> Result<(), AppError> {
+        let path = self.backup.path.clone();
         let found = blocking(move || trailer::file_sha256(&path)).await?.map_err(system_error("read the snapshot"))?;
-        let is_signed = self.manifest.as_ref().is_some_and(|manifest| manifest.sha256 == found);
-        if is_signed { Ok(()) } else { Err(RestoreAllError::NotSignedFile(location).into()) }
+        let is_signed = self.backup.manifest.as_ref().is_some_and(|manifest| manifest.sha256 == found);
+        if is_signed { Ok(()) } else { Err(RestoreAllError::NotSignedFile(self.location()).into()) }
     }
 
     /// Returns the location to show to the operator. For a download from S3, this is the object's URL.
     pub(super) fn location(&self) -> String {
-        match &self.origin {
-            SnapshotSource::Download { object, .. } => object.url(),
-            _ => self.moment.clone().unwrap_or_else(|| self.path.display().to_string()),
-        }
+        self.backup.summary.as_ref().unwrap_or(&self.backup.shown).clone()
     }
 
     /// Describes the backup for the plan. Returns `None` for an undo.
     pub(super) fn describe(&self) -> Option<BackupOrigin> {
-        let (name, manifest) = (self.exact_name.clone()?, self.manifest.as_ref());
-        let location =
-            self.copied_from.as_ref().map_or_else(|| self.location(), |url| format!("{name} on {}", url.host));
-        Some(BackupOrigin::new(name, location, self.moment.clone(), manifest, &self.provenance))
+        let (name, manifest) = (self.exact_name.clone()?, self.backup.manifest.as_ref());
+        Some(BackupOrigin::new(name, self.location(), self.backup.summary.clone(), manifest, &self.provenance))
     }
 
     /// Returns `result` unchanged. If it suggests that the snapshot is corrupt, this first has the corruption recorded
@@ -96,11 +86,13 @@ impl RestoreSource {
         data: &DataDir,
         result: Result<T, AppError>,
     ) -> Result<T, AppError> {
-        if let Some(url) = self.copied_from.as_ref().filter(|_| result.as_ref().is_err_and(suggests_damage)) {
-            let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if let Some(url) = &self.copied_from
+            && result.as_ref().is_err_and(suggests_damage)
+        {
+            let name = self.backup.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             fetch::request_verification(data, url, name).await;
         }
-        self.origin.checked(result).await
+        self.backup.source.checked(result).await
     }
 }
 
@@ -113,39 +105,63 @@ pub(super) async fn resolve(
     job: &JobControl,
     progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<RestoreSource, AppError> {
-    if request.undo.is_some() && request.is_preview() {
-        return Ok(RestoreSource::unlisted(PathBuf::new(), None));
+    let (context, staged) = (&state.context, &state.restore.staged);
+    if request.dry_run {
+        staged.discard();
     }
     if let Some(operation) = &request.undo {
-        let path =
-            undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job, progress).await?;
-        let (context, undone) = (&state.context, undo::find_committed(&state.restore, operation).await?.operation);
-        let mut source = RestoreSource::unlisted(path, None);
+        let undone = undo::find_committed(&state.restore, operation).await?.operation;
+        // A server that has returned since the plan may have newer data.
+        let place = servers.iter().fold(undone.clone(), |place, server| place + " " + &server.node);
+        let backup = if let Some((backup, _)) = staged.take(&place) {
+            backup
+        } else {
+            let fetching =
+                undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job, progress);
+            keep_download(&context.data, &fetching.await?, String::new())?
+        };
         // Without its parent, the record of the undo could not lead a later recovery to this data.
-        source.provenance.point = point_before(&context.config, &context.data, &undone, &source.path).await;
-        if let Some(end) = source.provenance.point.clone().filter(|_| !request.dry_run) {
-            archive_tail::before_undo(&context.config, &context.data, end, &source.path).await;
+        let point = point_before(&context.config, &context.data, &undone, &backup.path).await;
+        if !request.dry_run
+            && let Some(end) = point.clone()
+        {
+            archive_tail::before_undo(&context.config, &context.data, end, &backup.path).await;
         }
-        return Ok(source);
+        let (notes, provenance) = (Vec::new(), Provenance { point, ..Provenance::default() });
+        return Ok(RestoreSource {
+            backup,
+            place,
+            copied_from: None,
+            notes,
+            exact_name: None,
+            provenance,
+            file_key: None,
+            _lent_key: None,
+        });
     }
     let SearchResult { found, notes, relies_on_signature, provenance } =
         Box::pin(search::find(state, request, servers, &progress)).await?;
     let key = unlock(state, request, servers, &found).await?;
     let lent_key = key.clone().map(LentFileKey::new);
-    let location = found.location();
+    let place = found.location();
     // A bare name keeps the checks of the signature that a path would skip.
     let exact_name = Some(match &found.place {
         MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
         MatchPlace::Here(resolved) if resolved.snapshot().is_none() => resolved.exact_name(),
         _ => found.name.clone(),
     });
-    let source = Box::pin(make_available(state, request, found, job, progress)).await?;
+    let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
+    let backup = match staged.take(&(request.snapshot.clone() + &place)) {
+        Some((backup, _)) => backup,
+        None => Box::pin(make_available(&context.data, found, job, progress)).await?,
+    };
+    let notes = [notes, provenance.notes.clone(), backup.notes.clone()].concat();
+    let source =
+        RestoreSource { backup, place, copied_from, notes, exact_name, provenance, file_key: key, _lent_key: lent_key };
     if relies_on_signature && source.copied_from.is_some() {
-        let checked = source.check_signed_contents(location).await;
-        source.record_if_corrupt(&state.context.data, checked).await?;
+        source.record_if_corrupt(&context.data, source.check_signed_contents().await).await?;
     }
-    let notes = [notes, provenance.notes.clone(), source.notes.clone()].concat();
-    Ok(RestoreSource { notes, exact_name, provenance, file_key: key, _lent_key: lent_key, ..source })
+    Ok(source)
 }
 
 /// Returns the file key of `found` if it is encrypted, and fails if that key is not available.
@@ -170,36 +186,31 @@ async fn unlock(
 
 /// Downloads the snapshot or replays the moment, unless the file is on this server.
 async fn make_available(
-    state: &Arc<ServerState>,
-    request: &RestoreRequest,
-    SnapshotMatch { place, manifest, .. }: SnapshotMatch,
+    data: &DataDir,
+    found: SnapshotMatch,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
-) -> Result<RestoreSource, AppError> {
-    let data = &state.context.data;
-    let source = match place {
-        // A preview needs no download if the manifest already records whether the snapshot has Kubernetes keys.
-        MatchPlace::Here(resolved)
-            if request.is_preview()
-                && matches!(resolved.snapshot(), Some(LocatedSnapshot::Remote(_)))
-                && manifest.as_ref().is_some_and(|found| found.kubernetes.is_some()) =>
-        {
-            RestoreSource::unlisted(resolved.location().into(), None)
-        }
+    progress: impl Fn(&'static str, u64, u64) + Send,
+) -> Result<FetchedBackup, AppError> {
+    let shown = found.location();
+    match found.place {
         MatchPlace::Here(resolved) => {
             let options = FetchOptions { job: job.clone(), ..FetchOptions::default() };
-            let scratch = |_| Ok(ScratchDir { path: fetch::clear_downloads(data)?, pending: None });
             let mut notify = move |step: FetchStep, done, all| progress(step.label(), done, all);
-            let FetchedBackup { path, manifest, summary: moment, notes, source: origin, .. } =
-                resolved.fetch(&options, scratch, &mut notify).await?;
-            return Ok(RestoreSource { manifest, origin, moment, notes, ..RestoreSource::unlisted(path, None) });
+            resolved.fetch(&options, |_| ScratchDir::temporary(&data.db(), PLAN_DIR_LABEL), &mut notify).await
         }
         MatchPlace::OtherServer(offer) => {
             let ServerOffer { node, url, operation, found } = *offer;
             tracing::info!(node, name = found.name, revision = found.revision, "the snapshot is on another server");
             let path = fetch::copy_from(data, &url, &operation, &found.name, found.size, progress).await?;
-            RestoreSource::unlisted(path, Some(url))
+            Ok(FetchedBackup { manifest: found.manifest, ..keep_download(data, &path, shown)? })
         }
-    };
-    Ok(RestoreSource { manifest, ..source })
+    }
+}
+
+/// Moves a file out of the download directory, which the next request empties.
+fn keep_download(data: &DataDir, path: &Path, shown: String) -> Result<FetchedBackup, AppError> {
+    let scratch = ScratchDir::temporary(&data.db(), PLAN_DIR_LABEL)?;
+    let kept = scratch.path.join(path.file_name().unwrap_or_default());
+    durable::rename(path, &kept)?;
+    Ok(FetchedBackup::unlisted(kept, shown, scratch))
 }

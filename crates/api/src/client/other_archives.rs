@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use crate::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, ListedRevision};
+use crate::client::other_servers;
+use crate::client::target::ControlTarget;
+use crate::endpoints;
 use futures_util::future::join_all;
-use quorate_api::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, ListedRevision};
-use quorate_api::client::{ControlTarget, other_servers};
-use quorate_api::endpoints;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{Advice, AppError, ErrorCode, diagnostic};
 use quorate_base::text::escape_control;
@@ -15,8 +16,6 @@ use quorate_plan::command::listed;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::display::escape_key;
-
-use crate::cli::request::block_on;
 
 /// How long each server may take to search its archive.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
@@ -54,7 +53,7 @@ fn change_query(filter: &ChangeFilter) -> ChangeQuery {
 
 /// Returns the servers that have the changes in `gap`. If it has no start, they must have a change that `filter`
 /// selects.
-pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilter) -> Vec<String> {
+pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilter) -> Vec<String> {
     let mut request = ArchiveSearchRequest::default();
     match gap.kind {
         GapKind::Missing | GapKind::Behind => {}
@@ -92,7 +91,7 @@ pub(super) async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &Chan
 
 /// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such
 /// change.
-pub(super) async fn missing_changes(
+pub async fn missing_changes(
     data: &DataDir,
     filter: &ChangeFilter,
     is_missing: impl Fn(&ListedRevision) -> bool,
@@ -102,16 +101,18 @@ pub(super) async fn missing_changes(
     responses.filter_map(|(node, response)| Some((node, response.changes.into_iter().find(&is_missing)?))).collect()
 }
 
-/// Returns the servers on which `moment` refers to a later revision of the cluster `cluster_id` than `revision`.
-pub(super) async fn servers_beyond(data: &DataDir, moment: &Moment, cluster_id: &str, revision: i64) -> Vec<String> {
+/// Fails if `moment` refers to `revision` of the cluster `cluster_id` here, but to a later revision on another server.
+pub async fn check_end(data: &DataDir, moment: &Moment, cluster_id: &str, revision: i64) -> Result<(), AppError> {
     let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: Some(ChangeQuery::default()) };
     // The list only has the changes to clients' keys.
     let is_later = |change: &ListedRevision| change.timeline.cluster_id == cluster_id && change.revision > revision;
-    servers_where(data, &request, |response| response.changes.iter().any(is_later)).await
+    let servers = servers_where(data, &request, |response| response.changes.iter().any(is_later)).await;
+    if servers.is_empty() { Ok(()) } else { Err(ArchiveEndsEarly(revision).into()) }
 }
 
 /// Says that `servers` have the missing changes, unless there are none.
-pub(super) fn referral(servers: &[String]) -> Option<String> {
+#[must_use]
+pub fn referral(servers: &[String]) -> Option<String> {
     let (names, has) =
         (servers.iter().map(String::as_str).collect::<Vec<_>>(), if servers.len() == 1 { "has" } else { "have" });
     (!names.is_empty()).then(|| format!("{} {has} those changes, so run this command there", listed(&names)))
@@ -119,13 +120,13 @@ pub(super) fn referral(servers: &[String]) -> Option<String> {
 
 /// If `failure` is a gap in this server's archive, or in its place an unreachable bucket, adds the servers that can
 /// restore `moment` to its next step.
-pub(super) fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) -> AppError {
+pub async fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) -> AppError {
     if ![ErrorCode::ArchiveGap, ErrorCode::S3Unreachable].contains(&failure.code()) {
         return failure;
     }
     let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: None };
     let is_exact = |response: &ArchiveSearchResponse| response.moment.is_some() && !response.is_moment_uncertain;
-    let Some(referral) = block_on(servers_where(data, &request, is_exact)).ok().as_deref().and_then(referral) else {
+    let Some(referral) = referral(&servers_where(data, &request, is_exact).await) else {
         return failure;
     };
     let report = failure.to_report();
@@ -136,13 +137,9 @@ pub(super) fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) 
 
 /// The time that the operator has named is after the end of this server's archive, and other servers have more.
 #[derive(Debug, thiserror::Error)]
-#[error("this server's archive ends at revision {revision}, and lacks later changes from before that time")]
-pub(super) struct ArchiveEndsEarly {
-    pub revision: i64,
-    /// The flag that accepts the gap.
-    pub flag: &'static str,
-}
+#[error("this server's archive ends at revision {0}, and lacks later changes from before that time")]
+struct ArchiveEndsEarly(i64);
 
 diagnostic! { ArchiveEndsEarly {
-    Self { flag, .. } => ArchiveGap("to continue without them, add {flag}"),
+    Self(revision) => ArchiveGap("to continue without them, name the revision {revision} instead of the time"),
 }}

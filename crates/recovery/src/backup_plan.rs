@@ -1,0 +1,106 @@
+//! The part of a restore's plan that concerns the backup. The restore of one server, the restore of all servers and the
+//! builds for an external etcd all use it, so they refuse the same backups and name the same losses.
+
+use std::time::Duration;
+
+use quorate_api::client::other_archives;
+use quorate_base::datadir::DataDir;
+use quorate_base::error::AppError;
+use quorate_base::text::escape_control;
+use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
+use quorate_plan::restore::intent::{
+    BackupSelection, RestoreEntrance, RestoreIntent, RestoreObstacle, RestoreOverride,
+};
+use quorate_plan::snapshot_select::{LATEST, is_latest};
+use quorate_snapshot::archive::local_moment;
+use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
+use quorate_snapshot::archive::recent::DiscardedChanges;
+use quorate_snapshot::fetch::{BackupOrigin, Provenance, ResolvedBackup};
+use quorate_snapshot::store::locate::SnapshotLocator;
+
+/// How long a plan may be delayed to name the prefixes that it discards.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the moment that `named` refers to, if any.
+#[must_use]
+pub fn moment_of(named: &str) -> Option<Moment> {
+    if is_moment(named) { local_moment::parse(named).ok() } else { None }
+}
+
+/// Returns the intent to restore the backup `named`.
+#[must_use]
+pub fn intent(entrance: RestoreEntrance, named: &str, accepted: RestoreOverride) -> RestoreIntent {
+    let selection = match moment_of(named) {
+        Some(Moment { position: ArchivePosition::Latest, timeline: None }) => BackupSelection::NewestState,
+        Some(_) => BackupSelection::Moment,
+        None if is_latest(named) => BackupSelection::LatestSnapshot,
+        None => BackupSelection::Snapshot,
+    };
+    RestoreIntent { entrance, selection, accepted }
+}
+
+/// Finds the backup `named`. Fails if it is a time that may select outdated data, and then names the servers that have
+/// that time.
+pub async fn resolve(
+    locator: &SnapshotLocator,
+    named: &str,
+    intent: RestoreIntent,
+    flush: impl Future<Output = ArchiveFreshness>,
+) -> Result<(ResolvedBackup, Provenance), AppError> {
+    let resolving = async {
+        let resolved = locator.resolve(named, flush).await?;
+        let mut provenance = resolved.provenance(locator).await;
+        if intent.stops_at(RestoreObstacle::UncertainTime) {
+            provenance.refuse_uncertain()?;
+        }
+        provenance.notes.extend(provenance.uncertain.take().map(|doubt| doubt.message));
+        let origin = BackupOrigin::new(String::new(), String::new(), None, None, &provenance);
+        check_end(&locator.data, named, intent, &origin).await.map(|()| (resolved, provenance))
+    };
+    match (Box::pin(resolving).await, moment_of(named)) {
+        (Err(failure), Some(moment)) => Err(other_archives::with_referral(failure, &locator.data, &moment).await),
+        (result, _) => result,
+    }
+}
+
+/// Fails if `named` is a time after the end of this server's archive, and another server has more from before it.
+pub async fn check_end(
+    data: &DataDir,
+    named: &str,
+    intent: RestoreIntent,
+    origin: &BackupOrigin,
+) -> Result<(), AppError> {
+    match (moment_of(named), &origin.cluster_id, origin.revision) {
+        (Some(moment), Some(id), Some(revision))
+            if origin.is_past_end && intent.stops_at(RestoreObstacle::ArchiveEndsEarly) =>
+        {
+            Box::pin(other_archives::check_end(data, &moment, id, revision)).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails if `latest` has selected the snapshot `name`, whose data a restore has discarded.
+pub fn check_not_discarded(intent: RestoreIntent, provenance: &Provenance, name: &str) -> Result<(), AppError> {
+    let (Some(discarded), true) = (&provenance.discarded, intent.stops_at(RestoreObstacle::DiscardedData)) else {
+        return Ok(());
+    };
+    let next = format!(
+        "to find the newest state, run: quorate backups. To restore the discarded data anyway, replace `{LATEST}` with \
+         the snapshot's full name: {}",
+        escape_control(name)
+    );
+    Err(discarded.clone().with_next(next).into())
+}
+
+/// Returns the changes that a restore of `origin` discards. It never fails, because a plan is complete without them.
+pub async fn discarded_changes(mut locator: SnapshotLocator, origin: &BackupOrigin) -> Option<DiscardedChanges> {
+    let (revision, cluster_id) = (origin.shared_revision.or(origin.revision)?, origin.cluster_id.as_ref()?);
+    locator.s3.is_on &= locator.s3.is_asked;
+    let search = async {
+        let mut reader = ArchiveReader::open(&locator).await.ok()?;
+        reader.catalog.choice.chosen()?.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?;
+        Box::pin(reader.changes_after(revision, SEARCH_TIMEOUT)).await.ok()
+    };
+    tokio::time::timeout(2 * SEARCH_TIMEOUT, Box::pin(search)).await.ok()?.filter(|found| !found.prefixes.is_empty())
+}

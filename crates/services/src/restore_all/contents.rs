@@ -1,0 +1,44 @@
+//! Reads the facts about the backup and the current data that the plan of a restore shows.
+
+use quorate_base::error::AppError;
+use quorate_base::job::{JobControl, blocking};
+use quorate_etcd::settings::ListenAddresses;
+use quorate_recovery::authentication;
+use quorate_recovery::build::DroppedLeases;
+use quorate_snapshot::fetch::FetchedBackup;
+use quorate_snapshot::file;
+use quorate_snapshot::inspect::summary::DatabaseSummary;
+use quorate_snapshot::verify::{self, VerifyOptions};
+
+use crate::etcd_health::fetch_database_status;
+use crate::state::ServerState;
+
+/// Returns whether authentication is enabled on this server, or `None` if that cannot be determined.
+pub(super) async fn serves_with_auth(state: &ServerState) -> Option<bool> {
+    let context = &state.context;
+    if context.binary.datastore.is_etcd() {
+        // Read the file, which also works if etcd is not responding.
+        let data = context.data.clone();
+        return blocking(move || authentication::is_enabled_in_use(&data, true)).await.ok()?;
+    }
+    let status = fetch_database_status(*ListenAddresses::of(&context.config).metrics.first()?).await?;
+    Some(status.is_auth_enabled)
+}
+
+/// Verifies `backup`, and returns its summary and its leases. This blocks.
+pub(super) fn inspect(
+    backup: &FetchedBackup,
+    demands: VerifyOptions,
+    job: &JobControl,
+    progress: &(impl Fn(&'static str, u64, u64) + Sync),
+) -> Result<(DatabaseSummary, DroppedLeases), AppError> {
+    if let Some(open) = &backup.open {
+        return Ok((open.verified.inspection.clone(), DroppedLeases::find(&open.file, job)?));
+    }
+    let file = file::open(&backup.path)?;
+    let verified = verify::verify_open(&file, backup.source.hashes(), demands, &mut |done, all| {
+        progress("verifying the snapshot", done, all);
+        job.flow()
+    })?;
+    Ok((verified.inspection, DroppedLeases::find(&file, job)?))
+}
