@@ -19,12 +19,6 @@ impl FromStr for KeyArgument {
     }
 }
 
-impl From<&[u8]> for KeyArgument {
-    fn from(key: &[u8]) -> Self {
-        Self(key.to_vec())
-    }
-}
-
 impl KeyArgument {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.0

@@ -17,6 +17,8 @@ pub struct ArchiveSearchRequest {
     pub moment: Option<String>,
     /// Selects the changes to list. If it is absent, the response contains no key names.
     pub changes: Option<ChangeQuery>,
+    /// A key prefix whose last deletion is to be found.
+    pub last_deletion: Option<String>,
 }
 
 /// Selects changes. The newest matching revisions are listed.
@@ -56,6 +58,10 @@ pub struct ArchiveSearchResponse {
     pub changes: Vec<ListedRevision>,
     /// True if older revisions also match.
     pub has_more: bool,
+    /// The moment before the requested last deletion, with the time of that deletion.
+    pub before_deletion: Option<RestorableMoment>,
+    /// The number of keys without a lease in that deletion.
+    pub deleted_keys: usize,
     /// Warnings about the result, such as damaged segments or an unreachable bucket.
     pub notes: Vec<String>,
 }

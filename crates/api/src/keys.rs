@@ -142,6 +142,7 @@ pub struct KeyVersion {
 
 /// The request for `POST /v1/keys/copy-back`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "the format is released")]
 pub struct CopyKeysRequest {
     #[serde(flatten)]
     pub from: KeySource,
@@ -152,6 +153,15 @@ pub struct CopyKeysRequest {
     /// Selects only the keys that were deleted in the revision after `revision`. The prefix may then be empty.
     #[serde(default)]
     pub deleted: bool,
+    /// Reverts the changes in the revision after `revision`, as `quorate revert` does.
+    #[serde(default)]
+    pub revert: bool,
+    /// Skips the keys that have or had a lease. `deleted` and `revert` imply this.
+    #[serde(default)]
+    pub skip_leased: bool,
+    /// Includes the current and the earlier values in a preview.
+    #[serde(default)]
+    pub show_values: bool,
     /// Copies the keys as they were at this revision.
     #[serde(default)]
     pub revision: Option<i64>,
@@ -175,6 +185,11 @@ pub struct CopyKeysResponse {
     pub summary: CopyBackSummary,
     /// The first keys to write.
     pub first: Vec<PlannedKey>,
+    /// The first keys that are skipped because of a lease.
+    pub skipped_leased: Vec<String>,
+    /// The first keys that a revert leaves alone, because they have changed again.
+    pub skipped_changed: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// A key that a copy writes.
@@ -183,4 +198,9 @@ pub struct CopyKeysResponse {
 pub struct PlannedKey {
     pub key: String,
     pub overwrites: bool,
+    pub had_lease: bool,
+    /// The start of the value in etcd, if the values were requested and the key exists.
+    pub current: Option<String>,
+    /// Likewise, the start of the value that is written.
+    pub restored: Option<String>,
 }

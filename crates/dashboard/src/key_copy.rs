@@ -14,7 +14,7 @@ use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse, KeySource};
 use quorate_base::error::with_given_flags;
 use quorate_base::shell::quote;
 use quorate_base::text::format_bytes;
-use quorate_plan::archive::moment::Moment;
+use quorate_plan::archive::moment::{Moment, is_moment};
 use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
 
 use super::context::DashboardContext;
@@ -24,7 +24,7 @@ use super::layout::{self, NavTab, PageLayout, spell_count};
 use super::next_step;
 use super::sessions::BrowserSession;
 
-/// Renders the preview for the parameters `source`, `rev`, `overwrite`, `deleted`, and either `name` or `prefix`.
+/// Renders the preview for the keys that the parameter `name` or `prefix` selects.
 pub async fn page(
     State(dashboard): State<Arc<DashboardContext>>,
     Extension(session): Extension<BrowserSession>,
@@ -50,6 +50,10 @@ fn parse_request(asked: &RequestParams) -> CopyKeysRequest {
         prefix: key_param(asked, selection_param(exact)),
         exact,
         deleted: asked.get("deleted").is_some(),
+        revert: asked.get("revert").is_some(),
+        // The keys of a moment are repaired as `undelete` and `revert` would, and those of a snapshot as `copy-back`.
+        skip_leased: !exact && asked.get("source").is_some_and(is_moment),
+        show_values: asked.get("values").is_some(),
         revision: asked.get("rev").and_then(|text| text.parse().ok()),
         overwrite: asked.get("overwrite").is_some(),
         plan: String::new(),
@@ -63,12 +67,13 @@ const fn selection_param(is_exact: bool) -> &'static str {
 /// Returns a link to the page that shows the selected key or keys.
 fn back_link(request: &CopyKeysRequest) -> String {
     let page = if request.exact { "key" } else { "keys" };
-    // Deleted keys only exist in the revision before their deletion.
-    let before = key_source::pinned_point(&request.from.source).zip(request.revision).filter(|_| request.deleted);
-    let before = before.map(|(point, revision)| KeySource {
-        source: Moment::exact(point.timeline, revision).to_string(),
-        handle: String::new(),
-    });
+    // A repair returns to the revision before the change.
+    let before = match (key_source::pinned_point(&request.from.source), request.revision) {
+        (Some(point), Some(revision)) if request.deleted || request.revert => {
+            Some(KeySource { source: Moment::exact(point.timeline, revision).to_string(), handle: String::new() })
+        }
+        _ => None,
+    };
     page_link(page, before.as_ref().unwrap_or(&request.from), &[(selection_param(request.exact), &request.prefix)])
 }
 
@@ -85,7 +90,14 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
         Ok(answer) => {
             request.from.clone_from(&answer.from);
             if !answer.summary.dry_run {
-                session.leave_notice(format!("{}.", layout::capitalize(&answer.summary.to_text())));
+                let mut notice = format!("{}.", layout::capitalize(&answer.summary.to_text()));
+                if !answer.summary.complete {
+                    notice = format!(
+                        "{notice} Not reverted, because they have changed again: {}",
+                        answer.skipped_changed.join(", ")
+                    );
+                }
+                session.leave_notice(notice);
                 return Redirect::to(&back_link(&request)).into_response();
             }
             render_preview(session, &request, &answer)
@@ -107,7 +119,9 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
         (selection_param(request.exact), &*request.prefix),
         ("rev", &revision),
         ("deleted", if request.deleted { "on" } else { "" }),
+        ("revert", if request.revert { "on" } else { "" }),
     ];
+    let values = [("overwrite", if request.overwrite { "on" } else { "" }), ("values", "on")];
     let with_overwrite =
         |value| page_link("copy-back", &request.from, &[&selection[..], &[("overwrite", value)]].concat());
     let (class, title) = match written {
@@ -118,7 +132,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
         section.answer.(class) id="answer" {
             (layout::page_heading(class, &title))
             @if !request.plan.is_empty() { p id="outdated" role="alert" { strong { "Nothing was written, because the data has changed since the preview. This is a new preview." } } }
-            @if request.deleted { p { "You have selected exactly the keys that were deleted in revision " (format_revision(preview.revision + 1)) "." } }
+            @if request.deleted || request.revert { p { "You have selected exactly the keys that were " (if request.deleted { "deleted" } else { "changed" }) " in revision " (format_revision(preview.revision + 1)) "." } }
             @else { p {
                 (if request.exact { "You have selected the key " } else { "You have selected the keys with the prefix " })
                 strong.mono { (request.prefix) } " in " @if key_source::pinned_point(&request.from.source).is_some() { "the archive" } @else { strong.mono { (request.from.source) } } ", at revision " (format_revision(preview.revision)) "."
@@ -136,17 +150,23 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
                 @if summary.overwritten > 0 {
                     li {
                         strong { (layout::capitalize(&spell_count(summary.overwritten, "existing key"))) " will be overwritten." }
-                        " To keep the current values, take a snapshot first, or " a id="keep" href=(with_overwrite("")) { "copy only missing keys" } "."
+                        @if !request.revert { " To keep the current values, take a snapshot first, or " a id="keep" href=(with_overwrite("")) { "copy only missing keys" } "." }
                     }
                 }
                 @if summary.existing > 0 {
                     li {
                         (layout::capitalize(&spell_count(summary.existing, "existing key"))) " will be left unchanged"
-                        @if request.overwrite { ", because the values are the same." }
+                        @if request.overwrite || request.revert { ", because the values are the same." }
                         @else { ". " a id="overwrite" href=(with_overwrite("on")) { "Also overwrite keys that have a different value" } }
                     }
                 }
                 @if summary.without_lease > 0 { li { "Leases are not copied, so " (spell_count(summary.without_lease, "key")) " will no longer expire. Delete any key that was a lock." } }
+                @if !preview.skipped_leased.is_empty() { li id="leased" { "Keys with a lease are skipped, because they would never expire: " span.mono { (preview.skipped_leased.join(", ")) } } }
+                @if !preview.skipped_changed.is_empty() { li id="changed" {
+                    "Keys that have changed again since are skipped: " span.mono { (preview.skipped_changed.join(", ")) }
+                    ". To overwrite them too, " a href=(back_link(request)) { "choose their earlier values" } "."
+                } }
+                @for note in &preview.notes { li { strong { (layout::capitalize(note)) } } }
                 @if preview.first.iter().any(|planned| planned.key.starts_with(REGISTRY_PREFIX)) {
                     li {
                         "This bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage collected again. To bring back a whole namespace, use "
@@ -161,11 +181,13 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
         }
         @if written > 0 { section id="planned" {
             h2 { @if written > preview.first.len() { "The first " (preview.first.len()) " keys" } @else { "Keys" } " that will be written" }
+            @if !request.show_values { p { a id="values" href=(page_link("copy-back", &request.from, &[&selection[..], &values].concat())) { "Show the values" } } }
             div.scroll role="region" aria-label="Keys that will be written" tabindex="0" { table.keys {
-                thead { tr { th scope="col" { "Key" } th scope="col" { "Action" } } }
+                thead { tr { th scope="col" { "Key" } th scope="col" { "Action" } @if request.show_values { th scope="col" { "Now" } th scope="col" { "Afterwards" } } } }
                 tbody { @for planned in &preview.first { tr {
                     th scope="row" { a.mono href=(page_link("key", &request.from, &[("name", &planned.key)])) { (key_source::render_listed_key(&planned.key)) } }
-                    td { (if planned.overwrites { "overwrite" } else { "create" }) }
+                    td { (if planned.overwrites { "overwrite" } else { "create" }) @if planned.had_lease { ", without its lease" } }
+                    @if request.show_values { @for value in [&planned.current, &planned.restored] { td.mono { (value.as_deref().unwrap_or("–")) } } }
                 } } }
             } }
         } }

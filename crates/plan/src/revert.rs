@@ -1,4 +1,4 @@
-//! Decides what `quorate revert` does with one key.
+//! Decides what `undelete`, `revert`, `copy-back` and the dashboard do with one key.
 
 /// A key as it was at the target moment, or as it is now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,9 +9,22 @@ pub enum KeyState {
     Leased,
 }
 
+/// The kind of repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RevertAction {
-    /// The key already has its earlier value.
+pub enum RepairPolicy {
+    /// Write the missing keys, even those that had a lease.
+    CopyMissing,
+    /// Write every key that differs, whatever clients do in the meantime.
+    Overwrite,
+    Undelete,
+    Revert,
+    /// Also delete the keys that have been created since.
+    RevertAndDelete,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepairAction {
+    /// The key exists, and needs no write.
     Nothing,
     /// Write the earlier value.
     Write,
@@ -22,38 +35,63 @@ pub enum RevertAction {
     SkipLeased,
 }
 
-/// `is_same` is true if the key has the same value in both states.
-#[must_use]
-pub const fn decide(then: KeyState, now: KeyState, is_same: bool, deletes_created: bool) -> RevertAction {
-    match (then, now) {
-        _ if is_same => RevertAction::Nothing,
-        (KeyState::Missing, KeyState::Missing) => RevertAction::Nothing,
-        (KeyState::Leased, _) | (_, KeyState::Leased) => RevertAction::SkipLeased,
-        (KeyState::Missing, KeyState::Present) if deletes_created => RevertAction::Delete,
-        (KeyState::Missing, KeyState::Present) => RevertAction::KeepCreated,
-        (KeyState::Present, _) => RevertAction::Write,
+impl KeyState {
+    /// Returns the state of a key with this lease ID, or of a missing key.
+    #[must_use]
+    pub const fn of(lease: Option<i64>) -> Self {
+        match lease {
+            None => Self::Missing,
+            Some(0) => Self::Present,
+            Some(_) => Self::Leased,
+        }
+    }
+}
+
+impl RepairPolicy {
+    #[must_use]
+    pub const fn keeps_existing(self) -> bool {
+        matches!(self, Self::CopyMissing | Self::Undelete)
+    }
+
+    #[must_use]
+    pub const fn is_revert(self) -> bool {
+        matches!(self, Self::Revert | Self::RevertAndDelete)
+    }
+
+    /// Decides about a key that does not have its earlier value.
+    #[must_use]
+    pub const fn decide(self, then: KeyState, now: KeyState) -> RepairAction {
+        use KeyState::{Leased, Missing, Present};
+        match (self, then, now) {
+            (_, Missing, Missing) | (Self::CopyMissing | Self::Undelete, _, Present | Leased) => RepairAction::Nothing,
+            (Self::Undelete | Self::Revert | Self::RevertAndDelete, Leased, _)
+            | (Self::Revert | Self::RevertAndDelete, _, Leased) => RepairAction::SkipLeased,
+            (Self::RevertAndDelete, Missing, _) => RepairAction::Delete,
+            (_, Missing, _) => RepairAction::KeepCreated,
+            _ => RepairAction::Write,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::KeyState::{Leased, Missing, Present};
-    use super::RevertAction::{Delete, KeepCreated, Nothing, SkipLeased, Write};
-    use super::*;
+    use super::KeyState::*;
+    use super::RepairAction::*;
+    use super::RepairPolicy::*;
 
     #[test]
-    fn only_keys_without_leases_are_changed() {
-        for (then, now, is_same, expected) in [
-            (Present, Present, true, [Nothing, Nothing]),
-            (Present, Present, false, [Write, Write]),
-            (Present, Missing, false, [Write, Write]),
-            (Missing, Present, false, [KeepCreated, Delete]),
-            (Leased, Leased, true, [Nothing, Nothing]),
-            (Leased, Missing, false, [SkipLeased, SkipLeased]),
-            (Present, Leased, false, [SkipLeased, SkipLeased]),
-            (Missing, Leased, false, [SkipLeased, SkipLeased]),
+    fn only_copy_back_writes_keys_with_leases() {
+        for (then, now, expected) in [
+            (Present, Missing, [Write; 5]),
+            (Present, Present, [Nothing, Write, Nothing, Write, Write]),
+            (Present, Leased, [Nothing, Write, Nothing, SkipLeased, SkipLeased]),
+            (Leased, Missing, [Write, Write, SkipLeased, SkipLeased, SkipLeased]),
+            (Leased, Present, [Nothing, Write, Nothing, SkipLeased, SkipLeased]),
+            (Missing, Present, [Nothing, KeepCreated, Nothing, KeepCreated, Delete]),
+            (Missing, Leased, [Nothing, KeepCreated, Nothing, SkipLeased, SkipLeased]),
         ] {
-            assert_eq!([false, true].map(|deletes| decide(then, now, is_same, deletes)), expected, "{then:?} {now:?}");
+            let policies = [CopyMissing, Overwrite, Undelete, Revert, RevertAndDelete];
+            assert_eq!(policies.map(|policy| policy.decide(then, now)), expected, "{then:?} {now:?}");
         }
     }
 }

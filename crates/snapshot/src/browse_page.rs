@@ -74,15 +74,19 @@ pub fn count_by_folder(snapshot: &SnapshotFile, prefix: &[u8]) -> Result<FolderC
     Ok(FolderCounts { total: existing.len() as u64, folders })
 }
 
-/// Returns a test for the keys that `revision` has deleted.
-pub fn deleted_in(snapshot: &SnapshotFile, revision: i64) -> Result<impl Fn(&[u8]) -> bool + use<>, BrowseError> {
-    let mut deleted = HashSet::new();
+/// Returns a function that checks whether `revision` has changed a key.
+pub fn changed_in(
+    snapshot: &SnapshotFile,
+    revision: i64,
+    only_deletions: bool,
+) -> Result<impl Fn(&[u8]) -> bool + use<>, BrowseError> {
+    let mut changed = HashSet::new();
     for_each_change(snapshot, Some(revision), |change| {
-        if change.record.is_tombstone && change.record.revision.main == revision {
-            deleted.insert(key_hash(change.record.key));
+        if (change.record.is_tombstone || !only_deletions) && change.record.revision.main == revision {
+            changed.insert(key_hash(change.record.key));
         }
     })?;
-    Ok(move |key: &[u8]| deleted.contains(&key_hash(key)))
+    Ok(move |key: &[u8]| changed.contains(&key_hash(key)))
 }
 
 /// Collects the smallest keys that exist after a sequence of changes.

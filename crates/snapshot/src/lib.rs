@@ -30,6 +30,7 @@
 
 pub mod archive;
 pub mod browse;
+pub mod browse_error;
 pub mod browse_page;
 pub mod catalog;
 pub mod data_checks;

@@ -9,6 +9,7 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_snapshot::browse;
 use quorate_snapshot::browse::{BrowseError, KeyDifference, KeyEvent, SnapshotValue, ValueDetail};
+pub(super) use quorate_snapshot::browse_error::browse_error;
 use quorate_snapshot::display::{describe_value, escape_key, parse_key_argument};
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::verify::VerifyError;
@@ -133,30 +134,6 @@ fn open(
     let got = context.fetch_with_history(StoreSelection::default(), named, needs_history)?;
     Ok((got.open()?, got))
 }
-
-/// Returns a function that converts an error from reading the snapshot at `path` into an `AppError`.
-pub(super) fn browse_error(path: &Path) -> impl Fn(BrowseError) -> AppError + '_ {
-    move |error| match error {
-        BrowseError::Read(error) => VerifyError::of(error, path, None).into(),
-        BrowseError::Future { .. } | BrowseError::Compacted { .. } => {
-            RevisionUnavailable { path: path.to_path_buf(), why: error }.into()
-        }
-    }
-}
-
-/// The snapshot does not contain the revision.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {why}", path.display())]
-struct RevisionUnavailable {
-    path: PathBuf,
-    why: BrowseError,
-}
-
-diagnostic! { RevisionUnavailable {
-    Self { why: BrowseError::Future { newest, .. }, .. } => RevisionUnavailable("omit --rev, or use revision {newest} or earlier"),
-    Self { why: BrowseError::Compacted { compacted, .. }, .. } => RevisionUnavailable("omit --rev, or use revision {compacted} or later"),
-    Self { why: BrowseError::Read(_), .. } => SnapshotCorrupt,
-}}
 
 /// Prints the value of one key.
 pub(super) fn get(context: &SnapshotContext, args: &KeyArgs) -> Result<AppExitCode, AppError> {

@@ -1,6 +1,7 @@
 //! Warns if a list of changes is incomplete, so that it is not taken as proof, and names the servers that have more.
 
 use quorate_api::archive_search::ListedRevision;
+use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
 use quorate_plan::archive::index::ArchiveIndex;
 use quorate_plan::archive::name::Timeline;
@@ -9,7 +10,7 @@ use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::ArchiveReader;
 
-use crate::cli::{other_archives, output};
+use crate::cli::output;
 
 /// The number of gaps for which the other servers are asked.
 const MAX_REFERRALS: usize = 3;

@@ -10,11 +10,11 @@ use quorate_plan::archive::deletions::Deletion;
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, to_utc, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
-use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, ChangedKeys, RevisionChanges};
+use quorate_snapshot::archive::changes::{ChangeFilter, ChangeKind, ChangeList, ChangedKeys, RevisionChanges};
 use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::local_moment;
+use quorate_snapshot::archive::namespace_search::namespace_named_by;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
-use quorate_snapshot::archive::undo::UndoSelection;
 use quorate_snapshot::display::escape_key;
 use serde_json::{Value, json};
 
@@ -99,6 +99,11 @@ impl PeriodFlags {
 
     pub(super) const fn has_start(&self) -> bool {
         self.since.is_some()
+    }
+
+    pub(super) fn starts_at_revision(&self) -> bool {
+        let since = self.since.as_deref().map(local_moment::parse);
+        matches!(since, Some(Ok(Moment { position: ArchivePosition::Revision(_), .. })))
     }
 
     pub(super) fn apply(&self, filter: &mut ChangeFilter) -> Result<(), AppError> {
@@ -261,21 +266,33 @@ async fn undo_command(
     list: &ChangeList,
     format: OutputFormat,
 ) -> Option<String> {
-    let (timeline, undo) = list.undo.as_ref()?;
-    let revision = undo.deletion.first_revision - 1;
-    reader.timelines_with(&reader.select(Some(timeline), SHOWN).ok()?, revision).await.ok()?.first()?;
-    let keys = match &undo.keys {
-        UndoSelection::Prefix(_) if filter.namespace.is_some() => selection_arguments(&[], filter.namespace.as_deref()),
-        UndoSelection::Prefix(prefix) => selection_arguments(prefix, None),
-        UndoSelection::Namespace(name) => selection_arguments(&[], Some(name)),
+    let current = list.revisions.iter().filter(|one| !one.is_discarded);
+    let listed: Vec<_> =
+        current.filter_map(|one| Some((one.point.revision, one.changes.get(&ChangeKind::Deleted)?))).collect();
+    let oldest = listed.first()?.0;
+    // A deleted namespace takes precedence, because Kubernetes also deletes keys routinely.
+    let mut found = None;
+    if let Some(name) = listed.iter().rev().find_map(|(_, keys)| namespace_named_by(&keys.first)) {
+        found = reader.last_deletion(&ChangeFilter { namespace: Some(name.to_owned()), ..filter.clone() }).await;
+    }
+    let (timeline, found) = match found.filter(|(_, found)| found.namespace.is_some()) {
+        Some(namespace) => namespace,
+        None => reader.last_deletion(filter).await?,
     };
+    let deletion = found.selected?;
+    let parts = listed.iter().filter(|(revision, _)| deletion.contains(*revision));
+    let shared = parts
+        .flat_map(|(_, keys)| [keys.first.as_slice(), &keys.last])
+        .reduce(|one, other| &one[..one.iter().zip(other).take_while(|(left, right)| left == right).count()])?;
+    let prefix = if deletion.first_revision < oldest { &filter.prefix } else { shared };
+    let keys = selection_arguments(prefix, found.namespace.as_deref().or(filter.namespace.as_deref()));
     // A script that runs the command without `--dry-run` has no terminal to answer on.
     let yes = if format == OutputFormat::Table { "" } else { " --yes" };
     let command = format!(
         "{}{}{}{yes}",
         with_given_flags("quorate undelete"),
         context.store_flags,
-        exact_limits(timeline, &undo.deletion)
+        exact_limits(&timeline, &deletion)
     );
     Some(if keys.starts_with("-- ") {
         format!("{command} --dry-run {keys}")
@@ -309,11 +326,9 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
     if list.has_more {
         output::print_note("quorate: older changes also match; to see them, use --until or a higher --limit\n");
     }
-    if let Some((command, (_, undo))) = undo.zip(list.undo.as_ref()) {
-        let (first, last) = (undo.deletion.first_revision, undo.deletion.last_revision);
-        let which = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
+    if let Some(command) = undo {
         let command = escape_control(command);
-        output::print_note(&format!("To preview copying back the keys deleted in {which}, run:\n  {command}\n"));
+        output::print_note(&format!("To preview undoing the last deletion, run:\n  {command}\n"));
     }
     Ok(())
 }

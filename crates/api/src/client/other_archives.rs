@@ -96,14 +96,18 @@ pub async fn missing_changes(
     filter: &ChangeFilter,
     is_missing: impl Fn(&ListedRevision) -> bool,
 ) -> Vec<(String, ListedRevision)> {
-    let request = ArchiveSearchRequest { moment: None, changes: Some(change_query(filter)) };
+    let request = ArchiveSearchRequest { last_deletion: None, moment: None, changes: Some(change_query(filter)) };
     let responses = search(data, &request).await.into_iter();
     responses.filter_map(|(node, response)| Some((node, response.changes.into_iter().find(&is_missing)?))).collect()
 }
 
 /// Fails if `moment` refers to `revision` of the cluster `cluster_id` here, but to a later revision on another server.
 pub async fn check_end(data: &DataDir, moment: &Moment, cluster_id: &str, revision: i64) -> Result<(), AppError> {
-    let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: Some(ChangeQuery::default()) };
+    let request = ArchiveSearchRequest {
+        last_deletion: None,
+        moment: Some(moment.to_string()),
+        changes: Some(ChangeQuery::default()),
+    };
     // The list only has the changes to clients' keys.
     let is_later = |change: &ListedRevision| change.timeline.cluster_id == cluster_id && change.revision > revision;
     let servers = servers_where(data, &request, |response| response.changes.iter().any(is_later)).await;
@@ -124,7 +128,7 @@ pub async fn with_referral(failure: AppError, data: &DataDir, moment: &Moment) -
     if ![ErrorCode::ArchiveGap, ErrorCode::S3Unreachable].contains(&failure.code()) {
         return failure;
     }
-    let request = ArchiveSearchRequest { moment: Some(moment.to_string()), changes: None };
+    let request = ArchiveSearchRequest { last_deletion: None, moment: Some(moment.to_string()), changes: None };
     let is_exact = |response: &ArchiveSearchResponse| response.moment.is_some() && !response.is_moment_uncertain;
     let Some(referral) = referral(&servers_where(data, &request, is_exact).await) else {
         return failure;

@@ -159,11 +159,10 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
     let deleted = change.keys.iter().find(|keys| keys.how == "deleted").map(|keys| keys.count);
     let (has_deletion, revision) = (deleted.is_some(), (change.revision - 1).to_string());
     let copy = [("source", after.as_str()), ("prefix", &change.prefix), ("rev", &revision), ("deleted", "on")];
-    let has_update = change.keys.iter().any(|keys| keys.how == "updated") && !change.prefix.is_empty();
-    // The prefix of a single key is the key itself, unless it has been cut.
-    let is_single = matches!(&change.keys[..], [keys] if keys.count == 1 && keys.first == change.prefix);
-    let revert =
-        [("source", before.as_str()), (if is_single { "name" } else { "prefix" }, &change.prefix), ("overwrite", "on")];
+    let has_update = change.keys.iter().any(|keys| keys.how == "updated");
+    let is_single = matches!(&change.keys[..], [keys] if keys.count == 1);
+    let revert = [copy[0], copy[1], copy[2], ("revert", "on")];
+    let can_repair = change.is_restorable && change.is_previous_restorable && !is_external;
     html! {
         li {
             div {
@@ -172,12 +171,12 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
             }
             div { @for keys in &change.keys { (render_keys(keys)) } }
             div.links {
-                @if let Some(count) = deleted.filter(|_| change.is_restorable && change.is_previous_restorable && !is_external) {
+                @if let (Some(count), true) = (deleted, can_repair) {
                     a.copy-back href=(link_with_all("copy-back", &copy)) {
                         @if count == 1 { "Copy this key back…" } @else { "Copy these " (with_thousands_separators(count)) " keys back…" }
                     }
                 }
-                @if has_update && change.is_previous_restorable && !is_external {
+                @if has_update && can_repair {
                     a.revert href=(link_with_all("copy-back", &revert)) {
                         @if is_single { "Put the previous value back…" } @else { "Put the previous values back…" }
                     }

@@ -56,7 +56,7 @@ impl TimelineQuery {
             to_ms: self.older_than.map(|older| older.time_ms).or(self.to_ms),
             below_revision: self.older_than.map(|older| older.revision),
         };
-        ArchiveSearchRequest { moment: self.at.clone(), changes: Some(changes) }
+        ArchiveSearchRequest { last_deletion: None, moment: self.at.clone(), changes: Some(changes) }
     }
 
     /// Returns a query with the same filters, but without a moment or a period.

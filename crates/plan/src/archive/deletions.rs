@@ -57,6 +57,34 @@ pub fn group(revisions: impl IntoIterator<Item = Deletion>) -> Vec<Deletion> {
     groups
 }
 
+/// How the keys of a deletion are spread over its revisions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DeletionShape {
+    /// The newest of the revisions that have deleted the most keys.
+    pub largest: Deletion,
+    /// The number of revisions that have deleted a single key.
+    pub singles: usize,
+}
+
+impl DeletionShape {
+    #[must_use]
+    pub fn of(revisions: impl IntoIterator<Item = Deletion>) -> Self {
+        revisions.into_iter().fold(Self::default(), |Self { largest, singles }, one| Self {
+            largest: std::cmp::max_by_key(largest, one, |it| (it.keys, it.last_revision)),
+            singles: singles + usize::from(one.keys == 1),
+        })
+    }
+
+    /// Checks whether an application's routine deletions seem to be part of `whole`. That is the case if one of its
+    /// keys was created after it began, or if a trickle of single keys surrounds a larger deletion.
+    #[must_use]
+    pub fn seems_mixed(&self, whole: &Deletion, last_created_in: i64) -> bool {
+        let is_trickle = self.singles >= 3 && whole.last_ms.saturating_sub(whole.first_ms) > MAX_PAUSE_MS;
+        self.largest.keys < whole.keys
+            && (last_created_in > whole.first_revision || (is_trickle && self.largest.keys > 1))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -79,6 +107,24 @@ mod tests {
         ] {
             let found: Vec<_> = grouped(times).iter().map(|one| (one.first_revision, one.last_revision)).collect();
             assert_eq!(found, expected, "{times:?}");
+        }
+    }
+
+    #[test]
+    fn routine_deletions_are_told_from_one_mistake() {
+        for (keys, pause_ms, last_created_in, expected) in [
+            (&[1, 1, 1, 1][..], 4000, 9, false),
+            (&[1, 1, 1, 1], 4000, 12, true),
+            (&[1, 1, 1, 3], 4000, 9, true),
+            (&[1, 1, 1, 3], 100, 9, false),
+            (&[50, 50, 50, 1], 4000, 9, false),
+            // The same keys were deleted twice.
+            (&[0, 3], 100, 11, false),
+        ] {
+            let part = |(keys, at): (&usize, i64)| Deletion::at(10 + at, at.unsigned_abs() * pause_ms, *keys);
+            let parts: Vec<_> = keys.iter().zip(0..).map(part).collect();
+            let whole = group(parts.iter().copied().rev())[0];
+            assert_eq!(DeletionShape::of(parts).seems_mixed(&whole, last_created_in), expected, "{keys:?}");
         }
     }
 

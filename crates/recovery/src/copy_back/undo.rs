@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_etcd::browse::range_end;
-
-use super::revert::RevertScope;
+use super::selection::KeySelection;
 use super::writer::KeyWriter;
 
 /// The shortest range of revisions that is known to contain all transactions of a revert.
@@ -22,17 +20,20 @@ impl UndoPeriod {
     /// Returns the period in which `writer` has written keys under `prefix`. `begun` is a revision from before that.
     pub fn of(writer: &mut KeyWriter<'_>, prefix: &[u8], begun: i64) -> Self {
         let written = &writer.written;
-        match written.confirmed.first().filter(|_| !written.may_have_more) {
-            Some(first) => Self { before: first - 1, after: written.confirmed.last().copied(), is_exact: true },
-            None => Self { before: begun, after: writer.head(prefix).ok().map(|head| head.revision), is_exact: false },
+        match written.confirmed.first() {
+            Some(first) if !written.may_have_more => {
+                Self { before: first - 1, after: written.confirmed.last().copied(), is_exact: true }
+            }
+            _ => Self { before: begun, after: writer.head(prefix).ok().map(|head| head.revision), is_exact: false },
         }
     }
 
-    /// Returns the keys that other clients have changed in this period, and that an undo with `scope` would revert.
+    /// Returns the keys that other clients have changed in this period, and that an undo of `selection` would revert.
     /// Returns `None` if etcd cannot be read.
     pub fn foreign_keys(
         self,
-        scope: &RevertScope<'_>,
+        selection: &KeySelection,
+        deletes_created: bool,
         is_own_deletion: impl Fn(&[u8]) -> bool,
         writer: &mut KeyWriter<'_>,
     ) -> Option<BTreeSet<Vec<u8>>> {
@@ -40,13 +41,13 @@ impl UndoPeriod {
         if (self.before + 1..=after).all(|revision| own.contains(&revision)) {
             return Some(foreign);
         }
-        let (end, mut earlier_leases) = (range_end(scope.prefix), BTreeMap::new());
-        let read = writer.each_in_range_at(self.before, scope.prefix, &end, false, |pair| {
+        let ((first, end), mut earlier_leases) = (selection.range(), BTreeMap::new());
+        let read = writer.each_in_range_at(self.before, first, &end, false, |pair| {
             earlier_leases.insert(pair.key().to_vec(), pair.lease());
         });
         read.ok()?;
-        let read = writer.each_in_range_at(after, scope.prefix, &end, false, |pair| {
-            let is_covered = earlier_leases.remove(pair.key()).map_or(scope.deletes_created, |lease| lease == 0);
+        let read = writer.each_in_range_at(after, first, &end, false, |pair| {
+            let is_covered = earlier_leases.remove(pair.key()).map_or(deletes_created, |lease| lease == 0);
             let is_foreign = pair.mod_revision() > self.before && !own.contains(&pair.mod_revision());
             if is_covered && is_foreign && pair.lease() == 0 {
                 foreign.insert(pair.key().to_vec());
@@ -55,7 +56,7 @@ impl UndoPeriod {
         read.ok()?;
         earlier_leases.retain(|key, lease| *lease == 0 && !is_own_deletion(key));
         foreign.extend(earlier_leases.into_keys());
-        foreign.retain(|key| (scope.is_selected)(key));
+        foreign.retain(|key| selection.contains(key));
         Some(foreign)
     }
 }

@@ -139,7 +139,7 @@ pub struct KeyWriter<'a> {
     runtime: Runtime,
     client: KvClient,
     config: &'a Config,
-    job: &'a JobControl,
+    pub job: &'a JobControl,
     /// Describes the cluster, if it is an external etcd.
     pub external_cluster: Option<String>,
     pub(super) written: WrittenRevisions,

@@ -1,9 +1,9 @@
-//! Lists what changed and when, and finds the moment from which a deletion can be undone.
+//! Lists what changed and when.
 //!
 //! The segments are read from the newest to the oldest, so listing recent changes is fast however large the archive is.
 //! A change does not record who made it, because etcd's watch stream carries no identity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use futures_util::{StreamExt as _, stream};
@@ -16,7 +16,6 @@ use quorate_plan::archive::resolve::ArchivePoint;
 
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::segment::{ArchivedRevision, RevisionTime, SegmentFault};
-use crate::archive::undo::{DeletionUndo, UndoSearch};
 use crate::kubernetes;
 
 /// The maximum number of keys that are listed for one revision.
@@ -27,6 +26,10 @@ const MAX_LISTED_KEYS: usize = 100;
 pub struct ChangeFilter {
     /// quorate's own keys are only included if this starts with `/quorate/`.
     pub prefix: Vec<u8>,
+    /// Selects only the key that equals `prefix`.
+    pub is_exact: bool,
+    /// The keys to leave out.
+    pub excepted: BTreeSet<Vec<u8>>,
     /// Selects a Kubernetes namespace and the objects in it.
     pub namespace: Option<String>,
     pub only_deletions: bool,
@@ -42,6 +45,8 @@ impl Default for ChangeFilter {
     fn default() -> Self {
         Self {
             prefix: Vec::new(),
+            is_exact: false,
+            excepted: BTreeSet::new(),
             namespace: None,
             only_deletions: false,
             times: 0..=u64::MAX,
@@ -65,6 +70,8 @@ impl ChangeFilter {
             key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) && !self.prefix.starts_with(QUORATE_KEY_PREFIX.as_bytes());
         let is_in = |name: &String| kubernetes::namespace_of(key) == Some(name);
         key.starts_with(&self.prefix)
+            && (!self.is_exact || key == self.prefix)
+            && !self.excepted.contains(key)
             && !is_hidden
             && (change.record.is_tombstone || !self.only_deletions)
             && self.namespace.as_ref().is_none_or(is_in)
@@ -119,8 +126,6 @@ pub struct ChangeList {
     pub revisions: Vec<RevisionChanges>,
     /// True if older revisions also match.
     pub has_more: bool,
-    /// How to undo the newest listed deletion, together with the deletions directly before it.
-    pub undo: Option<(Timeline, DeletionUndo)>,
     /// True if the search has reached the oldest segment of every timeline.
     pub is_at_start: bool,
     /// The revisions of each timeline for which the segments have been listed.
@@ -141,8 +146,7 @@ struct Search<'a> {
     timeline: &'a Timeline,
     /// The matching revisions, newest first. It holds one more than the limit if there are more.
     found: Vec<RevisionChanges>,
-    undo: UndoSearch,
-    /// A restore has discarded the revisions after this one, so their deletions need no undo.
+    /// A restore has discarded the revisions after this one.
     last_current: i64,
     /// The newest revision that has not been searched yet.
     next: i64,
@@ -153,19 +157,13 @@ impl Search<'_> {
     /// Checks whether anything can still be learned from changes at or before this revision and time.
     fn wants(&self, revision: i64, time_ms: u64) -> bool {
         let is_in_range = revision >= *self.filter.revisions.start() && time_ms >= *self.filter.times.start();
-        (is_in_range && self.found.len() <= self.filter.limit) || self.undo.is_open(time_ms)
+        is_in_range && self.found.len() <= self.filter.limit
     }
 
     fn visit(&mut self, revision: &ArchivedRevision<'_>) {
         self.next = revision.revision - 1;
         let filter = self.filter;
         let is_in_range = filter.revisions.contains(&revision.revision) && filter.times.contains(&revision.time.ms);
-        let is_listed = is_in_range && self.found.len() < filter.limit;
-        if revision.revision <= self.last_current {
-            for change in revision.changes() {
-                self.undo.visit(&change, revision.time.ms, is_listed, is_in_range && filter.selects(&change));
-            }
-        }
         if !is_in_range || self.found.len() > filter.limit {
             return;
         }
@@ -200,7 +198,7 @@ impl ArchiveReader {
     /// Returns the newest changes that `filter` selects.
     pub async fn changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
         let history = self.select(filter.timeline.as_ref(), "the list of changes")?;
-        let (mut list, mut undos) = (ChangeList { is_at_start: true, ..ChangeList::default() }, Vec::new());
+        let mut list = ChangeList { is_at_start: true, ..ChangeList::default() };
         let spans = self.catalog.graph.spans(&history);
         for timeline in &history.past {
             let span = spans.iter().find(|span| span.end.timeline == *timeline);
@@ -208,26 +206,18 @@ impl ArchiveReader {
                 filter,
                 timeline,
                 found: Vec::new(),
-                undo: UndoSearch::default(),
                 last_current: span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX }),
                 next: *filter.revisions.end(),
                 is_complete: false,
             };
             list.searched.insert(timeline.clone(), self.search_timeline(&mut search).await?);
             list.is_at_start &= !search.is_complete;
-            undos.extend(search.undo.finish().map(|undo| (timeline.clone(), undo)));
             list.revisions.extend(search.found);
         }
         list.revisions.sort_by_key(|one| (one.time.ms, one.point.revision));
         let surplus = list.revisions.len().saturating_sub(filter.limit);
         list.revisions.drain(..surplus);
-        let oldest_ms = list.revisions.first().map_or(u64::MAX, |one| one.time.ms);
-        let undo = undos.into_iter().max_by_key(|(_, undo)| undo.deletion.last_ms);
-        Ok(ChangeList {
-            has_more: surplus > 0,
-            undo: undo.filter(|(_, undo)| undo.deletion.last_ms >= oldest_ms),
-            ..list
-        })
+        Ok(ChangeList { has_more: surplus > 0, ..list })
     }
 
     /// Searches one interval between two bases after the other, so that only what is read has to be listed. Returns

@@ -4,22 +4,24 @@
 //! reached a base. Only that write shows whether the key had a lease, so deletions are grouped as it becomes known.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
+use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_boltdb::keyspace::KeyChange;
 use quorate_etcd::changes::ClusterHead;
-use quorate_plan::archive::deletions::{self, Deletion, MAX_PAUSE_MS};
+use quorate_plan::archive::deletions::{self, Deletion, DeletionShape, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 
 use crate::archive::base::{OpenBase, read_error};
 use crate::archive::changes::ChangeFilter;
 use crate::archive::gap::{GapKind, HistoryGap};
+use crate::archive::namespace_search::{NamespaceSearch, namespace_named_by};
 use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::{ArchivedRevision, RevisionTime};
 use crate::archive::spool::ValueSpool;
-use crate::archive::undo::{NamespaceSearch, namespace_named_by};
 use crate::archive::walk::{BaseAccess, ChangeChunk, HistoryWalk, WalkStep};
 use crate::browse::{self, BrowseError, SnapshotValue};
 use crate::inspect::key_tracking::KeyHasher;
@@ -28,12 +30,15 @@ use crate::kubernetes;
 /// If the period has no start, the other deletions are counted for this many milliseconds before the selected one.
 const RELATED_DELETION_MS: u64 = 3_600_000;
 
+/// How long a hint searches for the writes that show which of the deleted keys had leases.
+const HINT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// What to search the current history for.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryQuery<'a> {
     pub filter: &'a ChangeFilter,
     /// The revision that etcd had before the archive was flushed.
-    pub live: &'a ClusterHead,
+    pub live: Option<&'a ClusterHead>,
     /// Whether to continue past missing revisions.
     pub accepts_gaps: bool,
 }
@@ -60,6 +65,7 @@ pub struct FoundChange {
 pub struct DeletedKeys {
     /// The selected revisions. Their keys all had leases if no other keys were deleted.
     pub selected: Option<Deletion>,
+    pub shape: DeletionShape,
     /// True if the last selected revision was recorded late, so that it was made before its recorded time.
     pub is_late: bool,
     /// The timeline of each deleting revision, newest first, with the last such revision.
@@ -161,6 +167,8 @@ struct DeletionSearch<'a> {
     last_update: Option<(Vec<u8>, FoundChange)>,
     /// The last write without a lease, for [`SearchGoal::LastChange`].
     last_write: Option<FoundChange>,
+    /// For that goal, the oldest write so far that has overwritten each key with a leased value.
+    leasing: HashMap<KeyId, FoundChange>,
     values: ValueSpool,
 }
 
@@ -252,7 +260,11 @@ impl DeletionSearch<'_> {
                     self.last_update = Some((change.record.key.to_vec(), found()));
                 }
                 if is_manual && self.goal == SearchGoal::LastChange {
-                    self.last_write.get_or_insert_with(found);
+                    // A write that has attached a lease to this key has also replaced a value without a lease.
+                    let leasing = self.leasing.remove(&self.id(&change));
+                    self.last_write.get_or_insert_with(|| leasing.unwrap_or_else(found));
+                } else if is_in_period && self.goal == SearchGoal::LastChange && change.version > 1 {
+                    self.leasing.insert(self.id(&change), found());
                 }
                 self.add_write(&change, LastWrite::Pending)?;
             }
@@ -401,6 +413,9 @@ impl DeletionSearch<'_> {
         let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
             is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
+            shape: DeletionShape::of(
+                open.iter().filter(|one| listed.contains(one.revision)).map(DeletingRevision::as_deletion),
+            ),
             last_change: self.last_change(),
             lost: lost.sum(),
             has_later_expiries: self.revisions.first().is_some_and(|newest| !listed.contains(newest.revision)),
@@ -418,12 +433,25 @@ impl DeletionSearch<'_> {
 }
 
 impl ArchiveReader {
-    /// Searches the current history from the end of the query's period towards its start.
+    /// Returns the deletion that `undelete` would select and its timeline, if its keys can be brought back. This is
+    /// only a hint, so it opens no base and never fails.
+    pub async fn last_deletion(&mut self, filter: &ChangeFilter) -> Option<(Timeline, DeletedKeys)> {
+        let query = HistoryQuery { filter, live: None, accepts_gaps: true };
+        let found = Box::pin(self.search_history(query, SearchGoal::LastDeletion, None, &mut |_, _| {})).await.ok()?;
+        let deletion = found.selected.filter(|deletion| deletion.keys > 0 || found.namespace.is_some())?;
+        let timeline = found.timeline_of(deletion.last_revision)?.clone();
+        let history = self.select(found.timeline_of(deletion.first_revision), "the deletion").ok()?;
+        self.timelines_with(&history, deletion.first_revision - 1).await.ok()?.first()?;
+        Some((timeline, found))
+    }
+
+    /// Searches the current history from the end of the query's period towards its start. Without `options`, the result
+    /// is only good for a hint.
     pub async fn search_history(
         &mut self,
         query: HistoryQuery<'_>,
         goal: SearchGoal,
-        options: &ReplayOptions,
+        options: Option<&ReplayOptions>,
         progress: &mut ReplayProgress<'_>,
     ) -> Result<DeletedKeys, AppError> {
         // The writes are needed too, because they have the values.
@@ -444,6 +472,7 @@ impl ArchiveReader {
             late: Vec::new(),
             last_update: None,
             last_write: None,
+            leasing: HashMap::new(),
             values: ValueSpool::create()?,
         };
         let is_wanted = &|change: &KeyChange<'_>| {
@@ -451,12 +480,21 @@ impl ArchiveReader {
             is_selected(filter, change)
                 && (change.record.is_tombstone || is_namespace || goal == SearchGoal::LastChange)
         };
-        let access = BaseAccess { options, is_wanted, progress: &mut |done, all| progress(done, all) };
-        let mut walk = HistoryWalk::new(self, filter, Some(query.live), Some(access))?;
+        let (progress, begun) = (&mut |done, all| progress(done, all), clock::monotonic());
+        let access = options.map(|options| BaseAccess { options, is_wanted, progress });
+        let mut walk = HistoryWalk::new(self, filter, query.live, access)?;
         let (mut gaps, mut may_have_others) = (Vec::new(), false);
         loop {
             let is_needed = search.needs(&walk);
-            if !is_needed && (goal == SearchGoal::LastChange || !search.wants(&walk)) {
+            let is_done = if options.is_some() {
+                !is_needed && (goal == SearchGoal::LastChange || !search.wants(&walk))
+            } else {
+                let is_past =
+                    search.revisions.last().is_some_and(|last| !last.as_deletion().continues_to(walk.latest_ms));
+                let is_late = begun.elapsed() > HINT_TIMEOUT * if is_past { 1 } else { 5 };
+                (!is_needed || is_late) && !search.namespace.is_open(walk.latest_ms)
+            };
+            if is_done {
                 break;
             }
             let base = match walk.next().await? {
@@ -480,7 +518,9 @@ impl ArchiveReader {
                     break;
                 }
             };
-            if let Some(base) = base.filter(|_| search.pending > 0) {
+            if search.pending > 0
+                && let Some(base) = base
+            {
                 search.add_base(base)?;
             }
         }

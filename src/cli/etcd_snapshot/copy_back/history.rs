@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_api::client::other_archives;
+use quorate_api::keys::PlannedKey;
 use quorate_base::clock;
 use quorate_base::durable::PendingDir;
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorCode, ErrorReport, diagnostic};
@@ -13,15 +15,17 @@ use quorate_config::{Config, RawOptions};
 use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_recovery::copy_back::KeysToWrite;
+use quorate_recovery::copy_back::plan::RepairPlan;
+use quorate_recovery::copy_back::selection::KeySelection;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, HistoryQuery};
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::archive::restore::{ReplayHistory, ReplayOptions};
+use quorate_snapshot::browse::ValueSource;
 
-use super::selection::{KeySelection, parse_namespace_name};
+use super::selection::parse_namespace_name;
 use super::transfer;
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::etcd_snapshot::changes::selection_arguments;
@@ -32,7 +36,7 @@ use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::progress::ProgressDisplay;
-use crate::cli::{confirm, interrupt, other_archives};
+use crate::cli::{confirm, interrupt};
 
 /// How long to wait for the record and the first base of a timeline that has just begun.
 const NEW_TIMELINE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,6 +68,7 @@ pub(super) struct KeyScope {
 
 // The other options that both commands have. A doc comment here would replace the command's help.
 #[derive(Debug, clap::Args)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub(super) struct HistoryFlags {
     /// Continue even if the archive lacks some changes, so that values may be outdated
     #[arg(long, hide_short_help = true)]
@@ -71,6 +76,9 @@ pub(super) struct HistoryFlags {
     /// List the keys, without writing any
     #[arg(long)]
     pub dry_run: bool,
+    /// Show the current and the earlier values of the first 50 keys, which may be secrets
+    #[arg(long)]
+    show_values: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -113,6 +121,11 @@ diagnostic! { HistoryError {
 impl KeyScope {
     pub(super) fn prefix(&self) -> &[u8] {
         self.prefix.as_ref().or(self.prefix_flag.as_ref().and_then(Option::as_ref)).map_or(&[], KeyArgument::bytes)
+    }
+
+    /// Checks whether the argument could be a whole key, and not only a prefix.
+    pub(super) fn may_be_key(&self) -> bool {
+        self.prefix_flag.is_none() && self.prefix().last().is_some_and(|last| *last != b'/')
     }
 
     fn validate(&self) -> Result<(), HistoryError> {
@@ -158,13 +171,23 @@ impl HistoryFlags {
         Ok((given, context))
     }
 
+    /// Returns the values that `plan` changes, if the operator has asked for them.
+    pub(super) fn values(
+        &self,
+        plan: &RepairPlan,
+        source: &dyn ValueSource,
+        writer: &mut KeyWriter<'_>,
+    ) -> Result<Vec<PlannedKey>, AppError> {
+        if self.show_values { plan.preview(Some(source), writer) } else { Ok(Vec::new()) }
+    }
+
     /// Shows `plan`, and fails unless the operator confirms it.
     pub(super) fn review(
         &self,
         plan: &str,
         question: &str,
         writer: &KeyWriter<'_>,
-        wanted: &KeysToWrite,
+        wanted: &RepairPlan,
     ) -> Result<(), AppError> {
         let will_prompt = confirm::will_prompt(self.yes);
         if will_prompt || self.output == OutputFormat::Table {
@@ -192,11 +215,21 @@ impl HistoryFlags {
     }
 }
 
+/// What the argument of `revert` selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyMatch {
+    Key,
+    Prefix,
+    /// It is a key if such a key exists, or is in the archive.
+    Undecided,
+}
+
 /// One run of `undelete` or `revert`.
 pub(super) struct HistoryCommand<'a> {
     /// The name of the command.
     pub verb: &'static str,
     pub scope: &'a KeyScope,
+    pub matching: KeyMatch,
     pub flags: &'a HistoryFlags,
     pub context: &'a SnapshotContext,
     /// etcd's revision when the command began.
@@ -224,7 +257,17 @@ fn is_timeline_new(reader: &ArchiveReader) -> bool {
 impl HistoryCommand<'_> {
     /// Returns the command `verb` for the keys under `prefix`. Each flag in `more` has a leading space.
     pub(super) fn command_for(&self, verb: &str, more: &str, prefix: &[u8]) -> String {
-        let keys = selection_arguments(prefix, self.scope.namespace.as_deref());
+        self.command_matching(verb, more, prefix, self.matching)
+    }
+
+    pub(super) fn command_matching(&self, verb: &str, more: &str, prefix: &[u8], matching: KeyMatch) -> String {
+        let keys = match (matching, prefix.last()) {
+            (KeyMatch::Key, _) => format!("--exact {}", selection_arguments(prefix, None)),
+            (KeyMatch::Prefix, Some(last)) if verb == "revert" && *last != b'/' => {
+                KeySelection::of_prefix(prefix).to_shell_options()
+            }
+            _ => selection_arguments(prefix, self.scope.namespace.as_deref()),
+        };
         let (command, etcd) = (self.context.config.invocation.command(verb), self.flags.etcd.to_shell_options());
         format!("{command}{}{etcd}{more} {keys}", self.context.store_flags)
     }
@@ -277,7 +320,7 @@ impl HistoryCommand<'_> {
     }
 
     pub(super) const fn query<'q>(&'q self, filter: &'q ChangeFilter) -> HistoryQuery<'q> {
-        HistoryQuery { filter, live: &self.live, accepts_gaps: self.flags.accept_gap }
+        HistoryQuery { filter, live: Some(&self.live), accepts_gaps: self.flags.accept_gap }
     }
 
     /// Has the server store its pending changes, and lists the archive.
@@ -311,7 +354,7 @@ impl HistoryCommand<'_> {
         gaps: &[HistoryGap],
         filter: &ChangeFilter,
     ) -> Result<Vec<String>, AppError> {
-        let Some(gap) = gaps.first().filter(|_| !self.flags.accept_gap) else {
+        let (Some(gap), false) = (gaps.first(), self.flags.accept_gap) else {
             let note = |gap: &HistoryGap| match gap.kind {
                 GapKind::Late => format!("{gap}, so the list may include unrelated changes"),
                 _ => format!("{gap}, so keys may be missing or have outdated values"),

@@ -2,14 +2,13 @@
 
 use std::fmt::Write as _;
 
+use quorate_api::keys::PlannedKey;
 use quorate_base::text::escape_control;
+use quorate_recovery::copy_back::plan::MAX_LISTED_KEYS;
 use serde::{Serialize, Serializer};
 
 use crate::cli::key_argument::{key_item, shortened_key};
 use crate::cli::output::{self, plural};
-
-/// The number of keys of each kind that are listed before the question. A dry run lists all of them.
-const MAX_LISTED_KEYS: usize = 50;
 
 /// Serializes keys as a list of objects with `key` or `key_hex`.
 pub(super) struct KeyItems<I>(pub I);
@@ -54,9 +53,21 @@ impl PlanText {
         }
     }
 
+    pub(super) fn values(&mut self, planned: &[PlannedKey]) {
+        for PlannedKey { key, current, restored, .. } in planned {
+            self.row("value", key);
+            for (when, value) in [("now:", current), ("after:", restored)] {
+                let _ =
+                    writeln!(self.text, "{:14}{when:7}{}", "", escape_control(value.as_deref().unwrap_or("(no key)")));
+            }
+        }
+    }
+
     pub(super) fn notes(&mut self, notes: &[String]) {
         for note in notes {
-            self.row("note", note);
+            // A command in a note must stay on one line, so that it can be copied.
+            self.text += "  note      ";
+            self.text += output::format_advice(note, 12).trim_start();
         }
     }
 }

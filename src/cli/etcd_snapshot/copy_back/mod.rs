@@ -1,7 +1,6 @@
 //! Implements `quorate etcd-snapshot copy-back`, which copies deleted keys from a snapshot back into the running etcd.
 //! Start at `run`, which selects the keys and asks for confirmation. `quorate_recovery::copy_back` writes them.
 
-mod deletion_check;
 mod history;
 mod key_list;
 pub(in crate::cli) mod revert;
@@ -19,15 +18,18 @@ use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::revert::RepairPolicy;
+use quorate_recovery::copy_back::deletion_check;
+use quorate_recovery::copy_back::plan::RepairPlan;
+use quorate_recovery::copy_back::selection::KeySelection;
 use quorate_recovery::copy_back::writer::KeyWriter;
-use quorate_recovery::copy_back::{ExistingKeys, KeysToWrite};
 use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
 use quorate_snapshot::browse;
 use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 
-use self::selection::{KeySelection, texts};
+use self::selection::{SelectionFlags, texts};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::SnapshotContext;
 use crate::cli::external_access::EtcdctlFlags;
@@ -51,7 +53,7 @@ pub(super) struct CopyBackArgs {
     #[arg(value_name = "SNAPSHOT")]
     snapshot: String,
     #[command(flatten)]
-    keys: KeySelection,
+    keys: SelectionFlags,
     /// Copy the keys as they were at this revision, if the snapshot still contains that revision
     #[arg(long, value_name = "REVISION")]
     rev: Option<i64>,
@@ -106,7 +108,7 @@ fn retry_command(config: &Config, snapshot: &str, args: &CopyBackArgs) -> String
     format!(
         "{command} {} {}{overwrite}{}",
         quote(snapshot),
-        args.selection_options(&args.keys),
+        args.selection_options(&args.keys.selection()),
         args.etcd.to_shell_options()
     )
 }
@@ -131,31 +133,34 @@ pub(super) fn run(
     let external = args.etcd.resolve(config, given)?.into_external();
     interrupt::set_message("no key was written");
     let (got, snapshot) = transfer::open_verified(context, &args.snapshot)?;
-    let content = if args.overwrite { browse::ValueDetail::Digest } else { browse::ValueDetail::Length };
-    let listed = browse::list_matching(&snapshot, |key| args.keys.contains(key), args.rev, content);
+    let selection = args.keys.selection();
+    let (policy, content) = if args.overwrite {
+        (RepairPolicy::Overwrite, browse::ValueDetail::Digest)
+    } else {
+        (RepairPolicy::CopyMissing, browse::ValueDetail::Length)
+    };
+    let listed = browse::list_matching(&snapshot, |key| selection.contains(key), args.rev, content);
     let keys = listed.map_err(browse_error(&snapshot.path))?;
     // Require a match for every prefix and namespace, so that a single typo does not go unnoticed.
-    if let Some(empty) = args.keys.parts().iter().find(|part| !keys.keys().any(|key| part.contains(key))) {
+    if let Some(empty) = selection.parts().find(|part| !keys.keys().any(|key| part.contains(key))) {
         let list = format!("{} {}", config.invocation.command("etcd-snapshot ls"), quote(&got.shown));
-        let selection = escape_control(&args.selection_options(empty));
+        let selection = escape_control(&args.selection_options(&empty));
         return Err(CopyBackError::NoKeys { snapshot: got.shown, selection, list }.into());
     }
+    let job = JobControl::default();
+    let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, &job)?;
+    let notes = deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &selection, args.rev)?;
+    let mut wanted = RepairPlan::new(policy, &selection, keys, None, &mut writer)?;
+    wanted.notes = notes;
+    transfer::warn(config, &mut writer, &mut wanted);
     let mut summary = CopyBackSummary {
         snapshot: got.shown.clone(),
         prefix: texts(args.keys.prefixes()).into_iter().next().unwrap_or_default(),
         prefixes: texts(args.keys.prefixes()),
-        namespaces: args.keys.namespaces.clone(),
         excluded: texts(&args.keys.excluded),
         dry_run: args.dry_run,
-        keys: keys.len(),
-        ..CopyBackSummary::default()
+        ..wanted.summary()
     };
-    let job = JobControl::default();
-    let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, &job)?;
-    deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &args.keys, args.rev)?;
-    let existing = ExistingKeys::overwritten_if(args.overwrite);
-    let wanted = KeysToWrite::compare(keys, args.keys.range_prefix(), existing, &mut writer, &mut summary, |_, _| {})?;
-    transfer::warn_if_too_large(config, &mut writer, &wanted);
     let skipped = skipped_note(&snapshot, &summary, &mut writer, args);
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
@@ -169,9 +174,9 @@ pub(super) fn run(
         confirm::confirm_or_proceed(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
     }
     let again = retry_command(config, &got.shown, args);
-    if let Err(incomplete) = transfer::write_keys(&snapshot, &wanted, &mut writer, &job, &mut summary, again)? {
+    if let Err(incomplete) = transfer::write_keys(&snapshot, &wanted, &mut writer, &mut summary, again) {
         output::print_structured(&summary, args.output)?;
-        return Err(incomplete.into());
+        return Err(incomplete);
     }
     let ended = print_summary(&summary, args)?;
     output::print_note(&skipped);
@@ -204,20 +209,14 @@ fn skipped_note(
 
 /// Counts the selected keys that have another value in etcd. Returns `None` if the values cannot be compared.
 fn count_differing(snapshot: &SnapshotFile, writer: &mut KeyWriter<'_>, args: &CopyBackArgs) -> Option<usize> {
+    let selection = args.keys.selection();
     let keys =
-        browse::list_matching(snapshot, |key| args.keys.contains(key), args.rev, browse::ValueDetail::Digest).ok()?;
-    let mut counts = CopyBackSummary::default();
-    let compared =
-        KeysToWrite::compare(keys, args.keys.range_prefix(), ExistingKeys::Overwrite, writer, &mut counts, |_, _| {});
-    Some(compared.ok()?.differing.len())
+        browse::list_matching(snapshot, |key| selection.contains(key), args.rev, browse::ValueDetail::Digest).ok()?;
+    Some(RepairPlan::new(RepairPolicy::Overwrite, &selection, keys, None, writer).ok()?.differing.len())
 }
 
 /// Lists the keys that would be written, with `+` for a missing key and `~` for a key that would be overwritten.
-fn print_dry_run(
-    summary: &CopyBackSummary,
-    wanted: &KeysToWrite,
-    args: &CopyBackArgs,
-) -> Result<AppExitCode, AppError> {
+fn print_dry_run(summary: &CopyBackSummary, wanted: &RepairPlan, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
     let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains_key(key)));
     if args.output == OutputFormat::Table {
         let lines =

@@ -4,42 +4,20 @@
 use std::ops::ControlFlow;
 
 use quorate_api::copy_back::CopyBackSummary;
-use quorate_base::error::{AppError, diagnostic};
-use quorate_base::job::JobControl;
-use quorate_base::text::format_bytes;
+use quorate_base::error::AppError;
 use quorate_config::Config;
 use quorate_config::external::ExternalEtcdConfig;
-use quorate_plan::defrag::packed_size;
-use quorate_plan::health::is_near_quota;
-use quorate_recovery::copy_back::KeysToWrite;
-use quorate_recovery::copy_back::writer::{CopyDestination, KeyRequestFailed, KeyWriter, REQUEST_TIMEOUT};
+use quorate_recovery::copy_back::plan::RepairPlan;
+use quorate_recovery::copy_back::writer::{CopyDestination, KeyWriter, REQUEST_TIMEOUT};
 use quorate_snapshot::browse::ValueSource;
 use quorate_snapshot::file::{self, SnapshotFile};
 use quorate_snapshot::verify::{self, VerifyOptions};
 
-use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
 use crate::cli::output::{self, plural};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::runtime;
 use crate::cli::{interrupt, status};
-
-/// The reasons why a copy has ended early.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum IncompleteCopy {
-    #[error("interrupted: {done}")]
-    Interrupted { done: String, again: String },
-    #[error("some keys were not copied back: {done}")]
-    Failed { done: String, again: String, source: KeyRequestFailed },
-    #[error("these keys exceed etcd's request size limit: {keys}; {done}")]
-    TooLarge { keys: String, done: String, again: String },
-}
-
-diagnostic! { IncompleteCopy {
-    Self::Interrupted { again, .. } => Cancelled("copy the remaining keys: {again}"),
-    Self::Failed { source, again, .. } => (source)("{}; then copy the remaining keys: {again}", source.next_step().unwrap_or_default()),
-    Self::TooLarge { again, .. } => EtcdRequestFailed("restart etcd with a larger `max-request-bytes` (set it in etcd-arg), then run: {again}"),
-}}
 
 /// Fetches and verifies a snapshot or a moment, so that no damaged data is written. The first value must be kept alive,
 /// because dropping it deletes a downloaded file.
@@ -68,12 +46,11 @@ pub(super) fn destination(config: &Config, external: Option<ExternalEtcdConfig>)
 }
 
 /// Says where the keys go, if that is an external etcd. Returns whether it has said anything.
-pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> bool {
-    let written = || wanted.keys.keys().chain(wanted.surplus.keys());
-    let Some(cluster) = writer.external_cluster.as_ref().filter(|_| written().next().is_some()) else { return false };
-    let keys = plural(written().count(), "key");
+pub(super) fn warn_if_external(writer: &KeyWriter<'_>, plan: &RepairPlan) -> bool {
+    let (Some(cluster), count @ 1..) = (&writer.external_cluster, plan.changed_keys().count()) else { return false };
+    let keys = plural(count, "key");
     output::print_stderr(&format!("quorate: copying {keys} to {cluster}, which quorate does not run\n"));
-    if written().any(|key| key.starts_with(b"/registry/")) {
+    if plan.changed_keys().any(|key| key.starts_with(b"/registry/")) {
         output::print_stderr(
             "quorate: this bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage \
              collected again\n",
@@ -82,58 +59,28 @@ pub(super) fn warn_if_external(writer: &KeyWriter<'_>, wanted: &KeysToWrite) -> 
     true
 }
 
-/// Warns if the keys may not fit in the quota, because a full database rejects the writes of all clients.
-pub(super) fn warn_if_too_large(config: &Config, writer: &mut KeyWriter<'_>, wanted: &KeysToWrite) {
-    /// A smaller copy is no greater risk than any other write.
-    const MIN_CHECKED_BYTES: u64 = 1 << 20;
-    let mut planned = CopyBackSummary::default();
-    wanted.count_dry_run(&mut planned);
-    let key_bytes: usize = wanted.keys.keys().map(Vec::len).sum();
-    let needed = packed_size(wanted.keys.len() as u64, planned.bytes + key_bytes as u64);
-    let Some(first) = wanted.keys.keys().next().filter(|_| needed >= MIN_CHECKED_BYTES) else { return };
-    let status =
-        runtime().ok().and_then(|runtime| runtime.block_on(status::fetch(&config.data(), REQUEST_TIMEOUT)).ok());
-    let Some(member) = status.and_then(|status| status.member) else { return };
-    let in_use = member.db_in_use.unsigned_abs();
-    // The keys may go to another cluster than the local server's.
-    if is_near_quota(in_use + needed, member.db_quota)
-        && writer.head(first).is_ok_and(|head| head.cluster_id == member.cluster_id)
-    {
-        output::print_stderr(&format!(
-            "quorate: warning: these keys need about {}, and {} of the quota is left. If the database fills, etcd \
-             rejects all writes. To see how to make room, run: {}\n",
-            format_bytes(needed),
-            format_bytes(member.db_quota.saturating_sub(in_use)),
-            config.invocation.command("space")
-        ));
-    }
+/// Checks the quota, and prints the warnings of `plan`.
+pub(super) fn warn(config: &Config, writer: &mut KeyWriter<'_>, plan: &mut RepairPlan) {
+    let first = plan.keys.keys().next().cloned();
+    plan.check_quota(|| {
+        let member = runtime().ok()?.block_on(status::fetch(&config.data(), REQUEST_TIMEOUT)).ok()?.member?;
+        // The keys may go to another cluster than the local server's.
+        let is_local = writer.head(&first?).ok()?.cluster_id == member.cluster_id;
+        is_local.then_some((member.db_in_use.unsigned_abs(), member.db_quota))
+    });
+    plan.notes.iter().for_each(|note| output::print_stderr(&format!("quorate: warning: {note}\n")));
 }
 
-/// Writes the keys, and counts them in `summary`. If some are not written, the inner error says why, and suggests the
-/// command `again`.
+/// Carries out `plan` with a progress display. The first signal stops it after the current transaction.
 pub(super) fn write_keys(
     values: &dyn ValueSource,
-    wanted: &KeysToWrite,
+    plan: &RepairPlan,
     writer: &mut KeyWriter<'_>,
-    job: &JobControl,
     summary: &mut CopyBackSummary,
     again: String,
-) -> Result<Result<(), IncompleteCopy>, AppError> {
-    // From here on, the first signal stops the copy after the current transaction, so that the counts are exact.
+) -> Result<(), AppError> {
     interrupt::set_message(&format!("some keys were written; to write the rest, run: {again}"));
-    interrupt::cancel_on_first_signal(job);
-    let (mut progress, namespaces) = (ProgressDisplay::new("copying keys back"), summary.namespaces.clone());
-    let written = wanted.write(values, &namespaces, writer, job, summary, &mut |done, all| progress.set(done, all));
-    drop(progress);
-    let failure = written.map_err(browse_error(values.path()))?;
-    let (finished, done) = (summary.finished_keys(), summary.to_text());
-    summary.complete = finished == summary.keys;
-    Ok(match failure {
-        _ if summary.complete => Ok(()),
-        Some(source) => Err(IncompleteCopy::Failed { done, again, source }),
-        None if finished + summary.too_large.len() == summary.keys => {
-            Err(IncompleteCopy::TooLarge { keys: summary.too_large.join(", "), done, again })
-        }
-        None => Err(IncompleteCopy::Interrupted { done, again }),
-    })
+    interrupt::cancel_on_first_signal(writer.job);
+    let mut progress = ProgressDisplay::new("copying keys back");
+    plan.write(values, writer, summary, again, &mut |done, all| progress.set(done, all))
 }

@@ -70,6 +70,15 @@ async fn search_stores(
             if let Some(query) = request.changes.as_ref().filter(|_| response.moment_failure.is_none()) {
                 list_changes(&mut reader, query, &mut response).await?;
             }
+            if let Some(prefix) = request.last_deletion.as_deref().map(unescape_key)
+                && let Some((timeline, found)) =
+                    reader.last_deletion(&ChangeFilter { prefix, ..ChangeFilter::default() }).await
+                && let Some(deletion) = found.selected
+            {
+                let (revision, time_ms) = (deletion.first_revision - 1, Some(deletion.first_ms));
+                response.before_deletion = Some(RestorableMoment { timeline, revision, time_ms });
+                response.deleted_keys = deletion.keys;
+            }
             Ok::<_, AppError>(())
         };
         match read.await {

@@ -1,23 +1,25 @@
 //! The command line of `quorate revert`.
 
 use quorate_base::shell::quote;
+use quorate_recovery::copy_back::selection::KeySelection;
 use quorate_snapshot::display::escape_key;
 
-use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyScope};
+use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyMatch, KeyScope};
 use crate::cli::key_argument::KeyArgument;
 
 /// Return overwritten keys to their earlier values while the cluster runs
 ///
-/// This returns the keys under PREFIX to the values that they had at a time or revision, including keys that have been
-/// deleted since. Without --to, it undoes the last revision that changed any of them. It lists the keys and asks before
-/// it writes them, and then prints the command that undoes the revert.
+/// Without --to, this undoes the last revision that changed a selected key. An argument that names a key, and has no
+/// trailing slash, then selects that key alone. With --to, it returns all keys under PREFIX to the values that they had
+/// then, including keys that have been deleted since. It lists the keys and asks before it writes them, and then prints
+/// the command that undoes the revert.
 ///
 /// No other key is changed. Keys that have been created since are kept, and keys with a lease are skipped. A key that a
 /// client writes in the meantime is never overwritten.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  quorate revert /config/db
+  quorate revert /config/db --show-values
   quorate revert /config/ --to 14:03 --dry-run
   quorate revert /config/ --to -10m --delete-created")]
 pub(in crate::cli) struct RevertArgs {
@@ -29,6 +31,9 @@ pub(in crate::cli) struct RevertArgs {
     /// Only revert the changes up to this time or revision, and skip the keys that have changed again since
     #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true, requires = "to")]
     pub(super) until: Option<String>,
+    /// Select only the key with exactly this name, and no longer keys
+    #[arg(long, conflicts_with_all = ["prefix_flag", "namespace", "all"])]
+    pub(super) exact: bool,
     /// Also delete the keys that have been created since
     #[arg(long)]
     pub(super) delete_created: bool,
@@ -40,6 +45,11 @@ pub(in crate::cli) struct RevertArgs {
 }
 
 impl RevertArgs {
+    pub(super) fn selection(&self, matching: KeyMatch) -> KeySelection {
+        let excepted = self.except.iter().map(|key| key.bytes().to_vec()).collect();
+        KeySelection { is_exact: matching == KeyMatch::Key, excepted, ..self.scope.selection() }
+    }
+
     /// Returns the flags that repeat this revert between other moments, each with a leading space.
     pub(super) fn flags_between(&self, to: &str, until: Option<&str>) -> String {
         let until = until.map(|until| format!(" --until={}", quote(until))).unwrap_or_default();

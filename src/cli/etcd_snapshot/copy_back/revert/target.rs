@@ -1,6 +1,7 @@
 //! Finds the earlier data for `quorate revert`. It fails if a gap could make that data outdated, and only uses data
 //! that a restore has discarded if the operator names its timeline.
 
+use quorate_api::client::other_archives;
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::text::{escape_control, format_ago};
@@ -9,6 +10,8 @@ use quorate_plan::archive::moment::{ArchivePosition, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
+use quorate_recovery::copy_back::namespaces::SelectedKeys;
+use quorate_recovery::copy_back::selection::KeySelection;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, SearchGoal};
@@ -16,10 +19,12 @@ use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::archive::gap::GapKind;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
+use quorate_snapshot::archive::restore::ReplayHistory;
+use quorate_snapshot::browse::{self, ValueDetail};
 
 use super::args::RevertArgs;
-use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
-use crate::cli::other_archives::{self, ArchiveEndsEarly};
+use crate::cli::etcd_snapshot::browse::browse_error;
+use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, KeyMatch, OpenArchive};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::block_on;
 
@@ -28,7 +33,7 @@ pub(super) struct RevertTarget {
     pub point: ArchivePoint,
     pub state: ArchivedState,
     /// If set, only the changes up to this point are reverted.
-    pub until: Option<(ArchivePoint, ArchivedState)>,
+    pub until: Option<(ArchivePoint, SelectedKeys)>,
     pub description: String,
     /// The timeline that the cluster is on.
     pub head: Timeline,
@@ -59,7 +64,7 @@ impl RevertTarget {
 }
 
 /// Returns the value of `--to` or `--until` that names exactly this point.
-fn exact_moment(ArchivePoint { timeline, revision }: &ArchivePoint) -> String {
+pub(super) fn exact_moment(ArchivePoint { timeline, revision }: &ArchivePoint) -> String {
     format!("{revision}:{timeline}")
 }
 
@@ -99,12 +104,19 @@ struct FoundPoint {
     notes: Vec<String>,
 }
 
-async fn before_last_change(command: &HistoryCommand<'_>, archive: &mut OpenArchive) -> Result<FoundPoint, AppError> {
-    let (OpenArchive { reader, options, .. }, filter) = (archive, command.scope.filter());
+async fn before_last_change(
+    command: &HistoryCommand<'_>,
+    args: &RevertArgs,
+    archive: &mut OpenArchive,
+) -> Result<FoundPoint, AppError> {
+    let (OpenArchive { reader, options, .. }, KeySelection { is_exact, excepted, .. }) =
+        (archive, args.selection(command.matching));
+    let filter = ChangeFilter { is_exact, excepted, ..command.scope.filter() };
     let mut bar = ProgressDisplay::new("reading the archive");
     let progress = &mut |done, all| bar.set(done, all);
     let mut found =
-        Box::pin(reader.search_history(command.query(&filter), SearchGoal::LastChange, options, progress)).await?;
+        Box::pin(reader.search_history(command.query(&filter), SearchGoal::LastChange, Some(options), progress))
+            .await?;
     let is_searched = found.last_change.is_none() && reader.unusable_files().is_none();
     let start = found.gaps.pop_if(|gap| gap.kind == GapKind::Start && is_searched);
     let notes = command.check_gaps(reader, &found.gaps, &filter).await?;
@@ -166,10 +178,8 @@ async fn at_moment(
     if !command.flags.accept_gap {
         reader.uncertainty(&point, &shown).map_or(Ok(()), Err)?;
         let (data, ArchivePoint { timeline, revision }) = (&command.context.stores.data, &point);
-        if reader.is_past_end
-            && !other_archives::servers_beyond(data, moment, &timeline.cluster_id, *revision).await.is_empty()
-        {
-            return Err(ArchiveEndsEarly { revision: *revision, flag: "--accept-gap" }.into());
+        if reader.is_past_end {
+            other_archives::check_end(data, moment, &timeline.cluster_id, *revision).await?;
         }
     }
     let description = match moment.position {
@@ -179,17 +189,27 @@ async fn at_moment(
     Ok(FoundPoint { point, description, notes: Vec::new() })
 }
 
-async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
+async fn open(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
     let mut archive = command.open().await?;
+    if command.matching == KeyMatch::Undecided {
+        let changes =
+            archive.reader.changes(&ChangeFilter { is_exact: true, limit: 0, ..command.scope.filter() }).await?;
+        command.matching = if changes.has_more { KeyMatch::Key } else { KeyMatch::Prefix };
+    }
     let with_start = |to: &str| args.flags_between(to, args.until.as_deref());
     let FoundPoint { point, mut description, mut notes } = match &args.to {
         Some(to) => Box::pin(at_moment(command, &mut archive, to, &with_start)).await?,
-        None => Box::pin(before_last_change(command, &mut archive)).await?,
+        None => Box::pin(before_last_change(command, args, &mut archive)).await?,
     };
     let with_end = |until: &str| args.flags_between(&exact_moment(&point), Some(until));
     let end = match &args.until {
         Some(until) => Some(Box::pin(at_moment(command, &mut archive, until, &with_end)).await?.point),
-        None => None,
+        None if args.to.is_some() => None,
+        None => {
+            // One replay then serves both revisions.
+            archive.options.history = ReplayHistory::Kept;
+            Some(ArchivePoint { revision: point.revision + 1, ..point.clone() })
+        }
     };
     let (OpenArchive { reader, options, .. }, mut bar) = (&mut archive, ProgressDisplay::new("replaying the archive"));
     let head = reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |history| history.head);
@@ -197,15 +217,22 @@ async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertT
         let shown = format!("revision {}", point.revision);
         Box::pin(reader.open_state(point, &shown, options, &mut |done, all| bar.set(done, all))).await
     };
-    let (state, mut until) = (open_state(&point).await?, None);
+    let (mut state, mut until, selection) = (None, None, command.scope.selection());
     if let Some(end) = end {
         // The current timeline can have lower revisions than a timeline that it has replaced.
         if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
             return Err(TargetError::EmptyPeriod.into());
         }
-        description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
-        until = Some((end.clone(), open_state(&end).await?));
+        let ArchivedState { file, revision } = open_state(&end).await?;
+        let keys = browse::list_matching(&file, |key| selection.contains(key), revision, ValueDetail::Length);
+        until = Some((end.clone(), keys.map_err(browse_error(&file.path))?));
+        if args.to.is_some() {
+            description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
+        } else if browse::revision_range(&file).is_ok_and(|range| range.oldest <= point.revision) {
+            state = Some(ArchivedState { file, revision: Some(point.revision) });
+        }
     }
+    let state = if let Some(state) = state { state } else { open_state(&point).await? };
     notes.extend(reader.notes());
     let mut has_later_changes = args.to.is_none();
     if args.delete_created && !has_later_changes {
@@ -216,11 +243,16 @@ async fn open(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertT
     Ok(RevertTarget { point, state, until, description, head, has_later_changes, notes })
 }
 
-pub(super) fn find(command: &HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
+pub(super) fn find(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
     let moment = args.to.as_deref().map(local_moment::parse).transpose()?;
-    block_on(open(command, args))?.map_err(|failure| match &moment {
-        _ if failure.code() == ErrorCode::NoArchive && !command.context.is_archiving => TargetError::ArchiveOff.into(),
-        Some(moment) => other_archives::with_referral(failure, &command.context.stores.data, moment),
-        None => failure,
-    })
+    let context = command.context;
+    match (block_on(open(command, args))?, moment) {
+        (Err(failure), _) if failure.code() == ErrorCode::NoArchive && !context.is_archiving => {
+            Err(TargetError::ArchiveOff.into())
+        }
+        (Err(failure), Some(moment)) => {
+            Err(block_on(other_archives::with_referral(failure, &context.stores.data, &moment))?)
+        }
+        (found, _) => found,
+    }
 }

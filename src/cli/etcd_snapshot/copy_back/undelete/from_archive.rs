@@ -1,11 +1,17 @@
 //! Finds the keys for `quorate undelete` in the archive of changes. It fails if a gap could affect them.
 
+use std::collections::BTreeMap;
+
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::format_ago;
-use quorate_plan::archive::deletions::{Deletion, MAX_PAUSE_MS};
+use quorate_plan::archive::deletions::{Deletion, DeletionShape, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::revert::RepairPolicy;
+use quorate_recovery::copy_back::deletion_check;
+use quorate_recovery::copy_back::plan::RepairPlan;
+use quorate_recovery::copy_back::selection::KeySelection;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::archive::changes::ChangeFilter;
@@ -20,30 +26,33 @@ use super::args::UndeleteArgs;
 use super::plan::{DeletionItem, UndeletePlan};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::changes::{exact_limits, period_warnings};
-use crate::cli::etcd_snapshot::copy_back::deletion_check;
 use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
-use crate::cli::etcd_snapshot::copy_back::selection::KeySelection;
 use crate::cli::key_argument::shortened_key;
 use crate::cli::output::{self, plural};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::block_on;
 
 #[derive(Debug, thiserror::Error)]
-enum NothingFound {
+enum UndeleteRefusal {
     #[error("the archive has no deletion {keys}{since}; nothing was written")]
     NoDeletion { keys: String, since: String, advice: String },
     #[error("the archive has no deletion {keys}, but {key} was overwritten at {time}; nothing was written")]
     Overwritten { keys: String, key: String, time: String, revert: String },
     #[error("the archive lacks the values of {}; nothing was written", plural(*.0, "deleted key"))]
     NoValues(usize),
+    #[error(
+        "an application's routine deletions seem to be among the keys that were deleted {when}; nothing was written"
+    )]
+    Mixed { when: String, choices: String },
 }
 
-diagnostic! { NothingFound {
+diagnostic! { UndeleteRefusal {
     Self::NoDeletion { advice, .. } => KeyNotFound(
         "{advice}. To list the recent deletions, run: quorate etcd-snapshot changes --deleted. If the keys were deleted \
          before the archive begins, copy them from a snapshot: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
     ),
     Self::Overwritten { revert, .. } => KeyNotFound("to put the previous value back, run: {revert}"),
+    Self::Mixed { choices, .. } => SnapshotAmbiguous("choose the keys. {choices}"),
     Self::NoValues(_) => ArchiveGap("run this command on another server. To copy back the other keys, add --accept-gap"),
 }}
 
@@ -79,7 +88,7 @@ async fn nothing_found(
     let keys = format!("{}{}", command.scope.describe(), if is_limited { " in that period" } else { "" });
     if let Some((key, change)) = &found.last_update {
         let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), command.revert_command(change));
-        return NothingFound::Overwritten { keys, key, time, revert }.into();
+        return UndeleteRefusal::Overwritten { keys, key, time, revert }.into();
     }
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
     let newest = reader.changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
@@ -91,7 +100,8 @@ async fn nothing_found(
         )
     });
     let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
-    NothingFound::NoDeletion { keys, since, advice: command.spelling_advice("") + &earlier.unwrap_or_default() }.into()
+    UndeleteRefusal::NoDeletion { keys, since, advice: command.spelling_advice("") + &earlier.unwrap_or_default() }
+        .into()
 }
 
 /// Returns a note for each limit of the period that has cut off a part of `deletion`.
@@ -149,7 +159,7 @@ async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<Arc
     let mut bar = ProgressDisplay::new("reading the archive");
     let goal = if args.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
     let progress = &mut |done, all| bar.set(done, all);
-    let found = Box::pin(reader.search_history(command.query(&filter), goal, options, progress)).await?;
+    let found = Box::pin(reader.search_history(command.query(&filter), goal, Some(options), progress)).await?;
     // The start of the archive only hides something if a deletion or the period reaches it.
     let is_relevant =
         |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
@@ -166,7 +176,7 @@ async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<Arc
         lost if command.flags.accept_gap => {
             notes.push(format!("the values of {} are lost", plural(lost, "deleted key")));
         }
-        lost => return Err(NothingFound::NoValues(lost).into()),
+        lost => return Err(UndeleteRefusal::NoValues(lost).into()),
     }
     let before = ArchivePoint { timeline: first_timeline, revision: deletion.first_revision - 1 };
     let state = match found.namespace.as_ref().or(filter.namespace.as_ref()) {
@@ -227,6 +237,37 @@ fn count_keys_outside_namespace(
     )))
 }
 
+/// Returns the commands for the likely parts of `deletion`, if routine deletions seem to be mixed into it.
+fn choices_if_mixed(
+    command: &HistoryCommand<'_>,
+    timeline: &Timeline,
+    deletion: &Deletion,
+    shape: &DeletionShape,
+    plan: &RepairPlan,
+) -> Option<String> {
+    /// With more directories than this, a list of commands would not help.
+    const MAX_DIRECTORIES: usize = 4;
+    if !shape.seems_mixed(deletion, plan.keys.values().map(|saved| saved.create_revision).max()?) {
+        return None;
+    }
+    let (limits, largest, mut directories) =
+        (exact_limits(timeline, deletion), shape.largest, BTreeMap::<_, usize>::new());
+    for key in plan.keys.keys() {
+        let end = key.iter().enumerate().skip(command.scope.prefix().len() + 1).find(|(_, byte)| **byte == b'/');
+        *directories.entry(&key[..end.map_or(key.len(), |(at, _)| at + 1)]).or_default() += 1;
+    }
+    let (keys, only) = (plural(largest.keys, "key"), command.command(&exact_limits(timeline, &largest)));
+    let mut choices = vec![format!("For only the {keys} deleted at {}, run: {only}", zoned_time(largest.last_ms))];
+    if (2..=MAX_DIRECTORIES).contains(&directories.len()) && command.scope.namespace.is_none() {
+        choices.extend(directories.into_iter().map(|(prefix, count)| {
+            let only = command.command_for("undelete", &format!("{limits} --all-deletions"), prefix);
+            format!("For only the {} under {}, run: {only}", plural(count, "key"), shortened_key(prefix))
+        }));
+    }
+    choices.push(format!("For all of them, run: {}", command.command(&limits)));
+    Some(choices.join(". "))
+}
+
 pub(super) fn find(
     command: &HistoryCommand<'_>,
     args: &UndeleteArgs,
@@ -238,7 +279,7 @@ pub(super) fn find(
     let is_late = found.is_late;
     notes.extend(count_keys_outside_namespace(command, &mut found)?);
     let selection = found.namespace.as_deref().map_or_else(|| command.scope.selection(), KeySelection::of_namespace);
-    let whole_namespace = state.as_ref().filter(|_| found.namespace.is_some());
+    let whole_namespace = found.namespace.as_ref().and(state.as_ref());
     let keys = if let Some(ArchivedState { file, revision }) = whole_namespace {
         let is_selected = |key: &[u8]| selection.contains(key) && key.starts_with(command.scope.prefix());
         browse::list_matching(file, is_selected, *revision, ValueDetail::Length).map_err(browse_error(&file.path))?
@@ -247,17 +288,19 @@ pub(super) fn find(
     };
     if let Some(ArchivedState { file, revision }) = &state {
         let values: &dyn ValueSource = if whole_namespace.is_some() { file } else { &found.values };
-        deletion_check::check(file, values, &keys, writer, &selection, *revision)
-            .map_err(|failure| command.with_guard_advice(failure, &before.to_string(), &selection))?;
+        let checked = deletion_check::check(file, values, &keys, writer, &selection, *revision);
+        notes.extend(checked.map_err(|failure| command.with_guard_advice(failure, &before.to_string(), &selection))?);
     }
-    let values: Box<dyn ValueSource> = match state.filter(|_| found.namespace.is_some()) {
+    let values: Box<dyn ValueSource> = match found.namespace.as_ref().and(state) {
         Some(state) => Box::new(state.file),
         None => Box::new(found.values),
     };
-    let plan = UndeletePlan::compare(keys, values, &selection, writer, |_, _| {})?;
+    let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
     notes.extend(related);
     let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
-    if let Some((key, change)) = found.last_update.filter(is_later).filter(|_| plan.wanted.keys.is_empty()) {
+    if wanted.keys.is_empty()
+        && let Some((key, change)) = found.last_update.filter(is_later)
+    {
         let (key, time, revert) = (shortened_key(&key), zoned_second(change.time.ms), command.revert_command(&change));
         notes.push(format!("{key} was overwritten at {time}. To put the previous value back: {revert}"));
     }
@@ -265,18 +308,29 @@ pub(super) fn find(
     let revisions = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
     let age = format_ago(last_ms / 1000, clock::unix_seconds(clock::now()));
     // The times have their milliseconds, so that they select the whole deletion if they are passed as its period.
-    let since = match (args.all_deletions, is_late) {
+    let since = match (deletion.first_ms != last_ms, is_late) {
         (true, _) => format!("between {} and", zoned_time(deletion.first_ms)),
         (false, true) => "before".to_owned(),
         (false, false) => "at".to_owned(),
     };
+    let heading = format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms));
+    if found.namespace.is_none()
+        && !args.all_deletions
+        && let Some(choices) = choices_if_mixed(command, &timeline, &deletion, &found.shape, &wanted)
+    {
+        if args.flags.yes && !args.flags.dry_run && !args.period.starts_at_revision() {
+            return Err(UndeleteRefusal::Mixed { when: heading, choices }.into());
+        }
+        notes.push(format!("an application's routine deletions seem to be among these keys. {choices}"));
+    }
     Ok(UndeletePlan {
-        heading: format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms)),
+        heading,
         limits: exact_limits(&timeline, &deletion) + if args.all_deletions { " --all-deletions" } else { "" },
         deletion: Some(DeletionItem::new(timeline, &deletion, is_late)),
         source: format!("@{}", before.revision),
         others: found.others,
         notes,
-        ..plan
+        values,
+        wanted,
     })
 }

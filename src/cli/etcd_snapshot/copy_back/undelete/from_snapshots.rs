@@ -7,6 +7,9 @@ use quorate_base::text::format_ago;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::shortfall::BackupShortfall;
+use quorate_plan::revert::RepairPolicy;
+use quorate_recovery::copy_back::deletion_check;
+use quorate_recovery::copy_back::plan::RepairPlan;
 use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::browse::{self, ValueDetail};
 
@@ -14,7 +17,7 @@ use super::plan::UndeletePlan;
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::StoreSelection;
 use crate::cli::etcd_snapshot::copy_back::history::HistoryCommand;
-use crate::cli::etcd_snapshot::copy_back::{deletion_check, transfer};
+use crate::cli::etcd_snapshot::copy_back::transfer;
 use crate::cli::output::plural;
 use crate::cli::request::block_on;
 
@@ -54,16 +57,13 @@ pub(super) fn find(command: &HistoryCommand<'_>, writer: &mut KeyWriter<'_>) -> 
         let (source, file) = transfer::open_verified(command.context, &snapshot.name)?;
         let keys = browse::list_matching(&file, |key| selection.contains(key), None, ValueDetail::Length);
         let keys = keys.map_err(browse_error(&file.path))?;
-        deletion_check::check(&file, &file, &keys, writer, &selection, None)
+        let mut notes = deletion_check::check(&file, &file, &keys, writer, &selection, None)
             .map_err(|failure| command.with_guard_advice(failure, &snapshot.name, &selection))?;
-        // A key that has been created again shows that the last deletion came after this snapshot, and has been undone.
-        let mut is_undone = false;
-        let plan = UndeletePlan::compare(keys, Box::new(file), &selection, writer, |saved, created_in| {
-            is_undone |= saved.lease == 0 && created_in != saved.create_revision;
-        })?;
-        let note = match plan.wanted.keys.is_empty() {
+        let mut wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
+        let note = match wanted.keys.is_empty() {
             false => "there is no archive of changes, so any writes after that snapshot are missing",
-            true if is_undone => {
+            // The last deletion came after this snapshot, and has been undone.
+            true if wanted.has_recreated => {
                 "all keys in that snapshot exist. For keys that were deleted before it, use an older snapshot: quorate \
                  etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
             }
@@ -72,13 +72,10 @@ pub(super) fn find(command: &HistoryCommand<'_>, writer: &mut KeyWriter<'_>) -> 
         let age = format_ago(snapshot.created_ms / 1000, clock::unix_seconds(clock::now()));
         let heading = format!("since the snapshot {}, which was taken {age}", snapshot.name);
         // Most of the existing keys were never deleted.
-        return Ok(UndeletePlan {
-            heading,
-            source: source.shown,
-            existing: Vec::new(),
-            notes: vec![note.to_owned()],
-            ..plan
-        });
+        wanted.existing.clear();
+        notes.push(note.to_owned());
+        let (source, values, limits, others) = (source.shown, Box::new(file), String::new(), Vec::new());
+        return Ok(UndeletePlan { deletion: None, limits, others, heading, source, values, wanted, notes });
     }
     Err(NoMissingKeys {
         searched: snapshots.len(),

@@ -8,12 +8,13 @@ mod from_archive;
 mod from_snapshots;
 mod plan;
 
+use quorate_api::copy_back::CopyBackSummary;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_config::RawOptions;
 
 pub(in crate::cli) use self::args::UndeleteArgs;
-use super::history::HistoryCommand;
+use super::history::{HistoryCommand, KeyMatch};
 use super::transfer;
 use crate::cli::output::{self, plural};
 
@@ -30,7 +31,8 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
     let (given, context) = flags.load(global, scope)?;
     let mut writer = flags.connect(&context.config, &given, &job)?;
     let live = writer.head(scope.prefix())?;
-    let command = HistoryCommand { verb: "undelete", scope, flags, context: &context, live };
+    let command =
+        HistoryCommand { verb: "undelete", scope, matching: KeyMatch::Prefix, flags, context: &context, live };
     let mut plan = if context.is_archiving || args.period.is_given() {
         from_archive::find(&command, args, &mut writer).map_err(|failure| {
             if failure.code() == ErrorCode::NoArchive && !context.is_archiving { ArchiveOff.into() } else { failure }
@@ -38,26 +40,27 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
     } else {
         from_snapshots::find(&command, &mut writer)?
     };
-    transfer::warn_if_too_large(&context.config, &mut writer, &plan.wanted);
-    plan.summary.dry_run = flags.dry_run;
+    transfer::warn(&context.config, &mut writer, &mut plan.wanted);
+    let mut summary = CopyBackSummary { dry_run: flags.dry_run, ..plan.wanted.summary() };
+    let values = flags.values(&plan.wanted, &*plan.values, &mut writer)?;
     if flags.dry_run || plan.wanted.keys.is_empty() {
-        plan.wanted.count_dry_run(&mut plan.summary);
-        if !output::print_structured(&plan.to_json(), flags.output)? {
+        plan.wanted.count_dry_run(&mut summary);
+        if !output::print_structured(&plan.to_json(&summary, &values), flags.output)? {
             let result = if flags.dry_run { "Dry run: nothing was written." } else { "There is nothing to copy back." };
-            output::print_stdout(&plan.to_text())?;
+            output::print_stdout(&plan.to_text(&summary, &values))?;
             output::print_stdout(&format!("{result}{}\n", plan.others_reminder()))?;
         }
         return Ok(AppExitCode::Done);
     }
     let question = format!("Copy {} back?", plural(plan.wanted.keys.len(), "key"));
-    flags.review(&plan.to_text(), &question, &writer, &plan.wanted)?;
+    flags.review(&plan.to_text(&summary, &values), &question, &writer, &plan.wanted)?;
     let again = command.command(&plan.limits);
-    let written = transfer::write_keys(&*plan.values, &plan.wanted, &mut writer, &job, &mut plan.summary, again)?;
-    if !output::print_structured(&plan.to_json(), flags.output)? && written.is_ok() {
-        let raced = plan.summary.changed.len();
+    let written = transfer::write_keys(&*plan.values, &plan.wanted, &mut writer, &mut summary, again);
+    if !output::print_structured(&plan.to_json(&summary, &values), flags.output)? && written.is_ok() {
+        let raced = summary.changed.len();
         let raced = if raced == 0 { String::new() } else { format!(" Clients had already created {raced} again.") };
-        let (copied, others) = (plural(plan.summary.copied, "key"), plan.others_reminder());
+        let (copied, others) = (plural(summary.copied, "key"), plan.others_reminder());
         output::print_stdout(&format!("Copied {copied}.{raced} No other key was changed.{others}\n"))?;
     }
-    Ok(written.map(|()| AppExitCode::Done)?)
+    written.map(|()| AppExitCode::Done)
 }

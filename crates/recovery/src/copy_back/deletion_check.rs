@@ -4,17 +4,16 @@ use std::collections::HashSet;
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::shell::quote;
-use quorate_recovery::copy_back::namespaces::{SelectedKeys, each_object};
-use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::browse::{ValueDetail, ValueSource};
+use quorate_snapshot::browse_error::browse_error;
 use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::kubernetes::ObjectMeta;
 use quorate_snapshot::{browse, kubernetes};
 
+use super::namespaces::{SelectedKeys, each_object};
 use super::selection::KeySelection;
-use crate::cli::etcd_snapshot::browse::browse_error;
-use crate::cli::output;
+use super::writer::KeyWriter;
 
 /// The reasons why Kubernetes would delete the copied objects again.
 #[derive(Debug, thiserror::Error)]
@@ -40,17 +39,18 @@ diagnostic! { WouldBeDeleted {
 }}
 
 /// Fails if a selected namespace is being deleted, or if selected objects would have no owners. `keys` must contain all
-/// selected keys, whose values are in `values`. Does nothing unless namespaces are selected.
-pub(super) fn check(
+/// selected keys, whose values are in `values`. Returns the notes for the plan.
+pub fn check(
     snapshot: &SnapshotFile,
     values: &dyn ValueSource,
     keys: &SelectedKeys,
     writer: &mut KeyWriter<'_>,
     selection: &KeySelection,
     revision: Option<i64>,
-) -> Result<(), AppError> {
+) -> Result<Vec<String>, AppError> {
+    let mut notes = Vec::new();
     if selection.namespaces.is_empty() {
-        return Ok(());
+        return Ok(notes);
     }
     for name in &selection.namespaces {
         let key = kubernetes::namespace_key(name);
@@ -64,16 +64,16 @@ pub(super) fn check(
             (_, Some(live)) if live.is_being_deleted() => {
                 return Err(WouldBeDeleted::StillTerminating(name.clone()).into());
             }
-            (Some(saved), Some(live)) if saved.uid() != live.uid() => output::print_note(&format!(
-                "quorate: the namespace {name} has been created again, so running controllers may replace copied objects \
-                with new ones. To keep all UIDs, stop the controllers or delete the namespace first\n"
+            (Some(saved), Some(live)) if saved.uid() != live.uid() => notes.push(format!(
+                "the namespace {name} has been created again, so running controllers may replace copied objects \
+                with new ones. To keep all UIDs, stop the controllers or delete the namespace first"
             )),
             _ => {}
         }
     }
     let missing = missing_owners(snapshot, values, keys, writer, selection, revision)?;
     if missing.is_empty() {
-        return Ok(());
+        return Ok(notes);
     }
     let option = |key: &Vec<u8>| quote(&format!("--prefix={}", escape_key(key)));
     Err(WouldBeDeleted::OwnersMissing { options: missing.iter().map(option).collect::<Vec<_>>().join(" ") }.into())
