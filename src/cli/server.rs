@@ -148,10 +148,13 @@ fn check_start(config: &Config) -> Result<AppExitCode, AppError> {
         Err(denied) if denied.code() == ErrorCode::ControlDenied => return Err(denied),
         running => running.ok(),
     };
-    block_on(launcher::check_start(config, &data, running.as_ref()))??;
+    let notice = block_on(launcher::check_start(config, &data, running.as_ref()))??;
     check_etcd_arguments(config)?;
     let again = if running.is_some() { " again" } else { "" };
     output::print_stdout(&format!("the server would start{again} with this configuration\n"))?;
+    if let Some(notice) = notice {
+        output::print_note(&format!("quorate: {}\n", quorate_base::text::escape_control(&notice.what)));
+    }
     Ok(AppExitCode::Done)
 }
 

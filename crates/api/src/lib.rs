@@ -26,6 +26,7 @@ pub mod drills;
 pub mod endpoint;
 pub mod endpoints;
 pub mod external;
+pub mod health_summary;
 pub mod history;
 pub mod keys;
 pub mod maintenance;

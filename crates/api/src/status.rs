@@ -213,6 +213,12 @@ pub struct ServerView {
     /// The certificates of another server, if its control API responds.
     #[serde(default)]
     pub certificates: Vec<CertificateValidity>,
+    /// The newest good snapshot of another server, if its control API responds.
+    #[serde(default)]
+    pub last_snapshot: Option<GoodSnapshot>,
+    /// The last snapshot that another server has uploaded, if its control API responds.
+    #[serde(default)]
+    pub last_upload: Option<GoodSnapshot>,
 }
 
 /// The part of the response to `GET /v1/status/own` that a server reads when it polls another server.
@@ -241,6 +247,8 @@ pub struct PolledStatus {
     pub evidence: Option<ServerEvidence>,
     #[serde(default)]
     pub space: SpaceOutlook,
+    #[serde(default)]
+    pub snapshots: SnapshotsStatus,
 }
 
 impl PolledStatus {
@@ -469,7 +477,7 @@ pub struct PendingUpload {
 }
 
 /// A summary of a snapshot that passed verification.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GoodSnapshot {
     pub name: String,
     /// The creation time, in RFC 3339 format.

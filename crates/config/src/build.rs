@@ -519,7 +519,7 @@ mod tests {
             (&[("etcd-arg", "max-txn-ops")], "must be key=value"),
             (&[("etcd-election-timeout", "300")], "at least five times"),
             (&[("etcd-heartbeat-interval", "500")], "at least five times"),
-            (&[("etcd-quota-backend-bytes", "8GB")], "number of bytes"),
+            (&[("etcd-quota-backend-bytes", "8 gigs")], "number of bytes"),
             (&[("tls-san", "10.0.0.256")], "DNS name or an IP address"),
             (&[("token", "a b")], "one word"),
             (&[("token-file", "/")], "not a regular file"),

@@ -130,7 +130,7 @@ mod tests {
             ("tls-san", "\"a.example,b.example\"", "a.example,b.example"),
             ("node-name", "Server-1 ", "Server-1"),
             // Invalid values are never guessed.
-            ("etcd-quota-backend-bytes", "8GB", "8GB"),
+            ("etcd-quota-backend-bytes", "8 gigs", "8 gigs"),
             ("etcd-client-port", "23 79", "23 79"),
             ("etcd-client-port", "\"many\"", "\"many\""),
             ("node-ip", "10.0.0.5/24", "10.0.0.5/24"),

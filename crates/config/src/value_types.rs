@@ -105,26 +105,27 @@ pub(super) fn parse_millis(text: &str) -> Option<u32> {
     digits.parse().ok().filter(|millis| (1..=60_000).contains(millis))
 }
 
-/// Parses a positive number of bytes, with an optional binary unit such as `GiB`.
+/// Parses a positive number of bytes, with an optional binary unit such as `GiB`, or a decimal unit such as `GB`.
 pub(super) fn parse_bytes(text: &str) -> Option<u64> {
-    const UNITS: [(&str, u64); 8] = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("TiB", 1 << 40),
-        ("Ki", 1 << 10),
-        ("Mi", 1 << 20),
-        ("Gi", 1 << 30),
-        ("Ti", 1 << 40),
-    ];
-    let without = |unit: &str| {
-        let (number, end) = text.split_at_checked(text.len().checked_sub(unit.len())?)?;
-        end.eq_ignore_ascii_case(unit).then_some(number)
+    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
+    let factor: u128 = match unit.to_ascii_lowercase().as_str() {
+        // In some locales, a period separates thousands.
+        "" | "b" if !number.contains('.') => 1,
+        "kib" | "ki" => 1 << 10,
+        "mib" | "mi" => 1 << 20,
+        "gib" | "gi" => 1 << 30,
+        "tib" | "ti" => 1 << 40,
+        "kb" => 1_000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        _ => return None,
     };
-    let unit = UNITS.iter().find_map(|(unit, factor)| Some((without(unit)?, *factor)));
-    let (number, factor) = unit.unwrap_or((text, 1));
+    let (whole, fraction) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    let bytes = format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(factor)? / divisor;
     // etcd stores sizes as signed 64-bit integers.
-    number.trim().parse::<u64>().ok()?.checked_mul(factor).filter(|bytes| (1..=i64::MAX as u64).contains(bytes))
+    i64::try_from(bytes).ok().filter(|bytes| *bytes > 0).map(i64::unsigned_abs)
 }
 
 /// Parses `key=value`, ignoring any leading dashes.
@@ -214,6 +215,12 @@ mod tests {
             ("8GiB", Some(8 << 30)),
             ("2 Mi", Some(2 << 20)),
             ("8gib", Some(8 << 30)),
+            ("8.0 GiB", Some(8 << 30)),
+            ("1.5GiB", Some(3 << 29)),
+            ("8GB", Some(8_000_000_000)),
+            ("8.000", None),
+            ("1.2.3GB", None),
+            ("GB", None),
             ("é", None),
             ("-1", None),
             ("0", None),

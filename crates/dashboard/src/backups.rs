@@ -7,26 +7,11 @@ use maud::{Markup, html};
 use quorate_api::status::{ServerStatus, SnapshotsStatus};
 use quorate_base::error::{ErrorCode, in_one_line, with_given_flags};
 use quorate_plan::command::on;
-use quorate_plan::condition::HealthProblem;
+use quorate_plan::condition::{BackupImpact, HealthProblem};
 
 use super::context::AnsweringServer;
 use super::formatting::{format_time, parse_time, spell_count};
 use super::layout::{self, DisplayedProblem, format_duration};
-
-const BACKUP_PROBLEMS: [ErrorCode; 12] = [
-    ErrorCode::ArchiveBehind,
-    ErrorCode::ArchiveDiskLow,
-    ErrorCode::ArchiveNotPruned,
-    ErrorCode::DrillFailed,
-    ErrorCode::RotationNotBackedUp,
-    ErrorCode::SnapshotsFailing,
-    ErrorCode::UploadsFailing,
-    ErrorCode::SnapshotOverdue,
-    ErrorCode::SnapshotsUnlisted,
-    ErrorCode::SnapshotDiskFull,
-    ErrorCode::SnapshotDiskInodesFull,
-    ErrorCode::SnapshotDiskReadOnly,
-];
 
 /// Lists what is wrong with the backups of all `servers`. The first of them is the server that the dashboard talks to.
 pub fn issues(servers: &[AnsweringServer]) -> Vec<DisplayedProblem> {
@@ -44,7 +29,8 @@ pub fn issues(servers: &[AnsweringServer]) -> Vec<DisplayedProblem> {
 }
 
 fn server_issues(snapshots: &SnapshotsStatus, problems: &[HealthProblem]) -> Vec<DisplayedProblem> {
-    let reported = problems.iter().filter(|problem| problem.about.is_none() && BACKUP_PROBLEMS.contains(&problem.code));
+    let reported =
+        problems.iter().filter(|problem| problem.about.is_none() && problem.backup_impact() != BackupImpact::None);
     let mut issues: Vec<DisplayedProblem> = reported.map(DisplayedProblem::from).collect();
     let warning = |what: &str, why: Option<&str>, next: &str| DisplayedProblem {
         class: "attention",
@@ -64,12 +50,6 @@ fn server_issues(snapshots: &SnapshotsStatus, problems: &[HealthProblem]) -> Vec
         issues.push(warning("the last restore drill failed", drill.failure.as_deref(), next));
     }
     issues
-}
-
-/// Checks whether any server has a good snapshot, or has uploaded a snapshot.
-pub fn has_snapshot(servers: &[AnsweringServer]) -> bool {
-    let mut all = servers.iter().map(|server| &server.status.snapshots);
-    all.any(|snapshots| snapshots.last_good.is_some() || snapshots.s3.as_ref().is_some_and(|s3| s3.last.is_some()))
 }
 
 /// The combined state of the uploads of all servers.
@@ -173,6 +153,7 @@ mod tests {
             (failed(3), vec![problem(ErrorCode::SnapshotsFailing)], 1),
             (failed(0), vec![problem(ErrorCode::UploadsFailing), problem(ErrorCode::SnapshotOverdue)], 2),
             (failed(0), vec![problem(ErrorCode::QuotaNear)], 0),
+            (failed(0), vec![problem(ErrorCode::BackupsAtRisk), problem(ErrorCode::ArchiveGap)], 2),
             (drilled(true), vec![], 0),
             (drilled(false), vec![], 1),
         ] {

@@ -1,21 +1,21 @@
-//! Renders the charts of the last seven days: snapshots against their schedule, database size against the quota, fsync
+//! Renders the charts of up to seven days: snapshots against their schedule, database size against the quota, fsync
 //! latency and round-trip times.
 //!
-//! The data comes from all servers and the bucket, so the charts are rendered in the background, at most every five
-//! minutes. Pages show the cached charts instead of waiting.
+//! The data comes from all servers and the bucket, so it is loaded in the background, at most every five minutes.
+//! Pages add the current values to the cached data instead of waiting.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::{Datelike as _, Local, TimeZone as _};
-use maud::{Markup, PreEscaped, html};
+use chrono::{Local, TimeZone as _};
+use maud::{Markup, html};
 use quorate_api::client::{ControlTarget, other_servers};
 use quorate_api::endpoints;
 use quorate_api::history::{HistorySample, MetricsHistory, SAMPLE_INTERVAL_SECS};
 use quorate_api::settings::BackupSettings;
-use quorate_api::status::ServerStatus;
+use quorate_api::status::{ServerStatus, ServerView};
 use quorate_base::clock;
 use quorate_base::text::format_bytes;
 use quorate_config::options;
@@ -24,7 +24,7 @@ use quorate_plan::schedule::Schedule;
 use quorate_plan::snapshot_name::ON_DEMAND;
 
 use super::catalog::{self, BUCKET_LABEL, CatalogEntry};
-use super::context::DashboardContext;
+use super::context::{DashboardContext, LoadedCharts};
 use super::layout::{format_time, parse_time, with_thousands_separators};
 use super::settings_form;
 
@@ -33,51 +33,66 @@ const FIRST_RENDER_TIMEOUT: Duration = Duration::from_millis(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const DAY: u64 = 86_400;
 const DAYS: u64 = 7;
-/// The width of a chart in SVG units, 100 for each day.
-const WIDTH: u64 = 100 * DAYS;
+/// The width of a chart in SVG units.
+const WIDTH: u64 = 700;
 /// A snapshot only counts as missing this many seconds after it was due, because the servers stagger their snapshots.
 const GRACE_SECONDS: u64 = 1800;
 /// The fsync latency in milliseconds above which the disk is too slow (etcd's FAQ, "What does the warning … mean").
 const SLOW_FSYNC_MS: f64 = 10.0;
 
-/// Returns the cached charts, and starts to render new charts if they are stale.
+/// Renders the charts from cached data, and starts to load new data if that is stale.
 pub async fn cached_charts(dashboard: &Arc<DashboardContext>, status: &ServerStatus) -> Markup {
-    let mut seen = dashboard.charts.drawn.subscribe();
+    let mut seen = dashboard.charts.loaded.subscribe();
     if dashboard.charts.claim_refresh() {
         let (dashboard, status) = (Arc::clone(dashboard), status.clone());
         tokio::spawn(async move {
-            let drawn = Box::pin(render_all(&dashboard, &status)).await;
-            dashboard.charts.drawn.send_replace(Some(drawn.into_string()));
+            dashboard.charts.loaded.send_replace(Some(Box::pin(load(&dashboard, &status)).await));
         });
     }
     let _ = tokio::time::timeout(FIRST_RENDER_TIMEOUT, seen.wait_for(Option::is_some)).await;
-    let drawn = seen.borrow().clone();
-    let waiting = || {
-        html! {
-            section id="schedule" { p.note { "Loading charts for the last seven days…" } }
-            div.cols.near id="pictures" {}
-        }
+    let Some(LoadedCharts { schedule, mut histories }) = seen.borrow().clone() else {
+        return html! { section id="schedule" { p.note { "Loading charts…" } } div.cols.near id="pictures" {} };
     };
-    drawn.map_or_else(waiting, PreEscaped)
+    let now = clock::unix_seconds(clock::now());
+    for history in &mut histories {
+        history.samples.extend(current_sample(&status.servers, &history.node, now));
+    }
+    let period = Period::covering(sample_times(&histories), now);
+    html! {
+        section id="schedule" { (schedule) }
+        div.cols.near id="pictures" {
+            (database_size_chart(&period, &histories))
+            (fsync_chart(&period, &histories))
+            (round_trip_chart(&period, histories.iter().find(|server| server.node == status.node)))
+        }
+    }
 }
 
-async fn render_all(dashboard: &DashboardContext, status: &ServerStatus) -> Markup {
+/// Returns the current size of the database on `node`, with the round-trip times from the dashboard's own server.
+fn current_sample(servers: &[ServerView], node: &str, at: u64) -> Option<HistorySample> {
+    let db_size = servers.iter().find(|server| server.node == node)?.db_size?.unsigned_abs();
+    let round_trips = servers.iter().filter_map(|server| Some((server.node.clone(), server.round_trip_ms?))).collect();
+    Some(HistorySample { at, db_size, fsync_ms: None, round_trips })
+}
+
+fn sample_times(histories: &[MetricsHistory]) -> impl Iterator<Item = u64> {
+    histories.iter().flat_map(|history| &history.samples).map(|sample| sample.at)
+}
+
+async fn load(dashboard: &DashboardContext, status: &ServerStatus) -> LoadedCharts {
     let (found, settings, histories) = tokio::join!(
         catalog::collect(dashboard, status),
         dashboard.target.get(endpoints::SETTINGS, REQUEST_TIMEOUT),
         fetch_histories(&dashboard.target)
     );
-    let week = Week::until(clock::unix_seconds(clock::now()));
     let rows = found.map(|found| found.rows).unwrap_or_default();
     let next = status.snapshots.next.as_deref().and_then(parse_time);
-    html! {
-        section id="schedule" { @if let Ok(settings) = settings { (schedule_chart(&week, &settings, &rows, &histories, next)) } }
-        div.cols.near id="pictures" {
-            (database_size_chart(&week, &histories))
-            (fsync_chart(&week, &histories))
-            (round_trip_chart(&week, histories.iter().find(|server| server.node == status.node)))
-        }
-    }
+    let now = clock::unix_seconds(clock::now());
+    let slots = rows.iter().map(|row| row.at.saturating_sub(GRACE_SECONDS));
+    let period = Period::covering(sample_times(&histories).chain(slots), now);
+    let period = Period { end: next.unwrap_or(now).clamp(now, now + DAY), ..period };
+    let schedule = settings.map(|settings| schedule_chart(&period, &settings, &rows, &histories, next));
+    LoadedCharts { schedule: schedule.unwrap_or_default(), histories }
 }
 
 /// Fetches the history of every server that responds, sorted by node name.
@@ -89,43 +104,43 @@ async fn fetch_histories(target: &ControlTarget) -> Vec<MetricsHistory> {
     all
 }
 
-/// The time axis of the charts: seven UTC days, ending with today.
+/// The time axis of a chart, in Unix seconds.
 #[derive(Clone, Copy, Debug)]
-struct Week {
+struct Period {
     begin: u64,
     now: u64,
+    end: u64,
 }
 
-impl Week {
-    const fn until(now: u64) -> Self {
-        Self { begin: (now / DAY + 1 - DAYS) * DAY, now }
+impl Period {
+    /// Returns the period from the earliest of `times` until `now`. It lasts between a minute and seven days.
+    fn covering(times: impl IntoIterator<Item = u64>, now: u64) -> Self {
+        let length = now.saturating_sub(times.into_iter().min().unwrap_or(now)).clamp(60, DAYS * DAY);
+        Self { begin: now.saturating_sub(length), now, end: now }
     }
 
     /// Returns the x coordinate of a Unix time.
     fn x_coordinate(&self, at: u64) -> String {
-        let tenths = at.saturating_sub(self.begin).min(DAYS * DAY) * WIDTH * 10 / (DAYS * DAY);
+        let tenths = at.min(self.end).saturating_sub(self.begin) * WIDTH * 10 / (self.end - self.begin).max(1);
         format!("{}.{}", tenths / 10, tenths % 10)
     }
 
-    /// Renders the vertical lines between the days.
-    fn render_day_lines(height: u32) -> Markup {
-        let lines = (1..DAYS).fold(String::new(), |mut lines, day| {
-            let _ = write!(lines, "M{} 0V{height}", day * 100);
+    /// Returns an SVG path with a vertical line at each of `times`.
+    fn vertical_lines(&self, times: impl IntoIterator<Item = u64>, from: u32, to: u32) -> String {
+        times.into_iter().fold(String::new(), |mut lines, at| {
+            let _ = write!(lines, "M{} {from}V{to}", self.x_coordinate(at));
             lines
-        });
-        html! { path.day d=(lines) {} }
+        })
+    }
+
+    /// Renders the vertical lines between the UTC days.
+    fn render_day_lines(&self, height: u32) -> Markup {
+        let midnights = (self.begin / DAY + 1..=self.end / DAY).map(|day| day * DAY);
+        html! { path.day d=(self.vertical_lines(midnights, 0, height)) {} }
     }
 
     fn render_axis(&self) -> Markup {
-        let name = |day: u64| {
-            let at = i64::try_from(self.begin + day * DAY).ok().and_then(|at| chrono::DateTime::from_timestamp(at, 0));
-            at.map_or_else(String::new, |at| at.weekday().to_string())
-        };
-        html! {
-            div.axis aria-hidden="true" {
-                @for name in (0..DAYS).map(name) { span { (name.get(..2).unwrap_or_default()) span.wide { (name.get(2..).unwrap_or_default()) } } }
-            }
-        }
+        html! { div.axis.ends aria-hidden="true" { @for at in [self.begin, self.end] { span { (format_time(at, self.now)) } } } }
     }
 }
 
@@ -155,28 +170,27 @@ impl ScheduleRow {
     }
 }
 
-/// Returns the times at which the schedule was due this week. A schedule that is more frequent than hourly is reduced
-/// to whole hours.
-fn scheduled_times(schedule: &Schedule, week: &Week) -> Vec<u64> {
+/// Returns the times at which the schedule was due. If there are too many, they are reduced to one for each hour.
+fn scheduled_times(schedule: &Schedule, period: &Period) -> Vec<u64> {
     const MAX_SLOTS: usize = 24 * 7;
     let mut slots = Vec::new();
-    // The search finds the first slot after a time, and the week's first second can be a slot too.
-    let mut at = week.begin.saturating_sub(1);
+    // The search finds the first slot after a time, and the period's first second can be a slot too.
+    let mut at = period.begin.saturating_sub(1);
     while slots.len() <= MAX_SLOTS {
         let moment = i64::try_from(at).ok().and_then(|at| Local.timestamp_opt(at, 0).single());
         let next = moment.and_then(|moment| schedule.next_slot(&moment));
         match next.and_then(|next| u64::try_from(next.timestamp()).ok()) {
-            Some(next) if next > at && next <= week.now => slots.push(next),
+            Some(next) if next > at && next <= period.now => slots.push(next),
             _ => return slots,
         }
         at = slots.last().copied().unwrap_or(at);
     }
-    (0..24 * DAYS).map(|hour| week.begin + hour * 3600).take_while(|at| *at <= week.now).collect()
+    (0..24 * DAYS).map(|hour| period.begin + hour * 3600).take_while(|at| *at <= period.now).collect()
 }
 
 /// Renders the schedule chart, with one row for each store.
 fn schedule_chart(
-    week: &Week,
+    period: &Period,
     settings: &BackupSettings,
     rows: &[CatalogEntry],
     servers: &[MetricsHistory],
@@ -185,7 +199,7 @@ fn schedule_chart(
     let is_on = |spec| settings_form::is_on(settings, spec);
     let due = settings_form::saved_value(settings, &options::ETCD_SNAPSHOT_SCHEDULE_CRON);
     let due: Option<Schedule> = due.and_then(|text| text.parse().ok());
-    let due = due.filter(|_| !is_on(&options::ETCD_DISABLE_SNAPSHOTS)).map(|due| scheduled_times(&due, week));
+    let due = due.filter(|_| !is_on(&options::ETCD_DISABLE_SNAPSHOTS)).map(|due| scheduled_times(&due, period));
     let Some(due) = due else { return Markup::default() };
     let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
@@ -195,13 +209,13 @@ fn schedule_chart(
         let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place));
         let mut kept: Vec<u64> = kept.filter(|row| !is_on_demand(row)).map(|row| row.at).collect();
         kept.sort_unstable();
-        ScheduleRow::match_slots(&due, &kept, week.now)
+        ScheduleRow::match_slots(&due, &kept, period.now)
     };
     html! {
         div.head { h2 { "Scheduled snapshots" } a.button.first href="snapshots#now" { "Snapshot now" } }
         div.lanes {
-            @for place in nodes.chain(has_bucket.then_some(BUCKET_LABEL)) { (render_schedule_row(week, place, &lane(place), next)) }
-            (week.render_axis())
+            @for place in nodes.chain(has_bucket.then_some(BUCKET_LABEL)) { (render_schedule_row(period, place, &lane(place), next)) }
+            (period.render_axis())
         }
         p.legend.note {
             span { svg viewBox="0 0 7 16" aria-hidden="true" { path.saved d="M3.5 0V16" {} } "saved" }
@@ -212,20 +226,15 @@ fn schedule_chart(
 }
 
 /// Renders one row of the schedule chart.
-fn render_schedule_row(week: &Week, place: &str, lane: &ScheduleRow, next: Option<u64>) -> Markup {
-    let ticks = |slots: &[u64], from: u32, to: u32| {
-        slots.iter().fold(String::new(), |mut ticks, slot| {
-            let _ = write!(ticks, "M{} {from}V{to}", week.x_coordinate(*slot));
-            ticks
-        })
-    };
+fn render_schedule_row(period: &Period, place: &str, lane: &ScheduleRow, next: Option<u64>) -> Markup {
+    let ticks = |slots: &[u64], from, to| period.vertical_lines(slots.iter().copied(), from, to);
     let all = lane.saved.len() + lane.missing.len();
     let words = if all == 0 { "none".to_owned() } else { format!("{} of {all}", lane.saved.len()) };
-    let next: Vec<u64> = next.into_iter().filter(|next| *next < week.begin + DAYS * DAY).collect();
+    let next: Vec<u64> = next.into_iter().filter(|next| *next <= period.end).collect();
     html! {
         span { (place) }
         svg viewBox=(format!("0 0 {WIDTH} 24")) preserveAspectRatio="none" role="img" aria-label=(format!("{place}: {words} snapshots")) {
-            (Week::render_day_lines(24))
+            (period.render_day_lines(24))
             path.saved d=(ticks(&lane.saved, 3, 21)) {}
             path.gap d=(ticks(&lane.missing, 3, 21)) {}
             path.hollow d=(ticks(&lane.missing, 5, 19)) {}
@@ -264,15 +273,15 @@ fn size_scale(largest: u64, quota: u64) -> u64 {
 /// Returns an SVG path through the samples, and the time and value of the last sample. `top` is the value at the top of
 /// the chart.
 fn line_path(
-    week: &Week,
+    period: &Period,
     samples: &[HistorySample],
     top: f64,
     value: impl Fn(&HistorySample) -> Option<f64>,
 ) -> (String, Option<(u64, f64)>) {
     let (mut path, mut last) = (String::new(), None::<(u64, f64)>);
-    for sample in samples.iter().filter(|sample| sample.at >= week.begin) {
+    for sample in samples.iter().filter(|sample| sample.at >= period.begin) {
         let Some(found) = value(sample) else { continue };
-        let (x, y) = (week.x_coordinate(sample.at), HEIGHT * (1.0 - (found / top).clamp(0.0, 1.0)));
+        let (x, y) = (period.x_coordinate(sample.at), HEIGHT * (1.0 - (found / top).clamp(0.0, 1.0)));
         // A gap means that the server was not serving. `h0` makes a single sample visible as a dot.
         let _ = match last {
             Some((before, _)) if sample.at.saturating_sub(before) <= 3 * SAMPLE_INTERVAL_SECS => {
@@ -286,17 +295,17 @@ fn line_path(
 }
 
 fn render_plot(
-    week: &Week,
+    period: &Period,
     name: &str,
     samples: &[HistorySample],
     scale: &Scale,
     value: impl Fn(&HistorySample) -> Option<f64>,
 ) -> Markup {
-    let (path, last) = line_path(week, samples, scale.top, value);
+    let (path, last) = line_path(period, samples, scale.top, value);
     // Samples are taken every twenty minutes, so the last value is shown with its time.
     let words = last.map_or_else(
         || "no data".to_owned(),
-        |(at, last)| format!("{} at {}", (scale.label)(last), format_time(at, week.now)),
+        |(at, last)| format!("{} at {}", (scale.label)(last), format_time(at, period.now)),
     );
     let limit = scale.limit.filter(|limit| *limit <= scale.top);
     let limit = limit.map(|limit| format!("M0 {:.1}H{WIDTH}", HEIGHT * (1.0 - limit / scale.top)));
@@ -304,7 +313,7 @@ fn render_plot(
         div.caption { span { (name) } span.note { (words) } }
         div.scale.note { span { ((scale.label)(scale.top)) } span { "0" } }
         svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(format!("{name}: {words}")) {
-            (Week::render_day_lines(32))
+            (period.render_day_lines(32))
             @if let Some(limit) = limit { path.limit d=(limit) {} }
             path.line d=(path) {}
         }
@@ -312,7 +321,7 @@ fn render_plot(
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a picture")]
-fn database_size_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
+fn database_size_chart(period: &Period, servers: &[MetricsHistory]) -> Markup {
     let quota = servers.first().map_or(0, |server| server.quota);
     let largest = servers.iter().flat_map(|server| &server.samples).map(|sample| sample.db_size).max().unwrap_or(0);
     let scale = Scale {
@@ -324,8 +333,8 @@ fn database_size_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
         section id="database" {
             div.head { h2 { "Database size" } @if quota > 0 { span.note { "The quota is " (format_bytes(quota)) "." } } }
             div.plots {
-                @for server in servers { (render_plot(week, &server.node, &server.samples, &scale, |sample| Some(sample.db_size as f64))) }
-                (week.render_axis())
+                @for server in servers { (render_plot(period, &server.node, &server.samples, &scale, |sample| Some(sample.db_size as f64))) }
+                (period.render_axis())
             }
         }
     }
@@ -348,7 +357,7 @@ fn round_to_u64(value: f64) -> u64 {
     value.round() as u64
 }
 
-fn fsync_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
+fn fsync_chart(period: &Period, servers: &[MetricsHistory]) -> Markup {
     let all = servers.iter().flat_map(|server| &server.samples).filter_map(|sample| sample.fsync_ms);
     // SQL datastores do not report fsync latency.
     let Some(largest) = all.reduce(f64::max) else { return Markup::default() };
@@ -358,15 +367,15 @@ fn fsync_chart(week: &Week, servers: &[MetricsHistory]) -> Markup {
         section id="fsyncs" {
             div.head { h2 { "fsync latency" } span.note { "p99, should be below " (format_millis(SLOW_FSYNC_MS)) } }
             div.plots {
-                @for server in servers { (render_plot(week, &server.node, &server.samples, &scale, |sample| sample.fsync_ms)) }
-                (week.render_axis())
+                @for server in servers { (render_plot(period, &server.node, &server.samples, &scale, |sample| sample.fsync_ms)) }
+                (period.render_axis())
             }
         }
     }
 }
 
 /// Renders the round-trip times from the server `from` to each other server.
-fn round_trip_chart(week: &Week, from: Option<&MetricsHistory>) -> Markup {
+fn round_trip_chart(period: &Period, from: Option<&MetricsHistory>) -> Markup {
     let Some(from) = from else { return Markup::default() };
     // The last sample is not enough, because it lacks a server that is down, and lacks all servers after a restart.
     let others: BTreeSet<&String> = from.samples.iter().flat_map(|sample| sample.round_trips.keys()).collect();
@@ -379,8 +388,8 @@ fn round_trip_chart(week: &Week, from: Option<&MetricsHistory>) -> Markup {
         section id="round-trips" {
             div.head { h2 { "Round-trip time" } span.note { "from " (from.node) } }
             div.plots {
-                @for other in others { (render_plot(week, other, &from.samples, &scale, |sample| sample.round_trips.get(other).copied())) }
-                (week.render_axis())
+                @for other in others { (render_plot(period, other, &from.samples, &scale, |sample| sample.round_trips.get(other).copied())) }
+                (period.render_axis())
             }
         }
     }
@@ -408,39 +417,46 @@ mod tests {
 
     #[test]
     fn a_week_has_the_times_of_its_schedule() {
-        let week = Week::until(NOW);
-        assert_eq!(
-            (week.begin % DAY, week.x_coordinate(week.begin), week.x_coordinate(u64::MAX)),
-            (0, "0.0".into(), "700.0".into())
-        );
-        assert!(week.begin + 6 * DAY <= NOW && NOW < week.begin + 7 * DAY);
-        let all = |text: &str| scheduled_times(&text.parse().unwrap(), &week);
+        let period = Period::covering([0], NOW);
+        let all = |text: &str| scheduled_times(&text.parse().unwrap(), &period);
         let daily = all("0 3 * * *");
         assert!((6..=7).contains(&daily.len()) && daily.windows(2).all(|two| two[1] - two[0] == DAY), "{daily:?}");
         assert!(all("@every 5m").windows(2).all(|two| two[1] - two[0] == 3600));
         assert!(all("@every 5m").len() <= 24 * 7);
-        let first = Local.timestamp_opt(i64::try_from(week.begin).unwrap(), 0).unwrap();
-        assert_eq!(all(&first.format("%M %H * * *").to_string())[0], week.begin);
+        let period = Period::covering([NOW / DAY * DAY], NOW);
+        let all = |text: &str| scheduled_times(&text.parse().unwrap(), &period);
+        let first = Local.timestamp_opt(i64::try_from(period.begin).unwrap(), 0).unwrap();
+        assert_eq!(all(&first.format("%M %H * * *").to_string())[0], period.begin);
     }
 
     #[test]
     fn round_trips_are_shown_for_a_server_that_the_last_sample_lacks() {
-        let week = Week::until(NOW);
+        let period = Period::covering([0], NOW);
         let round_trips = [("node3".to_owned(), 0.4)].into();
         let before = HistorySample { at: NOW - 1200, round_trips, ..HistorySample::default() };
         let samples = vec![before, HistorySample { at: NOW, ..HistorySample::default() }];
         let history = MetricsHistory { samples, ..MetricsHistory::default() };
-        assert!(round_trip_chart(&week, Some(&history)).into_string().contains("node3"));
+        assert!(round_trip_chart(&period, Some(&history)).into_string().contains("node3"));
     }
 
     #[test]
     fn a_line_is_interrupted_where_nothing_was_seen() {
-        let week = Week::until(NOW);
-        let sample = |at, db_size| HistorySample { at: week.begin + at, db_size, ..HistorySample::default() };
+        let period = Period::covering([0], NOW);
+        let sample = |at, db_size| HistorySample { at: period.begin + at, db_size, ..HistorySample::default() };
         let samples = [sample(0, 0), sample(1200, 50), sample(DAY, 200)];
         #[allow(clippy::cast_precision_loss, reason = "small")]
-        let (path, last) = line_path(&week, &samples, 100.0, |sample| Some(sample.db_size as f64));
-        assert_eq!((path.as_str(), last), ("M0.0 32.0h0L1.3 16.0M100.0 0.0h0", Some((week.begin + DAY, 200.0))));
+        let (path, last) = line_path(&period, &samples, 100.0, |sample| Some(sample.db_size as f64));
+        assert_eq!((path.as_str(), last), ("M0.0 32.0h0L1.3 16.0M100.0 0.0h0", Some((period.begin + DAY, 200.0))));
+    }
+
+    #[test]
+    fn chart_fits_its_samples_and_ends_at_the_current_value() {
+        let servers = [ServerView { node: "a".into(), db_size: Some(100), ..ServerView::default() }];
+        let first = HistorySample { at: NOW - 780, ..HistorySample::default() };
+        let samples = [first, current_sample(&servers, "a", NOW).unwrap()];
+        let period = Period::covering(samples.iter().map(|sample| sample.at), NOW);
+        let size = |sample: &HistorySample| u32::try_from(sample.db_size).ok().map(f64::from);
+        assert_eq!(line_path(&period, &samples, 100.0, size), ("M0.0 32.0h0L700.0 0.0".into(), Some((NOW, 100.0))));
     }
 
     #[test]

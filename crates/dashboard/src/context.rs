@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use quorate_api::client::other_servers::display_name;
 use quorate_api::client::{ControlError, ControlTarget, other_servers};
 use quorate_api::endpoints;
+use quorate_api::history::MetricsHistory;
 use quorate_api::status::{Reachability, ServerStatus, ServerView};
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
@@ -49,18 +50,25 @@ pub struct AnsweringServer {
     pub status: ServerStatus,
 }
 
-/// The rendered charts, which all sessions share. They are refreshed periodically while a page is open.
+/// The parts of the charts that need requests to the other servers and the bucket.
+#[derive(Clone, Debug)]
+pub struct LoadedCharts {
+    pub schedule: maud::Markup,
+    pub histories: Vec<MetricsHistory>,
+}
+
+/// The charts, which all sessions share. They are refreshed periodically while a page is open.
 #[derive(Debug)]
 pub struct ChartCache {
-    /// The HTML of the latest charts, or `None` until the first rendering has finished.
-    pub drawn: watch::Sender<Option<String>>,
+    /// The latest charts, or `None` until they have been loaded for the first time.
+    pub loaded: watch::Sender<Option<LoadedCharts>>,
     /// When the last rendering started.
     begun: Mutex<Option<Instant>>,
 }
 
 impl Default for ChartCache {
     fn default() -> Self {
-        Self { drawn: watch::Sender::new(None), begun: Mutex::default() }
+        Self { loaded: watch::Sender::new(None), begun: Mutex::default() }
     }
 }
 

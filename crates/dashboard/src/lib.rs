@@ -44,6 +44,7 @@ mod undo;
 pub use actions::ActionRunner;
 pub use context::DashboardContext;
 pub use document::starting_page;
+pub use overview::render_summary;
 pub use router::router;
 pub use sessions::{SessionManager, SessionStore};
 pub use sign_in::SignIn;

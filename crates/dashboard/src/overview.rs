@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
+use quorate_api::health_summary::HealthSummary;
 use quorate_api::members::MemberRole;
 use quorate_api::status::{Reachability, ServerStatus, ServerView};
 use quorate_base::clock;
@@ -16,14 +17,13 @@ use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::check_row::EXPIRY_WARNING_DAYS;
 use quorate_plan::condition::HealthCondition;
 
-use super::backups::{self, UploadSummary};
 use super::context::DashboardContext;
 use super::layout::{
-    self, DisplayedProblem, HealthLabel, NavTab, PageLayout, condition_class, format_ago, format_duration, format_time,
-    health_label, parse_time, spell_count, spell_number, with_thousands_separators,
+    self, DisplayedProblem, HealthLabel, NavTab, PageLayout, condition_class, format_ago, format_time, health_label,
+    parse_time, spell_count, spell_number, with_thousands_separators,
 };
 use super::sessions::BrowserSession;
-use super::{charts, incidents, timeline, undo};
+use super::{backups, charts, incidents, undo};
 
 /// The refresh interval in seconds: first without issues, then with issues.
 const REFRESH_SECONDS: [u32; 2] = [10, 5];
@@ -39,26 +39,11 @@ pub async fn page(
     };
     let now = clock::unix_seconds(clock::now());
     let answering = dashboard.answering_servers(&status).await;
-    let mut issues: Vec<DisplayedProblem> = status.problems.iter().map(DisplayedProblem::from).collect();
-    for issue in backups::issues(&answering) {
-        if !issues.contains(&issue) {
-            issues.push(issue);
-        }
-    }
-    issues.extend(status.warnings.iter().map(DisplayedProblem::from));
-    let uploads = UploadSummary::from_servers(&answering);
-    let (class, title) = heading(&status, &issues, backups::has_snapshot(&answering));
+    let backup_issues = backups::issues(&answering);
+    let (title, summary) = render_summary(&status, &backup_issues, !session.is_read_only(), now);
+    let has_issues = !(status.healthy && status.warnings.is_empty() && backup_issues.is_empty());
     let contents = html! {
-        section.answer.(class) id="answer" aria-live="polite" {
-            (layout::page_heading(class, &title))
-            p { (status_summary(&status, now)) }
-            (super::space::render_outlook(&status))
-            @if status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum) && !session.is_read_only() && status.external.is_none() {
-                p { "If the other servers are lost, run " code { "quorate restore" } " on this server, which keeps all of its writes. To go back to older data instead, " a href="snapshots#all" { "restore a snapshot without them" } "." }
-            }
-        }
-        (layout::render_issues(&issues))
-        (render_key_figures(&status, uploads, now))
+        (summary)
         (undo::render_section(&answering, now).await)
         (render_server_table(&status))
         (incidents::render_section(&status.incidents, now))
@@ -68,9 +53,41 @@ pub async fn page(
         title: &title,
         tab: NavTab::Overview,
         session: &session,
-        refresh: Some(REFRESH_SECONDS[usize::from(!issues.is_empty())]),
+        refresh: Some(REFRESH_SECONDS[usize::from(has_issues)]),
     };
     layout::page(&frame, Some(&status), &contents)
+}
+
+/// Renders the verdict, the problems and the key figures, and returns them with the page's title.
+#[must_use]
+pub fn render_summary(
+    status: &ServerStatus,
+    backup_issues: &[DisplayedProblem],
+    may_restore: bool,
+    now: u64,
+) -> (String, Markup) {
+    let health = HealthSummary::of(status);
+    let mut issues: Vec<DisplayedProblem> = health.causes.iter().map(DisplayedProblem::from).collect();
+    for issue in backup_issues {
+        if !issues.contains(issue) {
+            issues.push(issue.clone());
+        }
+    }
+    issues.extend(status.warnings.iter().map(DisplayedProblem::from));
+    let (class, title) = heading(status, &issues, health.has_backup());
+    let summary = html! {
+        section.answer.(class) id="answer" aria-live="polite" {
+            (layout::page_heading(class, &title))
+            p { (health.writes.map_or_else(|| "quorate does not run this etcd, and only reads from it".to_owned(), layout::capitalize)) "." }
+            (super::space::render_outlook(status))
+            @if status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum) && may_restore && status.external.is_none() {
+                p { "If the other servers are lost, run " code { "quorate restore" } " on this server, which keeps all of its writes. To go back to older data instead, " a href="snapshots#all" { "restore a snapshot without them" } "." }
+            }
+        }
+        (layout::render_issues(&issues))
+        (render_key_figures(status, &health, now))
+    };
+    (title, summary)
 }
 
 /// Renders the 404 page.
@@ -85,11 +102,11 @@ pub async fn not_found(
 }
 
 /// Returns the CSS class and the sentence for the page's heading.
-fn heading(status: &ServerStatus, issues: &[DisplayedProblem], has_snapshot: bool) -> (&'static str, String) {
+fn heading(status: &ServerStatus, issues: &[DisplayedProblem], has_backup: bool) -> (&'static str, String) {
     let size = status.size;
     match (status.condition(), issues.first()) {
         (_, Some(worst)) => (worst.class, layout::headline(&worst.message)),
-        (HealthCondition::Healthy, None) if !has_snapshot => {
+        (HealthCondition::Healthy, None) if !has_backup => {
             ("attention", "Clients are being served, but there is no backup yet.".to_owned())
         }
         (HealthCondition::Healthy, None) if status.external.is_some() => {
@@ -111,50 +128,12 @@ fn heading(status: &ServerStatus, issues: &[DisplayedProblem], has_snapshot: boo
     }
 }
 
-/// Returns the text below the heading, about client service and the last snapshot.
-fn status_summary(status: &ServerStatus, now: u64) -> String {
-    let clients = match status.condition() {
-        _ if status.external.is_some() => "quorate does not run this etcd, and only reads from it. ".to_owned(),
-        HealthCondition::Healthy => String::new(),
-        HealthCondition::Degraded => "Clients are being served. ".to_owned(),
-        HealthCondition::Unhealthy if status.why_not_ready().is_none() => "Clients can only read. ".to_owned(),
-        HealthCondition::Unhealthy => format!("{} is not serving clients. ", status.node),
-    };
-    let last = match (&status.snapshots.last_good, &status.snapshots.last_failure) {
-        (_, Some(_)) if status.snapshots.failures > 0 => "The last snapshot failed.".to_owned(),
-        (Some(last), _) => {
-            let at = parse_time(&last.created).map_or_else(|| last.created.clone(), |at| format_time(at, now));
-            format!("The last good snapshot on {} was taken at {at}.", status.node)
-        }
-        (None, _) => format!("There is no good snapshot on {}.", status.node),
-    };
-    clients + &last
-}
-
 fn render_key_figure(name: &str, value: &str, more: &str) -> Markup {
     html! { div { dt { (name) } dd { (value) } dd { (more) } } }
 }
 
 /// Renders the row of key figures.
-fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now: u64) -> Markup {
-    let snapshots = &status.snapshots;
-    let ago = |at: Option<u64>| at.map_or_else(|| "never".to_owned(), |at| format_ago(at, now));
-    let last = snapshots.last_good.as_ref();
-    let last_at = last.and_then(|last| parse_time(&last.created));
-    let verified_at = snapshots.last_verified.as_deref().and_then(parse_time);
-    let drill = snapshots.drill.as_ref().and_then(|drill| drill.last.as_ref());
-    let drill = drill.map_or_else(String::new, |drill| {
-        let at = parse_time(&drill.at).map_or_else(String::new, |at| format_time(at, now));
-        format!("drill {} at {at}", if drill.passed { "passed" } else { "FAILED" })
-    });
-    let next_at = snapshots.next.as_deref().and_then(parse_time);
-    let next = match next_at {
-        Some(at) => (format!("in {}", format_duration(at.saturating_sub(now))), format_time(at, now)),
-        None if snapshots.is_scheduled == Some(true) => {
-            ("scheduled".to_owned(), "once the server is serving".to_owned())
-        }
-        None => ("none".to_owned(), "no schedule".to_owned()),
-    };
+fn render_key_figures(status: &ServerStatus, health: &HealthSummary, now: u64) -> Markup {
     let is_partly_seen = status.external.is_some() && status.size.reachable < status.size.voters;
     let days = status.certificates.iter().min_by_key(|certificate| certificate.days_left);
     html! {
@@ -166,19 +145,8 @@ fn render_key_figures(status: &ServerStatus, uploads: Option<UploadSummary>, now
                     dd { @if status.size.voters > 1 { "of " (spell_count(status.size.voters, "server")) } @else { "single server" } }
                 }
                 @if let Some(risk) = &status.at_risk { (risk_key_figure(risk)) }
-                (render_key_figure("Last good snapshot", &ago(last_at), &last.map_or_else(String::new, |last| format_bytes(last.size))))
-                @if let Some(uploads) = uploads {
-                    div {
-                        dt { "Last snapshot upload" }
-                        dd { (ago(uploads.last)) }
-                        @let pending = uploads.describe_pending();
-                        dd { @if uploads.is_archive_failing { span.is.attention { (pending) } } @else { (pending) } }
-                    }
-                }
-                (render_key_figure("Last verified", &ago(verified_at), &drill))
-                (render_key_figure("Next snapshot", &next.0, &next.1))
-                (timeline::render_key_figure(status, now))
-                (database_key_figure(status))
+                (backups_key_figure(health, now))
+                (database_key_figure(status, health))
                 @if let Some(first) = days {
                     div {
                         dt { "Certificates" }
@@ -204,14 +172,30 @@ fn risk_key_figure(risk: &DataAtRisk) -> Markup {
     }
 }
 
-fn database_key_figure(status: &ServerStatus) -> Markup {
-    let Some(member) = &status.member else {
+fn backups_key_figure(health: &HealthSummary, now: u64) -> Markup {
+    let taken = health.snapshot.iter().chain(&health.upload).filter_map(|last| parse_time(&last.created)).max();
+    let taken = taken.map(|at| format_ago(at, now));
+    html! {
+        div {
+            dt { "Backups" }
+            @if let Some(from_ms) = health.restorable_from_ms {
+                dd { a href="timeline" { "since " (format_time(from_ms / 1000, now)) } }
+                dd { @if let Some(taken) = taken { "last snapshot " (taken) } @else { "in the archive of changes" } }
+            } @else {
+                dd { a href="snapshots" { (taken.as_deref().unwrap_or("none yet")) } }
+            }
+        }
+    }
+}
+
+fn database_key_figure(status: &ServerStatus, health: &HealthSummary) -> Markup {
+    let Some(database) = health.database else {
         return render_key_figure("Database", "unknown", "the server is not serving");
     };
-    let size = u64::try_from(member.db_size).unwrap_or(0);
-    match (size * 100).checked_div(member.db_quota) {
+    let size = database.size;
+    match database.percent_of_quota() {
         Some(share) => {
-            let of = format!("{} of {}", format_bytes(size), format_bytes(member.db_quota));
+            let of = format!("{} of {}", format_bytes(size), format_bytes(database.quota));
             render_key_figure("Database", &format!("{share}% of the quota"), &of)
         }
         None => {

@@ -48,7 +48,42 @@ pub struct HealthProblem {
     pub about: Option<String>,
 }
 
+/// What a problem means for the backups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupImpact {
+    None,
+    /// The backups are current, but need attention.
+    Threatened,
+    Failing,
+}
+
 impl HealthProblem {
+    #[must_use]
+    pub const fn backup_impact(&self) -> BackupImpact {
+        match self.code {
+            ErrorCode::SnapshotsFailing
+            | ErrorCode::SnapshotOverdue
+            | ErrorCode::SnapshotsUnlisted
+            | ErrorCode::SnapshotDiskFull
+            | ErrorCode::SnapshotDiskInodesFull
+            | ErrorCode::SnapshotDiskReadOnly
+            | ErrorCode::UploadsFailing
+            | ErrorCode::BackupKeysNotStored
+            | ErrorCode::RotationNotBackedUp
+            | ErrorCode::ArchiveBehind
+            | ErrorCode::ArchiveGap
+            | ErrorCode::ArchiveNotPruned
+            | ErrorCode::BackupsAtRisk
+            | ErrorCode::DrillFailed => BackupImpact::Failing,
+            ErrorCode::ArchiveDiskLow
+            | ErrorCode::SnapshotDiskLow
+            | ErrorCode::SnapshotDiskInodesLow
+            | ErrorCode::EtcdWentBack
+            | ErrorCode::SnapshotAmbiguous => BackupImpact::Threatened,
+            _ => BackupImpact::None,
+        }
+    }
+
     /// Marks the problem as concerning `node`.
     #[must_use]
     pub(super) fn about(self, node: &str) -> Self {

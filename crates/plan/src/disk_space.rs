@@ -92,6 +92,8 @@ pub struct DiskContents {
     /// it may delete it.
     pub kept: u64,
     pub snapshots: Vec<SnapshotGroup>,
+    /// The size of the archive of changes.
+    pub archive: u64,
 }
 
 /// The observed state of one file system.
@@ -174,9 +176,9 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
     let (Some(contents), Some(mount)) = (contents, mount) else { return search.into() };
     let old: u64 = contents.old_data.iter().map(|(_, bytes)| bytes).sum();
     let snapshots: u64 = contents.snapshots.iter().map(|group| group.bytes).sum();
-    let rest = mount.used.saturating_sub(old + contents.kept + snapshots + contents.etcd);
+    let rest = mount.used.saturating_sub(old + contents.kept + snapshots + contents.archive + contents.etcd);
     let database = contents.etcd.saturating_sub(contents.log);
-    let largest = old.max(contents.kept).max(snapshots).max(database).max(rest);
+    let largest = old.max(contents.kept).max(snapshots).max(contents.archive).max(database).max(rest);
     let size = format_bytes(largest);
     let log = format!("{} is used by etcd's write-ahead log", format_bytes(contents.log));
     if contents.log > largest.max(MIN_LOG_BYTES) {
@@ -197,6 +199,9 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
         let args: Vec<&str> = ["space", "--delete-old"].into_iter().chain(paths.iter().map(AsRef::as_ref)).collect();
         let text = "old data that a reset or restore replaced. If the current data is good, delete the old data";
         advise(&format!("{size} is used by {text}"), invocation.action(&args).when(ActionCondition::LossAccepted))
+    } else if largest == contents.archive {
+        let text = format!("{size} is used by the archive of changes. Lower etcd-archive-max-size, and reload");
+        advise(&text, AdvisedAction::service(ServiceVerb::Reload).when(ActionCondition::Reconfigured))
     } else if largest == snapshots {
         let text = format!("{size} is used by snapshots. See which snapshots can be deleted");
         let groups = contents.snapshots.iter().filter(|group| group.count > 1 && !group.base.is_empty());
@@ -304,6 +309,7 @@ mod tests {
         let old = DiskContents { old_data: old_data(40 * GIB), ..nothing.clone() };
         assert!(next(old).ends_with("quorate space --delete-old /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
         let snapshots = vec![group("daily", 9, 50 * GIB), group("before-x", 2, 20 * GIB), group("one", 1, 25 * GIB)];
+        assert!(next(DiskContents { archive: 40 * GIB, ..nothing.clone() }).contains("etcd-archive-max-size"));
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");
         assert!(next(DiskContents { etcd: 90 * GIB, ..DiskContents::default() }).ends_with("quorate space"));

@@ -148,8 +148,8 @@ pub enum StartDecision {
 pub enum StartRefusal {
     /// The cluster record exists, but the data is gone.
     #[error(
-        "this server was member {member} of cluster {cluster}, and its etcd data in {} is gone; \
-         starting would silently create an empty cluster",
+        "this server was member {member} of cluster {cluster}, and its etcd data in {} is gone, \
+         so it will not start",
         data_dir.join("server/db/etcd").display()
     )]
     DataLost {
@@ -161,21 +161,21 @@ pub enum StartRefusal {
     },
     /// There is no data, but there are backups with this server's token or node name.
     #[error(
-        "there is no etcd data in {}, but there are backups of this cluster; starting would silently create an \
-         empty cluster",
+        "there is no etcd data in {}, but there are backups of this cluster, so this server will not \
+         create an empty cluster",
         data_dir.display()
     )]
     SnapshotsExist { data_dir: PathBuf, invocation: Box<CliInvocation>, newest: Box<KnownSnapshot> },
     /// There is no data and no cluster record, but the token has been used in a cluster.
     #[error(
-        "there is no etcd data in {}, but this server's certificates and token show that it has served a cluster; \
-         starting would silently create an empty cluster that the existing clients would connect to",
+        "there is no etcd data in {}, but this server's certificates and token show that it has served a cluster, \
+         so it will not create an empty cluster that the existing clients would connect to",
         data_dir.display()
     )]
     HasServed { data_dir: PathBuf, invocation: Box<CliInvocation> },
     /// A join was interrupted, and the `server` option is no longer set.
     #[error(
-        "this server was joining cluster {cluster}, but `server` is no longer set; starting would silently create an \
+        "this server was joining cluster {cluster}, but `server` is no longer set, and it will not create an \
          empty cluster"
     )]
     JoinUnfinished { cluster: String, invocation: Box<CliInvocation> },
@@ -248,6 +248,15 @@ diagnostic! { StartRefusal {
     Self::ServerEmpty => InvalidConfiguration(
         "set it to the URL of a server in the cluster, or omit it to create a new cluster"
     ),
+    Self::DataIncomplete { database: Some(database), newest: Some(newest), invocation } => DataIncomplete({
+        let file = invocation.restore_action(&[database, "--skip-hash-check"]).when(ActionCondition::LossAccepted);
+        let backup = newest.restore_action(invocation);
+        let text = format!(
+            "restore the newest backup, {newest}: {backup}. If it is too old, restore the database file, which has \
+             all but the most recent writes: {file}"
+        );
+        Advice::new(text, [backup, file])
+    }),
     Self::DataIncomplete { database: Some(database), invocation, .. } => DataIncomplete(
         advise(
             "restore from the database file, which has all but the most recent writes",

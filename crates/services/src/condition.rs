@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::context::ServerContext;
 use chrono::{DateTime, Local};
 use quorate_base::error::{ErrorCode, verbatim};
 use quorate_base::{clock, faults, host};
@@ -15,7 +16,7 @@ use quorate_plan::cluster_health;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::disk_space::disk_in_last_words;
 use quorate_plan::health::{
-    CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess,
+    AbsentServers, CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess,
 };
 use quorate_snapshot::manifest::Manifest;
 
@@ -32,7 +33,25 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
 #[must_use]
 pub fn assess_now(state: &ServerState) -> HealthAssessment {
     let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
-    assess(&ServerFacts { servers: seen, incident_problems: state.incidents.problems(), ..collect_facts(state) })
+    assess(&ServerFacts {
+        servers: seen,
+        incident_problems: state.incidents.problems(),
+        absent_servers: absent_servers(&state.context),
+        ..collect_facts(state)
+    })
+}
+
+fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
+    if context.epoch < 2 || context.external.is_some() || !context.binary.datastore.is_etcd() {
+        return None;
+    }
+    let (config, members) = (&context.config, context.facts().ok()?.member_list);
+    let others = || config.servers.iter().filter(|url| !config.is_own(url));
+    // A DNS name may be this server's, or a load balancer's, so it does not prove that the list omits this server.
+    let configured = config.servers.len().max(1 + others().filter(|url| url.address().is_some()).count());
+    let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
+    let unmatched_urls = others().filter(|url| !present.contains(url)).map(ToString::to_string).collect();
+    (members.len() < configured).then_some(AbsentServers { members: members.len(), configured, unmatched_urls })
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.
@@ -131,6 +150,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),
+        absent_servers: None,
         incident_problems: Vec::new(),
         heartbeat: Duration::from_millis(state.context.config.cluster_timing().0.into()),
         etcd_dir: state.context.data.etcd(),

@@ -24,8 +24,8 @@ use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
+use quorate_snapshot::archive::store::ARCHIVE_DIR;
 use quorate_snapshot::list;
-use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::manifest::Manifest;
 use tokio::task::JoinHandle;
 
@@ -201,11 +201,6 @@ fn lost_certificate(data: &DataDir) -> Option<PathBuf> {
 
 fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config) -> DiskSample {
     let data = &context.data;
-    let listed = snapshots.map(|dir| list::list(dir).unwrap_or_default()).unwrap_or_default();
-    // Skip snapshots that are dated in the future because of a wrong clock.
-    let now = clock::unix_seconds(clock::now());
-    let mut good =
-        listed.into_iter().rev().filter(|listed| listed.status == SnapshotStatus::Good && listed.created <= now);
     DiskSample {
         free: host::free_bytes(&data.storage()),
         cluster_id: cluster::record_file::load(data)
@@ -222,7 +217,7 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
             Ok(target) => Some(Ok(target.to_string())),
             Err(error) => s3.is_on.then(|| Err(ErrorReport::of(&error).to_string())),
         },
-        last_good: good.find_map(|listed| listed.manifest),
+        last_good: snapshots.and_then(service::last_good_in),
     }
 }
 
@@ -238,11 +233,11 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
         group.count += 1;
         group.bytes += listed.size;
     }
-    let of_snapshots = DiskContents {
-        mount: quorate_snapshot::share::check(snapshots).ok().and_then(|()| mount_of(snapshots)),
-        snapshots: groups.into_values().collect(),
-        ..DiskContents::default()
-    };
+    let mut of_snapshots = DiskContents { snapshots: groups.into_values().collect(), ..DiskContents::default() };
+    if quorate_snapshot::share::check(snapshots).is_ok() {
+        of_snapshots.mount = mount_of(snapshots);
+        of_snapshots.archive = DirHandle::open(&snapshots.join(ARCHIVE_DIR)).map_or(0, |dir| dir.size());
+    }
     let mount = mount_of(&data.storage());
     let point = |mount: &Option<MountedFileSystem>| mount.as_ref().map(|mount| mount.point.clone());
     let is_shared = point(&mount) == point(&of_snapshots.mount);
@@ -253,7 +248,7 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
         log: member.and_then(|member| member.open_dir("wal").ok()?).map_or(0, |log| log.size()),
         old_data: old.into_iter().map(|old| (old.path, old.bytes)).collect(),
         kept: kept.iter().map(|old| old.bytes).sum(),
-        snapshots: if is_shared { of_snapshots.snapshots.clone() } else { Vec::new() },
+        ..if is_shared { of_snapshots.clone() } else { DiskContents::default() }
     };
     DiskBreakdown { data: of_data, snapshots: of_snapshots }
 }

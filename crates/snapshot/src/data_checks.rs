@@ -1,9 +1,12 @@
 //! Checks a server's own etcd data before a start or an upgrade: whether another version of etcd can run on it, and
-//! whether its WAL is complete. It only reads the data.
+//! whether it is complete and undamaged. It only reads the data.
+
+use std::ops::ControlFlow;
 
 use quorate_base::datadir::{DataDir, Datastore};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
 use quorate_base::version::EtcdVersion;
-use quorate_boltdb::database::BoltDatabase;
+use quorate_boltdb::database::{BoltDatabase, LengthCheck};
 use quorate_boltdb::page::{ReadAt, ReadError};
 use quorate_boltdb::schema::StoredMember;
 use quorate_etcd::data_state::{DataUnreadable, data_state, database_version, has_v2_data, log_end};
@@ -13,9 +16,10 @@ use quorate_plan::etcd_version::{DataVersionFacts, VersionRefusal, differences};
 use quorate_plan::membership::ListedMember;
 use quorate_plan::start::DataState;
 
-use crate::browse;
 use crate::inspect::meta_bucket::MetaBucket;
 use crate::pinned_database::PinnedDatabase;
+use crate::verify::VerifyError;
+use crate::{browse, inspect};
 
 /// The minor version to assume if the database records no version.
 const DEFAULT_STORAGE_MINOR: u32 = 5;
@@ -70,6 +74,23 @@ pub fn offline_data_state(data: &DataDir) -> Result<DataState, DataUnreadable> {
         DataState::Present if is_wal_truncated(data) => DataState::MissingWal,
         state => state,
     })
+}
+
+/// Reads the whole database of a stopped server and the end of its WAL, and returns the damage. This blocks.
+///
+/// # Errors
+/// If the disk is full or a file is in use, which says nothing about the data.
+pub fn find_fault(data: &DataDir) -> Result<Option<ErrorReport>, AppError> {
+    let read_all = || {
+        let held = PinnedDatabase::open_offline(data)?;
+        let inspected = inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(()));
+        inspected.map_err(|error| VerifyError::of(error, &data.etcd_bolt(), None))?;
+        Ok::<_, AppError>(log_end(data)?)
+    };
+    match read_all() {
+        Err(failure) if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse => Err(failure),
+        read => Ok(read.err().map(|failure| failure.to_report())),
+    }
 }
 
 /// Checks whether the WAL ends before the last entry that the database has applied, which means that its newest part is

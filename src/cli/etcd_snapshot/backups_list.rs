@@ -129,6 +129,7 @@ fn bucket_row(catalog: &Catalog, item: &HistoryItem) -> Option<String> {
     let text = match &item.newest_in_bucket {
         _ if catalog.bucket_failure.is_some() => "unknown, because the bucket cannot be listed".to_owned(),
         _ if catalog.bucket.is_none() => "not used, so these backups would be lost together with their disk".to_owned(),
+        None if !item.is_selected => "has nothing of this timeline".to_owned(),
         None => quorate_base::error::with_given_flags("has nothing yet. To upload a snapshot now: quorate backup"),
         Some(there) if there.revision == newest.revision => "has this state".to_owned(),
         Some(there) => format!("ends at {}. Later writes are only on the servers", there.time_and_age()),
@@ -158,7 +159,13 @@ fn headline(items: &[HistoryItem]) -> String {
     }
 }
 
-fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem, shows_ids: bool) -> String {
+fn to_text(
+    catalog: &Catalog,
+    history: &History,
+    item: &HistoryItem,
+    at_risk: Option<&DataAtRisk>,
+    shows_ids: bool,
+) -> String {
     let mut text = String::new();
     if shows_ids {
         let label = if item.is_selected { "selected" } else { "other" };
@@ -176,8 +183,12 @@ fn to_text(catalog: &Catalog, history: &History, item: &HistoryItem, shows_ids: 
     text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
     text.extend(catalog.needs_retrieval(history).then(|| labelled_row("note", RETRIEVAL_NOTE)));
     text.extend(bucket_row(catalog, item));
-    let windows =
-        item.windows.iter().map(|window| format!("{} to {}", zoned_second(window.from), zoned_second(window.to)));
+    let current = at_risk.filter(|risk| risk.writes == Some(0)).and_then(|risk| risk.safe_point.as_ref());
+    let windows = item.windows.iter().map(|window| {
+        let is_open =
+            current.is_some_and(|point| point.timeline == window.timeline && point.revision == window.last_revision);
+        format!("{} to {}", zoned_second(window.from), if is_open { "now".to_owned() } else { zoned_second(window.to) })
+    });
     text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows");
     let snapshots = item.snapshots.iter().map(|snapshot| {
         let place = match (snapshot.is_local, snapshot.is_in_bucket) {
@@ -218,8 +229,11 @@ pub(super) fn print(
         item.is_selected && (item.replaced.is_empty() || catalog.viewer.timeline.as_ref() == Some(&item.timeline))
     };
     let shows_ids = items.len() > 1 || !items.iter().all(is_settled);
-    let texts: Vec<String> =
-        histories.iter().zip(&items).map(|(history, item)| to_text(catalog, history, item, shows_ids)).collect();
+    let texts: Vec<String> = histories
+        .iter()
+        .zip(&items)
+        .map(|(history, item)| to_text(catalog, history, item, at_risk, shows_ids))
+        .collect();
     output::print_stdout(&format!("{}{}", headline(&items), texts.join("\n")))?;
     if let Some(risk) = at_risk {
         let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();

@@ -108,7 +108,11 @@ fn is_name_flag(flag: &TypedFlag) -> bool {
 /// Completes a hint with the name and the flags that the user typed.
 fn filled_in(root: &Command, line: &TypedLine<'_>, hint: &Hint, name: Option<&str>) -> Option<CommandTip> {
     if hint.is_verbatim {
-        return Some(CommandTip { advice: hint.advice, command: hint.command.to_owned(), omits_flags: false });
+        return Some(CommandTip {
+            advice: hint.advice,
+            command: quorate_base::error::for_this_host(hint.command),
+            omits_flags: false,
+        });
     }
     let mut words: Vec<String> = hint.command.split(' ').skip(1).filter_map(|word| with_name(word, name)).collect();
     // etcdctl's `snapshot save` takes a path. Only a snapshot without a server can be saved to any directory.

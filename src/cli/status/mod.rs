@@ -1,6 +1,8 @@
 //! Implements `quorate status`, which shows the health of a server and its cluster. Other commands use `fetch` to read
 //! the local server's status.
 
+#[cfg(test)]
+mod agreement;
 mod archive;
 mod encryption;
 mod summary;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use console::Style;
 use quorate_api::external::ExternalStatus;
+use quorate_api::health_summary::HealthSummary;
 use quorate_api::maintenance::MaintenanceMode;
 use quorate_api::members::MemberRole;
 use quorate_api::rolling::{LocalRollingStatus, RollingAction};
@@ -188,8 +189,9 @@ impl StatusTable {
         }
     }
 
-    fn summary(&mut self, status: &ServerStatus) {
-        self.row("health", condition_label(status.condition()) + summary::writes(status));
+    fn summary(&mut self, status: &ServerStatus, health: &HealthSummary) {
+        let writes = health.writes.map(|clause| format!(", and {clause}")).unwrap_or_default();
+        self.row("health", condition_label(health.condition) + &writes);
         if let Some(servers) = summary::servers(status) {
             self.row("servers", servers);
         }
@@ -197,13 +199,12 @@ impl StatusTable {
             self.row("at risk", escape_control(&risk.to_string()));
             risk.remedy().iter().for_each(|remedy| self.row("", remedy));
         }
-        if let Some(database) = summary::database(status) {
-            self.row("database", database);
+        if let Some(database) = health.database {
+            self.row("database", summary::database(status, database));
         }
     }
 
     fn findings(&mut self, status: &ServerStatus) {
-        self.problems(&status.problems);
         if let Some(reason) = status.reason.as_ref().filter(|_| status.problems.is_empty()) {
             // Earlier versions only report a reason.
             self.row("problems", escape_control(reason));
@@ -245,7 +246,9 @@ impl StatusTable {
         } else if datastore == Datastore::Sqlite {
             self.row("datastore", datastore.to_string());
         }
-        self.row("clients", &status.client_url);
+        // The first of `client_urls` only works on this host. The line is never wrapped, so that it can be copied.
+        let urls = [std::slice::from_ref(&status.client_url), status.client_urls.get(1..).unwrap_or_default()].concat();
+        let _ = writeln!(self.0, "{:<COLUMN$}{}", "clients", urls.join(","));
         status.client_listeners.iter().for_each(|listener| self.client_listener(listener));
         if !status.pending_restart.is_empty() {
             let options = escape_control(&status.pending_restart.join(", "));
@@ -311,10 +314,17 @@ impl StatusTable {
         }
     }
 
-    fn snapshots(&mut self, snapshots: &SnapshotsStatus, problems: &[HealthProblem], is_verbose: bool) {
+    fn snapshots(&mut self, snapshots: &SnapshotsStatus, health: &HealthSummary, is_verbose: bool) {
         let when = |at: &str| if is_verbose { past(at) } else { age(at) };
-        let last = snapshots.last_good.as_ref().map_or_else(
-            || "this server has no good snapshot yet".into(),
+        let last = health.snapshot.as_ref().map_or_else(
+            || {
+                if health.restorable_from_ms.is_some() {
+                    "only the archive's own so far"
+                } else {
+                    "no good snapshot yet"
+                }
+                .into()
+            },
             |last| {
                 format!("last good {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },
@@ -340,9 +350,8 @@ impl StatusTable {
             self.row("drill", drilled(drill, is_verbose));
         }
         let Some(s3) = &snapshots.s3 else { return };
-        // The last upload may have gone to a bucket or folder that is no longer configured.
-        let last = s3.last.as_ref().filter(|last| last.name.starts_with(&s3.place)).map_or_else(
-            || "this server has not uploaded a snapshot yet".to_owned(),
+        let last = health.upload.as_ref().map_or_else(
+            || "no scheduled or manual snapshot yet".to_owned(),
             |last| {
                 format!("last upload {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },
@@ -351,7 +360,7 @@ impl StatusTable {
         self.row("s3", format!("{}: {last}", escape_control(place)));
         if let Some(first) = s3.pending.iter().max_by_key(|pending| pending.failures) {
             // Do not repeat an error that is already shown as a problem.
-            let is_new = |why: &String| !problems.iter().any(|problem| problem.message.contains(why));
+            let is_new = |why: &String| !health.causes.iter().any(|problem| problem.message.contains(why));
             let why = first.last_failure.as_deref().map(in_one_line).filter(is_new);
             let why = why.map_or_else(String::new, |why| format!("; last error: {}", escape_control(&why)));
             self.row("", format!("{} NOT YET UPLOADED{why}", plural(s3.pending.len(), "snapshot")));
@@ -446,19 +455,17 @@ impl StatusTable {
         }
     }
 
-    /// Adds as many recent incidents as fit. The last unplanned incident is always among them.
+    /// Adds as many recent unplanned incidents as fit, and at least the last.
     fn recent_incidents(&mut self, status: &ServerStatus) {
         let oldest = clock::unix_seconds(clock::now()).saturating_sub(RECENT_INCIDENT_SECONDS);
         let is_recent = |one: &&Incident| clock::parse_rfc3339(&one.time).map(clock::unix_seconds) > Some(oldest);
-        let recent: Vec<&Incident> = status.incidents.iter().filter(is_recent).collect();
-        let unplanned = recent.iter().position(|one| one.cause != IncidentCause::Planned);
+        let recent = status.incidents.iter().filter(is_recent).filter(|one| one.cause != IncidentCause::Planned);
         let time_of_day = |at: &str| output::timestamp(at).chars().skip("2026-01-01T".len()).take(5).collect();
-        for count in (0..=MAX_RECENT_INCIDENTS).rev() {
+        for count in (1..=MAX_RECENT_INCIDENTS).rev() {
             let mut rows = Self::default();
-            let shown = recent.iter().enumerate().filter(|(index, _)| *index < count || Some(*index) == unplanned);
-            rows.incidents(shown.map(|(_, one)| *one), time_of_day);
+            rows.incidents(recent.clone().take(count), time_of_day);
             // One line is left for the advice about --verbose.
-            if count == 0 || self.0.lines().count() + rows.0.lines().count() < MAX_LINES || !status.healthy {
+            if count == 1 || self.0.lines().count() + rows.0.lines().count() < MAX_LINES || !status.healthy {
                 self.0 += &rows.0;
                 return;
             }
@@ -508,7 +515,9 @@ fn important(lines: &[String]) -> Vec<&String> {
 
 pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) -> String {
     let mut rows = StatusTable::default();
-    rows.summary(status);
+    let health = HealthSummary::of(status);
+    rows.summary(status, &health);
+    rows.problems(&health.causes);
     rows.findings(status);
     if status.external.is_some() && !status.servers.is_empty() {
         rows.0 += &external_members::render(&status.servers, columns);
@@ -521,7 +530,7 @@ pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) ->
         Some(external) => rows.external_etcd(status, external),
         None => rows.etcd(status),
     }
-    rows.snapshots(&status.snapshots, &status.problems, is_verbose);
+    rows.snapshots(&status.snapshots, &health, is_verbose);
     for (index, line) in status.archive.iter().flat_map(archive::lines).enumerate() {
         rows.row(if index == 0 { "changes" } else { "" }, line);
     }

@@ -55,7 +55,9 @@ pub fn for_this_host(step: &str) -> String {
 fn for_container(step: &str, runtime: ContainerRuntime) -> String {
     let own = |verb: ServiceVerb| verb.command(Some(runtime), None);
     let replace = |step: String, verb: ServiceVerb| step.replace(&verb.command(None, None), &own(verb));
-    let step = ServiceVerb::ALL.into_iter().fold(step.to_owned(), replace);
+    let step = ServiceVerb::ALL
+        .into_iter()
+        .fold(step.replace("systemctl enable --now quorate", "systemctl start quorate"), replace);
     step.replace("journalctl -u quorate-server", &own(ServiceVerb::Log))
 }
 

@@ -19,7 +19,6 @@ use quorate_api::archive_search::ArchiveSearchRequest;
 use quorate_api::endpoints;
 use quorate_base::clock;
 use quorate_base::error::ErrorReport;
-pub(super) use summary::render_key_figure;
 
 use super::context::DashboardContext;
 use super::document::RequestParams;

@@ -1,17 +1,17 @@
-//! States in words what the archive can restore: in the heading of the Timeline page, in its table of windows and gaps,
-//! and on the overview.
+//! States in words what the archive can restore: in the Timeline page's heading and in its table of windows and gaps.
 
 use maud::{Markup, html};
 use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
 use quorate_api::archive_search::ArchiveSearchResponse;
 use quorate_api::status::ServerStatus;
+use quorate_base::error::{AdvisedAction, ServiceVerb};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 
 use crate::formatting::format_second;
-use crate::layout::{capitalize, format_duration, format_time, spell_count};
+use crate::layout::{capitalize, format_duration, spell_count};
 use crate::{layout, next_step};
 
 /// The table lists only this many of the newest windows.
@@ -98,7 +98,7 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
             section.answer id="answer" {
                 h1 { "The archive of changes is off, so new changes can only be restored from snapshots." }
                 p { "To restore any moment, add " code { "etcd-archive: true" } " to the configuration of " (status.node) ", and reload it:" }
-                (next_step::render_command("systemctl reload quorate-server"))
+                (next_step::render_command(&AdvisedAction::service(ServiceVerb::Reload).command))
                 (notes)
             }
         };
@@ -157,26 +157,6 @@ pub fn render_windows(status: &ServerStatus, found: &ArchiveSearchResponse) -> M
             } }
             @if windows.len() > MAX_LISTED_WINDOWS {
                 p.note { "To list the older periods, run " code { "quorate etcd-snapshot changes --windows" } "." }
-            }
-        }
-    }
-}
-
-/// Renders the overview's key figure for the restorable window. Renders nothing if the archive is off.
-pub fn render_key_figure(status: &ServerStatus, now: u64) -> Markup {
-    let Some(archive) = &status.archive else { return Markup::default() };
-    let stores = std::iter::once(&archive.local).chain(&archive.s3);
-    let start = |store| archive.earlier_start_ms(store).or(oldest_window(archive, store).map(|window| window.from_ms));
-    let starts = stores.filter_map(|store| Some((start(store)?, store)));
-    let longest = starts.min_by_key(|(from_ms, _)| *from_ms);
-    html! {
-        div {
-            dt { "Restorable since" }
-            @if let Some((from_ms, store)) = longest {
-                dd { a href="timeline" { (format_time(from_ms / 1000, now)) } }
-                dd { (spell_count(store.gaps, "gap")) @if archive.earlier_start_ms(store).is_some() { " since the last recovery" } @if store.seconds_behind() > 0 { ", " (format_duration(store.seconds_behind())) " behind" } }
-            } @else {
-                dd { a href="timeline" { "not yet" } }
             }
         }
     }

@@ -153,6 +153,7 @@ impl DataAtRisk {
     pub fn cause(&self) -> Option<&str> {
         match self.extent {
             RiskExtent::Everything if self.uploads == BucketUploads::Nothing => Some("no backups are sent to S3"),
+            RiskExtent::Everything if !self.is_overdue => Some("the current data has not been uploaded yet"),
             RiskExtent::Everything => Some("the bucket has no backup of this cluster's data"),
             _ => self.reason.as_deref(),
         }

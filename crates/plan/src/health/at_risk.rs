@@ -11,6 +11,9 @@ pub(super) fn assess(seen: &ServerFacts, found: &[HealthProblem]) -> Option<Heal
     let risk = Some(&seen.at_risk).filter(|risk| risk.is_overdue && !is_explained)?;
     let (check, save) = (seen.invocation.action(&["etcd-snapshot", "s3-check"]), seen.invocation.action(&["backup"]));
     let next = Advice::new(format!("check the bucket: {check}. Then upload a snapshot: {save}"), [check, save]);
-    let message = format!("the bucket is not up to date. At risk if all servers are lost: {risk}");
+    let message = match &risk.reason {
+        Some(why) => format!("the backups in the bucket cannot be confirmed: {why}"),
+        None => format!("the bucket is not up to date: a loss of all servers would cost {risk}"),
+    };
     Some(problem(HealthCondition::Degraded, ErrorCode::BackupsAtRisk, message, next))
 }

@@ -91,6 +91,15 @@ pub struct FailingClientCert {
     pub days_left: Option<u64>,
 }
 
+/// The configured servers that have not rejoined since a recovery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AbsentServers {
+    pub members: usize,
+    pub configured: usize,
+    /// The entries of `server` that match no member. They may include DNS names of members.
+    pub unmatched_urls: Vec<String>,
+}
+
 /// A restore drill that has failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailedDrill {
@@ -221,6 +230,8 @@ pub struct ServerFacts {
     pub others_serve: bool,
     /// All servers of the cluster. The list may be empty if there is only one server.
     pub servers: Vec<ObservedServer>,
+    /// Set if the cluster has been recovered, and has fewer members than `server` lists.
+    pub absent_servers: Option<AbsentServers>,
     /// The cluster's Raft heartbeat interval.
     pub heartbeat: Duration,
     /// etcd's own data directory, `server/db/etcd`.

@@ -3,40 +3,22 @@
 //! A heartbeat states that the server is serving and that its backups are current. Other problems, such as a lost
 //! member or an expiring certificate, do not withhold it.
 
-use quorate_base::error::ErrorCode;
-
-use crate::condition::{HealthCondition, HealthProblem};
-
-/// The problems with snapshots, uploads, the archive and drills.
-const BACKUP_PROBLEMS: &[ErrorCode] = &[
-    ErrorCode::SnapshotsFailing,
-    ErrorCode::SnapshotOverdue,
-    ErrorCode::SnapshotsUnlisted,
-    ErrorCode::SnapshotDiskFull,
-    ErrorCode::SnapshotDiskInodesFull,
-    ErrorCode::SnapshotDiskReadOnly,
-    ErrorCode::UploadsFailing,
-    ErrorCode::BackupKeysNotStored,
-    ErrorCode::RotationNotBackedUp,
-    ErrorCode::ArchiveBehind,
-    ErrorCode::ArchiveGap,
-    ErrorCode::ArchiveNotPruned,
-    ErrorCode::BackupsAtRisk,
-    ErrorCode::DrillFailed,
-];
+use crate::condition::{BackupImpact, HealthCondition, HealthProblem};
 
 /// Returns the first problem that withholds the heartbeat, or `None` if the server is serving and its backups are
 /// current.
 #[must_use]
 pub fn heartbeat_blocker(problems: &[HealthProblem]) -> Option<&HealthProblem> {
     let blocks = |problem: &&HealthProblem| {
-        problem.condition == HealthCondition::Unhealthy || BACKUP_PROBLEMS.contains(&problem.code)
+        problem.condition == HealthCondition::Unhealthy || problem.backup_impact() == BackupImpact::Failing
     };
     problems.iter().find(blocks)
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::error::ErrorCode;
+
     use super::*;
     use crate::condition::HealthCondition::{Degraded, Unhealthy};
     use crate::condition::problem;

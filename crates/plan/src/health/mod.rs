@@ -21,7 +21,7 @@
 //! | `backups-at-risk` | `at_risk::assess` | `services::snapshots::bucket_watch` |
 //! | `drill-failed` | `drill::assess` | `services::snapshots::service` |
 //! | `backup-key…` | `backup_keys::assess` | `services::snapshots::key_files`, `services::token_copy` |
-//! | `rotation-not-backed-up` | `backup_keys::assess` | `services::snapshots::after_rotation` |
+//! | `rotation-not-backed-up` | `backup_keys::assess` | `services::snapshots::after_event` |
 //! | `certificate-lost` | `lost_certificate_problem` | `services::disk_sample` |
 //! | `certificate-expiring` | `overdue_problems` | `services::client_certs` |
 //! | `client…` | `client_certificate_problems` | `services::client_certs` |
@@ -50,7 +50,7 @@ use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, Ser
 use quorate_base::text::short_age;
 
 pub use self::facts::{
-    ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
+    AbsentServers, ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
     QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, is_near_quota,
 };
 pub use self::heartbeat::heartbeat_blocker;
@@ -130,6 +130,10 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
         ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, actions: Vec::new(), ..found },
         _ => found,
     }));
+    if let Some(absent) = seen.absent_servers.as_ref().map(absent_servers_problem) {
+        problems.retain(|found| !found.is_same(&absent));
+        problems.push(absent);
+    }
     if let Some(facts) = &seen.external {
         problems.extend(external::assess(facts, seen));
     } else if !is_explained {
@@ -146,6 +150,20 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);
     let knows_files = ![&seen.storage.database, &seen.storage.log].contains(&&FilePresence::Unknown);
     HealthAssessment { condition, problems, knows_files }
+}
+
+/// Reports a recovery that is unfinished, because configured servers have not rejoined.
+fn absent_servers_problem(absent: &AbsentServers) -> HealthProblem {
+    let AbsentServers { members, configured, unmatched_urls } = absent;
+    let mut message =
+        format!("since its recovery, the cluster has only {members} of its {configured} configured servers");
+    if members + unmatched_urls.len() == *configured {
+        message = format!("{message}, and is waiting for {}", unmatched_urls.join(", "));
+    }
+    let code = if *members < 3 { ErrorCode::NoFailureTolerated } else { ErrorCode::MemberUnreachable };
+    let next = "start the missing servers or their replacements, which then join by themselves. To run with fewer \
+                servers, remove them from `server`, and restart this server";
+    problem(HealthCondition::Degraded, code, message, next)
 }
 
 /// Reports a cluster-wide restore that cannot be decided until more servers respond.

@@ -13,15 +13,19 @@ use crate::space::outlook::rough_duration;
 
 /// A database that is at least half full is a problem if it will be full within this many seconds.
 const MAX_FILLING_SECONDS: u64 = 86_400;
+/// The same limit for a database that is at least a tenth full. Below that, a short import would look like a runaway.
+const MAX_URGENT_SECONDS: u64 = 3600;
 
 pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
     if seen.alarms.iter().any(|alarm| alarm == "NOSPACE") {
         return None;
     }
     let used = seen.db_size.saturating_sub(seen.db_reusable);
+    let fills_within =
+        |seconds, share| seen.db_size >= seen.db_quota / share && seen.db_full_in.is_some_and(|left| left < seconds);
     let (code, next) = if is_near_quota(used, seen.db_quota) {
         (ErrorCode::QuotaNear, reclaim_space_step(seen))
-    } else if seen.db_size >= seen.db_quota / 2 && seen.db_full_in? < MAX_FILLING_SECONDS {
+    } else if fills_within(MAX_FILLING_SECONDS, 2) || fills_within(MAX_URGENT_SECONDS, 10) {
         let text = "stop the growth, or raise the quota. To see what is growing";
         (ErrorCode::QuotaFilling, advise(text, seen.invocation.action(&["space"])))
     } else {

@@ -1,7 +1,6 @@
 //! Collects the facts from which `quorate restore` chooses its method. It asks the local etcd, the other servers, the
 //! shared database and the stores, and changes none of them. It works whether or not a server is running.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -12,9 +11,8 @@ use quorate_api::retired::RetiredData;
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
 use quorate_base::datadir::{DataDir, Datastore, datastore_of, lock};
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
-use quorate_boltdb::database::LengthCheck;
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::client::EtcdClient;
@@ -26,9 +24,7 @@ use quorate_plan::reset_check;
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity, UndoFacts};
 use quorate_plan::start::DataState;
-use quorate_snapshot::inspect;
-use quorate_snapshot::pinned_database::PinnedDatabase;
-use quorate_snapshot::verify::VerifyError;
+use quorate_snapshot::data_checks;
 
 use crate::error::ResetError;
 use crate::journal::RecoveryJournal;
@@ -47,7 +43,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
-#[error("etcd has exited, and its database cannot be read")]
+#[error("etcd has exited, and its database or write-ahead log cannot be read")]
 struct UnreadableDatabase;
 
 diagnostic!(UnreadableDatabase => EtcdKeepsExiting);
@@ -169,10 +165,11 @@ async fn assess_cluster(
     let (reachable, silent): (Vec<String>, Vec<String>) = peers.silent.iter().cloned().partition(is_reachable);
     responding.extend(reachable);
     let previous = last_replaced(data, &record, &peers)?;
+    let state = if status.is_some() { data_state(data)? } else { data_checks::offline_data_state(data)? };
     found.situation = RestoreSituation {
         is_unfinished: is_restore_unfinished(data)?,
         activity,
-        data: match data_state(data)? {
+        data: match state {
             DataState::Present => LocalData::Intact,
             DataState::MissingWal => LocalData::Damaged,
             DataState::Absent | DataState::NeverInitialized => LocalData::Missing,
@@ -243,20 +240,15 @@ async fn check_data(
     let is_crashing = has_exited
         && situation.data == LocalData::Intact
         && data.datastore() == Some(Datastore::Etcd)
-        && revision::database_revision(data) == 0;
+        && (revision::database_revision(data) == 0 || log_end(data).is_err());
     if situation.data == LocalData::Damaged {
         found.fault = Some(ErrorReport::of(&ResetError::MissingWal(data.etcd())));
     } else if is_crashing {
         (situation.data, found.fault) = (LocalData::Damaged, Some(ErrorReport::of(&UnreadableDatabase)));
     } else if situation.data == LocalData::Intact && situation.activity == ServerActivity::Stopped {
         let of_data = data.clone();
-        match blocking(move || read_all(&of_data)).await? {
-            Ok(()) => {}
-            // A full disk or a file that is in use says nothing about the data.
-            Err(failure) if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse => {
-                return Err(failure);
-            }
-            Err(failure) => (situation.data, found.fault) = (LocalData::Damaged, Some(failure.to_report())),
+        if let Some(fault) = blocking(move || data_checks::find_fault(&of_data)).await?? {
+            (situation.data, found.fault) = (LocalData::Damaged, Some(fault));
         }
     }
     if situation.database.is_some() {
@@ -267,12 +259,4 @@ async fn check_data(
         }));
     }
     Ok(())
-}
-
-/// Reads the whole database and the end of the WAL. This blocks.
-fn read_all(data: &DataDir) -> Result<(), AppError> {
-    let held = PinnedDatabase::open_offline(data)?;
-    let inspected = inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(()));
-    inspected.map_err(|error| VerifyError::of(error, &data.etcd_bolt(), None))?;
-    Ok(log_end(data).map(drop)?)
 }

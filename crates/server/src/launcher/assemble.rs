@@ -50,8 +50,7 @@ use quorate_services::settings::SettingsService;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::snapshots::uploads::queue::UploadQueue;
 use quorate_services::snapshots::{
-    after_restore, after_rotation, after_upgrade, archive, bucket_watch, drill, key_files, schedule, timelines,
-    upload_default, uploads as upload_queue,
+    after_event, archive, bucket_watch, drill, key_files, schedule, timelines, upload_default, uploads as upload_queue,
 };
 use quorate_services::space::service::SpaceService;
 use quorate_services::state::ServerState;
@@ -369,9 +368,10 @@ fn start_services(
     };
     tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), decided()));
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), decided()));
-    tasks.spawn("after-rotation", after_rotation::run(state.snapshots.clone(), state.tokens.clone(), decided()));
-    tasks.spawn_finite("after-restore", after_restore::run(state.snapshots.clone()));
-    tasks.spawn_finite("after-upgrade", after_upgrade::run(state.snapshots.clone(), decided()));
+    tasks
+        .spawn("after-rotation", after_event::after_rotation(state.snapshots.clone(), state.tokens.clone(), decided()));
+    tasks.spawn_finite("after-restore", after_event::after_restore(state.snapshots.clone()));
+    tasks.spawn_finite("after-upgrade", after_event::after_upgrade(state.snapshots.clone(), decided()));
     tasks.spawn("timelines", timelines::run(state.snapshots.clone(), decided()));
     tasks.spawn_finite("root-user", root_user::run(state.context.clone(), decided()));
     tasks.spawn("maintenance", space::reclaim::run(state.space.clone(), decided()));

@@ -10,10 +10,11 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, Local};
 use quorate_api::external::ExternalStatus;
-use quorate_api::status::{DrillsStatus, ServerStatus};
+use quorate_api::health_summary::HealthSummary;
+use quorate_api::status::ServerStatus;
 use quorate_base::datadir::startup_status::StartupStatus;
 use quorate_base::datadir::{DataDir, startup_status};
-use quorate_base::error::{AppError, Diagnostic, ErrorCode, ErrorReport, in_one_line};
+use quorate_base::error::{AppError, Diagnostic, ErrorCode, ErrorReport, in_one_line, with_given_flags};
 use quorate_base::host::FileSystemKind;
 use quorate_base::host::disk::disk_usage;
 use quorate_base::text::commands::suggests_subcommand;
@@ -22,35 +23,30 @@ use quorate_base::{clock, host, shell};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary::{self, BinaryError, InstalledEtcd};
-use quorate_etcd::data_state::{data_state, has_data};
-use quorate_pki::token_state::TokenState;
+use quorate_etcd::data_state::has_data;
 use quorate_plan::check_row::{CheckResult, CheckRow};
 use quorate_plan::client_access::ClientAccess;
-use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::service;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::{ServerFacts, StorageFacts, WatchedDisk};
 use quorate_plan::incident::IncidentCause;
-use quorate_plan::start::DataState;
-use quorate_plan::{check_row, command, health, start};
-use quorate_recovery::known_backups;
+use quorate_plan::{check_row, command, health};
 use quorate_services::disk_sample::DiskBreakdown;
+use quorate_services::snapshots::service::last_good_in;
 use quorate_services::{auth_bypass, disk_sample};
-use quorate_snapshot::list::SnapshotStatus;
-use quorate_snapshot::share;
-use quorate_snapshot::{data_checks, list};
+use quorate_snapshot::archive::store::LocalArchive;
+use quorate_snapshot::{data_checks, share};
 
 use crate::launcher::doctor_encryption::check_encryption;
 use crate::launcher::doctor_external::check_external;
 use crate::launcher::doctor_fsync::check_fsync;
-use crate::launcher::start::empty_start::NewClusterSource;
 use crate::launcher::start::ports::RemotePortNeed;
-use crate::launcher::start::{clone_detection, empty_start, host_checks, ports};
+use crate::launcher::start::preflight::StartNotice;
+use crate::launcher::start::{dry_run, host_checks, ports, preflight};
 
 const MAX_INCIDENT_ROWS: usize = 10;
 
-/// Runs all checks in the same order as a startup, and returns their results. `running` is the server's status if it is
-/// running.
+/// Runs all checks, and returns their results. `running` is the server's status if it is running.
 pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
     let rows = collect_rows(config, data, running).await.into_iter();
     rows.map(|row| CheckRow { next: row.next.as_deref().map(quorate_base::error::for_this_host), ..row }).collect()
@@ -58,9 +54,10 @@ pub async fn run_checks(config: &Config, data: &DataDir, running: Option<&Server
 
 async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
     let starting = if running.is_none() { startup_status::read(data.root()) } else { None };
-    let mut found = vec![check_server(data, running, starting.as_ref())];
-    found.extend(running.into_iter().flat_map(health_problem_rows));
-    found.extend(running.into_iter().flat_map(incident_rows));
+    let mut found = match running {
+        Some(status) => health_rows(status),
+        None => vec![check_stopped_server(data, starting.as_ref()), check_stored_snapshots(config, data)],
+    };
     let monitored = running.and_then(|status| status.external.clone()).map(ExternalStatus::into_config);
     if let Some(external) = monitored.or_else(|| config.external.clone()) {
         found.extend(check_external(external).await);
@@ -69,7 +66,6 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         if config.snapshot.drill.is_some() {
             found.push(check_etcd_binary(data, &find_etcd(config, data).await));
         }
-        found.extend(check_snapshots(config, data, running));
         found.extend(check_encryption(config, data, running));
         return found;
     }
@@ -105,6 +101,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     found.extend(exposed_client_url_rows(config));
     let etcd = find_etcd(config, data).await;
     found.push(check_etcd_binary(data, &etcd));
+    found.extend(dry_run::check_limits(config, data).err().map(|failure| failure_row("configuration", &failure)));
     // The running version matters, because a fixed version may be installed but not started yet.
     let versions = running.map_or_else(|| etcd.iter().map(|etcd| etcd.version).collect(), auth_bypass::versions_in);
     found.extend(auth_bypass::check_own(data, &config.invocation, versions).await.map(CheckRow::from));
@@ -114,7 +111,6 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     found.extend(expiring.map(|warning| CheckRow::note("certificates", &warning.message, &warning.next)));
     let token = quorate_services::token::setting::check(config, data);
     found.extend(token.map(|warning| CheckRow::note("token", warning.message, warning.next)));
-    found.extend(check_snapshots(config, data, running));
     found.extend(check_encryption(config, data, running));
     found
 }
@@ -125,35 +121,51 @@ fn diagnostic_row(check: &'static str, error: &impl Diagnostic) -> CheckRow {
     CheckRow::bad(check, what, ErrorReport::of(error).next)
 }
 
-fn check_server(data: &DataDir, running: Option<&ServerStatus>, starting: Option<&StartupStatus>) -> CheckRow {
+fn check_stopped_server(data: &DataDir, starting: Option<&StartupStatus>) -> CheckRow {
     if let Some(StartupStatus { pid, status, next, .. }) = starting {
         return CheckRow { next: next.clone(), ..CheckRow::note("server", format!("pid {pid}: {status}"), "") };
     }
-    match running {
-        None if let Some(refusal) = quorate_etcd::cluster::last_refusal::read(data) => {
+    match quorate_etcd::cluster::last_refusal::read(data) {
+        Some(refusal) => {
             let text = format!("stopped with {}: {}", refusal.code.name(), refusal.message);
             CheckRow::bad("server", text, refusal.next)
         }
         None => {
             CheckRow::note("server", format!("no server is running on {}", data.root().display()), service("start"))
         }
-        Some(status) if status.condition() == HealthCondition::Healthy => {
-            CheckRow::ok("server", format!("healthy, pid {}, etcd {}", status.launcher.pid, status.etcd.version))
-        }
-        Some(status) => {
-            let word = status.condition().word();
-            CheckRow::bad("server", format!("{word}, pid {}, etcd {}", status.launcher.pid, status.etcd.version), None)
-        }
     }
 }
 
-fn health_problem_rows(status: &ServerStatus) -> impl Iterator<Item = CheckRow> {
-    status.problems.iter().map(|problem| {
+/// Presents the health of a running server. These rows only fail if `quorate status` reports a problem.
+#[must_use]
+pub fn health_rows(status: &ServerStatus) -> Vec<CheckRow> {
+    let health = HealthSummary::of(status);
+    let writes = health.writes.map(|clause| format!("; {clause}")).unwrap_or_default();
+    let what =
+        format!("{}, pid {}, etcd {}{writes}", health.condition.word(), status.launcher.pid, status.etcd.version);
+    let result = if health.condition == HealthCondition::Healthy { CheckResult::Ok } else { CheckResult::Bad };
+    let mut rows = vec![CheckRow { result, ..CheckRow::ok("server", what) }];
+    rows.extend(health.causes.iter().map(|problem| {
         // Do not suggest `quorate doctor` in its own output. The details are in the other rows or in the log.
         let leads_here = |next: &String| suggests_subcommand(next, "doctor");
         let next = problem.next.clone().map(|next| if leads_here(&next) { command::SHOW_LOG.to_owned() } else { next });
         CheckRow::bad("health", problem.message.clone(), next)
-    })
+    }));
+    let now = clock::unix_seconds(clock::now());
+    let ago = |at: &str| format_ago(clock::parse_rfc3339(at).map_or(now, clock::unix_seconds), now);
+    rows.push(match health.snapshot.as_ref().or(health.upload.as_ref()) {
+        Some(last) => CheckRow::ok("snapshots", format!("the newest good snapshot was taken {}", ago(&last.created))),
+        None if health.has_backup() => CheckRow::ok("snapshots", "the archive of changes has its own snapshot"),
+        None => CheckRow::note("snapshots", "there is no backup yet", with_given_flags("quorate backup")),
+    });
+    if status.snapshots.is_scheduled == Some(false) {
+        let next = "remove etcd-disable-snapshots, or schedule snapshots elsewhere";
+        rows.push(CheckRow::note("schedule", "scheduled snapshots are disabled", next));
+    }
+    let drill = status.snapshots.drill.as_ref().and_then(|drills| drills.last.as_ref()).filter(|last| last.passed);
+    rows.extend(drill.map(|last| CheckRow::ok("drill", format!("passed {}: {}", ago(&last.at), last.snapshot))));
+    rows.extend(incident_rows(status));
+    rows
 }
 
 /// Lists the last incidents. They are over, so they do not fail a check.
@@ -166,78 +178,16 @@ fn incident_rows(status: &ServerStatus) -> impl Iterator<Item = CheckRow> {
 
 async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> CheckRow {
     if let Some(member) = running.and_then(|status| status.member.as_ref()) {
-        let what = format!(
-            "member {}, cluster size {}, revision {}, {}",
-            member.name,
-            member.members,
-            member.revision,
-            format_bytes(u64::try_from(member.db_size).unwrap_or(0))
-        );
+        let (name, size) = (&member.name, format_bytes(member.db_size.unsigned_abs()));
+        let what = format!("member {name}, cluster size {}, revision {}, {size}", member.members, member.revision);
         return CheckRow::ok("data", what);
     }
-    let state = if running.is_some() { data_state(data) } else { data_checks::offline_data_state(data) };
-    let state = match state {
-        Ok(state) => state,
-        Err(error) => return diagnostic_row("data", &error),
-    };
-    let remembered = match quorate_etcd::cluster::record_file::load(data) {
-        Ok(remembered) => remembered,
-        Err(error) => return diagnostic_row("data", &error),
-    };
-    if remembered.as_ref().is_some_and(|record| record.removal.is_some()) {
-        let next = format!("start the server to see the recovery options: {}", service("start"));
-        return CheckRow::bad("data", "this server was removed from its cluster".to_owned(), Some(next));
-    }
-    if state == DataState::Present {
-        if let Err(failure) = clone_detection::own_identity(data, &remembered.unwrap_or_default()).await {
+    match preflight::check_data(config, data).await {
+        Ok(None) => CheckRow::ok("data", format!("etcd data is in {}", data.etcd().display())),
+        Ok(Some(StartNotice { what, next })) => CheckRow::note("data", what, next.unwrap_or_else(|| service("start"))),
+        Err(failure) => {
             let report = failure.to_report();
-            return CheckRow::bad("data", report.message, report.next);
-        }
-        return CheckRow::ok("data", format!("etcd data is in {}", data.etcd().display()));
-    }
-    let known = known_backups::newest(config, data).await;
-    // Make the same decision that a real start would make.
-    let facts = start::StartFacts {
-        has_served: TokenState::load(data).is_ok_and(|token| token.generation > 0),
-        database: Some(data.etcd_bolt()).filter(|database| database.is_file()),
-        cluster: remembered,
-        data: state,
-        name: None,
-        new_cluster: false,
-        joins: !config.servers.is_empty(),
-        is_server_empty: false,
-        is_founder: config.is_founder(),
-        expects_others: false,
-        node_name: config.node_name.clone(),
-        newest: known.newest.clone(),
-        data_dir: data.root().to_path_buf(),
-        invocation: config.invocation.clone(),
-        random: String::new(),
-    };
-    if let NewClusterSource::Backup(backup) = empty_start::source(config, &facts.without_founders()) {
-        let what = format!("no data yet; unless it joins a cluster, this server will restore {backup}");
-        return CheckRow::note("data", what, service("start"));
-    }
-    match start::plan(&facts) {
-        Ok(plan) if plan.decision == start::StartDecision::Found && known.newest.is_some() => {
-            let next = start::check_founder(&facts).err().and_then(|refusal| known.explain(&refusal, config).next);
-            let what = "no data, but there are backups; this server will only start if another server has the cluster";
-            CheckRow::note("data", what, next.unwrap_or_else(|| service("start")))
-        }
-        Ok(plan)
-            if plan.decision == start::StartDecision::Join
-                && facts.cluster.as_ref().is_some_and(ClusterRecord::was_healthy) =>
-        {
-            let next = format!("start the server: {}. {}", service("start"), known_backups::total_loss_hint(config));
-            CheckRow::note("data", "this server has no data any more, and will copy it from the other servers", next)
-        }
-        Ok(plan) if matches!(plan.decision, start::StartDecision::Join | start::StartDecision::Found) => {
-            CheckRow::note("data", "no data yet; this server will join the other servers", service("start"))
-        }
-        Ok(_) => CheckRow::note("data", "no data yet; this server will create a new, empty cluster", service("start")),
-        Err(refusal) => {
-            let report = known.explain(&refusal, config);
-            CheckRow::bad("data", [vec![report.message], report.because].concat().join(": "), report.next)
+            CheckRow::bad("data", report.message_with_causes(), report.next)
         }
     }
 }
@@ -403,61 +353,25 @@ fn check_certificates(config: &Config, data: &DataDir) -> CheckRow {
     }
 }
 
-fn check_snapshots(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Vec<CheckRow> {
-    let save = config.invocation.command("etcd-snapshot save");
-    let is_external = config.external.is_some();
-    let save = if running.is_some() || is_external { save } else { format!("start the server, then run: {save}") };
-    let now = clock::now();
-    let seconds = clock::unix_seconds(now);
+/// Checks the age of a stopped server's newest snapshot, which may be a base of the archive.
+fn check_stored_snapshots(config: &Config, data: &DataDir) -> CheckRow {
     let dir = config.snapshot.place(data);
     if let Err(error) = share::check(&dir) {
-        return vec![diagnostic_row("snapshots", &error)];
+        return diagnostic_row("snapshots", &error);
     }
-    let here = list::list(&dir).unwrap_or_default().into_iter();
-    let newest_here = here.filter(|listed| listed.status == SnapshotStatus::Good).map(|listed| listed.created).max();
-    let last = running.and_then(|status| status.snapshots.last_good.as_ref());
-    let known = last.and_then(|last| clock::parse_rfc3339(&last.created)).map(clock::unix_seconds);
-    let newest = newest_here.max(known);
-    let has_data = running.is_some() || data.datastore().is_some() || is_external;
-    if newest.is_none() && !has_data {
-        return vec![CheckRow::ok("snapshots", "none yet, and no data to back up")];
+    let good = [LocalArchive(dir.clone()).bases_dir(), dir].into_iter().filter_map(|dir| last_good_in(&dir));
+    let newest = good.filter_map(|manifest| clock::parse_rfc3339(&manifest.created)).max();
+    let mut save = config.invocation.command("etcd-snapshot save");
+    if config.external.is_none() {
+        if newest.is_none() && data.datastore().is_none() {
+            return CheckRow::ok("snapshots", "none yet, and no data to back up");
+        }
+        save = format!("start the server, then run: {save}");
     }
-    let local = DateTime::<Local>::from(now);
-    let interval = config.snapshot.schedule.as_ref().and_then(|schedule| schedule.interval(&local));
-    let started = running.and_then(|status| clock::parse_rfc3339(&status.launcher.started)).map(clock::unix_seconds);
-    // A server that has only just started has had no time to take a snapshot.
-    let is_young = newest.is_none() && started.is_some_and(|started| seconds.saturating_sub(started) < 600);
-    let mut found = vec![if is_young {
-        CheckRow::note("snapshots", "none yet", save)
-    } else {
-        check_row::snapshot_age(newest.map(|at| seconds.saturating_sub(at)), interval, &save)
-    }];
-    found.extend(
-        running.and_then(|status| status.snapshots.drill.as_ref()).and_then(|drills| check_last_drill(drills, config)),
-    );
-    if let Some(s3) = running.and_then(|status| status.snapshots.s3.as_ref())
-        && let Some(pending) = s3.pending.iter().max_by_key(|pending| pending.failures)
-        && pending.failures > 0
-    {
-        let why = in_one_line(pending.last_failure.as_deref().unwrap_or_default());
-        let what = format!("{} has not been uploaded yet: {why}", pending.name);
-        found.push(CheckRow::bad("uploads", what, Some(config.invocation.command("etcd-snapshot s3-check"))));
-    }
-    found
-}
-
-/// Reports the result of the last scheduled drill, if there has been one.
-fn check_last_drill(drills: &DrillsStatus, config: &Config) -> Option<CheckRow> {
-    let last = drills.last.as_ref()?;
-    let now = clock::unix_seconds(clock::now());
-    let at = clock::parse_rfc3339(&last.at).map_or(now, clock::unix_seconds);
-    let when = format_ago(at, now);
-    if last.passed {
-        return Some(CheckRow::ok("drill", format!("passed {when}: {}", last.snapshot)));
-    }
-    let why = last.failure.as_deref().unwrap_or("see the log");
-    let next = config.invocation.command(&format!("etcd-snapshot verify --drill {}", shell::quote(&last.snapshot)));
-    Some(CheckRow::bad("drill", format!("failed {when}: {}: {why}", last.snapshot), Some(next)))
+    let now = clock::now();
+    let interval =
+        config.snapshot.schedule.as_ref().and_then(|schedule| schedule.interval(&DateTime::<Local>::from(now)));
+    check_row::snapshot_age(newest.map(|at| now.duration_since(at).unwrap_or_default().as_secs()), interval, &save)
 }
 
 /// Converts an error into a failed row for the check named `check`.

@@ -15,7 +15,6 @@ use quorate_base::{clock, faults, log_failure};
 use quorate_etcd::binary;
 use quorate_plan::health::FailedDrill;
 use quorate_plan::schedule::{SnapshotDue, newest};
-use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_select::LATEST;
 use quorate_recovery::drill::record::{DrillOutcome, DrillRecord};
 use quorate_recovery::drill::{DrillError, DrillReport, RestoreDrill};
@@ -29,10 +28,11 @@ use quorate_snapshot::store::select::{LocatedSnapshot, log_notice};
 use tokio::time::Instant;
 
 use crate::etcd_health::EtcdHealth;
-use crate::snapshots::after_rotation::back_up;
+use crate::retry::AttemptOutcome;
+use crate::snapshots::after_event::{self, SnapshotEvent};
 use crate::snapshots::archive::moments;
 use crate::snapshots::manage::stores;
-use crate::snapshots::service::{DRILL_REASON, SnapshotService};
+use crate::snapshots::service::SnapshotService;
 use crate::snapshots::{schedule, service};
 
 /// Maximum time between two readings of the wall clock.
@@ -73,13 +73,10 @@ impl Replacement {
         if failed.is_none() || failed == self.done_for || is_early || service.context.facts().is_err() {
             return;
         }
-        match Box::pin(back_up(service, NamePrefix::after_drill(), DRILL_REASON)).await {
-            Ok(true) => self.done_for = failed,
-            Ok(false) => {}
-            Err(failure) => {
-                log_failure!(warn, failure.to_report(), "cannot take a snapshot after the failed drill; retrying");
-                self.retry_at = Some(Instant::now() + REPLACEMENT_RETRY_INTERVAL);
-            }
+        match after_event::attempt(service, SnapshotEvent::FailedDrill).await {
+            AttemptOutcome::Done => self.done_for = failed,
+            AttemptOutcome::Postponed => {}
+            AttemptOutcome::Failed => self.retry_at = Some(Instant::now() + REPLACEMENT_RETRY_INTERVAL),
         }
     }
 }

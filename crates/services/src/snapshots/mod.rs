@@ -5,9 +5,7 @@
 //! `drill` rehearses a restore. `manage` and `contents` handle client requests for existing snapshots.
 //! `bucket_watch` checks what the bucket can restore.
 
-pub mod after_restore;
-pub mod after_rotation;
-pub mod after_upgrade;
+pub mod after_event;
 pub mod archive;
 pub mod bucket_watch;
 pub mod contents;

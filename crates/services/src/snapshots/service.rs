@@ -23,6 +23,7 @@ use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::stagger::VoterRanking;
 use quorate_recovery::drill::record::{DrillOutcome, DrillRecord};
+use quorate_snapshot::list::ListedSnapshot;
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::list_protection::appears_encrypted;
 use quorate_snapshot::manifest::Manifest;
@@ -253,6 +254,27 @@ pub(crate) fn note_drill(service: &SnapshotService, outcome: DrillOutcome) {
     });
 }
 
+/// Drops the snapshots that are dated in the future because of a wrong clock.
+fn credible(listed: impl Iterator<Item = ListedSnapshot>) -> Vec<ListedSnapshot> {
+    let now = clock::unix_seconds(clock::now());
+    listed.filter(|listed| listed.created <= now).collect()
+}
+
+fn good(listed: &[ListedSnapshot]) -> impl Iterator<Item = &Manifest> {
+    listed.iter().filter(|listed| listed.status == SnapshotStatus::Good).filter_map(|listed| listed.manifest.as_ref())
+}
+
+fn newest<'a>(good: impl Iterator<Item = &'a Manifest>) -> Option<Manifest> {
+    good.filter(|manifest| !manifest.lacks_quorum()).max_by_key(|manifest| &manifest.created).cloned()
+}
+
+/// Returns the last good snapshot in `dir`, for a server that has no history yet. Blocks on file system access.
+#[must_use]
+pub fn last_good_in(dir: &std::path::Path) -> Option<Manifest> {
+    let all = list::list(dir).ok()?;
+    newest(good(&credible(ListingTrust::of(&all).filter(all))))
+}
+
 /// Lists the snapshot directory, and updates the history from it. Blocks on file system access.
 pub(crate) fn refresh_history(service: &SnapshotService) {
     if let Some(outcome) = DrillRecord::read(&service.context.data).last {
@@ -273,10 +295,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     };
     let plain = all.iter().filter(|listed| !appears_encrypted(&listed.name, listed.is_encrypted())).count();
     let trust = ListingTrust::of(&all);
-    let mut listed: Vec<_> = trust.filter(all).collect();
-    // Ignore snapshots that are dated in the future because of a wrong clock.
-    let now = clock::unix_seconds(clock::now());
-    listed.retain(|listed| listed.created <= now);
+    let listed = credible(trust.filter(all));
     let base = service.settings.borrow().base.to_string();
     let owner = owner(service);
     let is_scheduled = |manifest: &Manifest| manifest.reason == SCHEDULED_REASON && manifest.base == base;
@@ -286,12 +305,6 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
         .filter(|listed| owner.of(&listed.origin()).is_own())
         .map(|listed| SystemTime::UNIX_EPOCH + Duration::from_secs(listed.created))
         .max();
-    let good = || {
-        listed
-            .iter()
-            .filter(|listed| listed.status == SnapshotStatus::Good)
-            .filter_map(|listed| listed.manifest.as_ref())
-    };
     // Also consider the last upload, because `etcd-s3-only` leaves no local copy.
     let uploaded = service.uploads.last().map(|last| last.manifest);
     let last_scheduled = uploaded
@@ -303,12 +316,8 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
         bucket_cache_path(service).is_some_and(|cache| index::is_known_corrupt(&cache, &manifest.name))
     };
     let uploaded = uploaded.filter(|manifest| !is_corrupt(manifest));
-    let last_good = good()
-        .chain(&uploaded)
-        .filter(|manifest| !manifest.lacks_quorum())
-        .max_by_key(|manifest| manifest.created.clone())
-        .cloned();
-    let last_verified = good().filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
+    let last_good = newest(good(&listed).chain(&uploaded));
+    let last_verified = good(&listed).filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
     service.update_history(|history| {
         history.last_good = last_good;
         history.last_scheduled = last_scheduled;

@@ -10,7 +10,7 @@
 //! | List, read, write and delete the files, on disk and in a bucket | `store` |
 //! | Read the files that the catalog has found | `reader` |
 //! | Resolve a moment such as `@-15m`, and turn it into a snapshot | `lookup`, then `restore` and `replay` |
-//! | List what changed, and suggest how to undo a deletion | `changes`, `undo` |
+//! | List what changed, and suggest how to undo a deletion | `changes`, `namespace_search` |
 //! | Go back through the current history, and report its gaps | `walk`, `base`, `gap` |
 //! | Find deleted keys with their last values, or the last change | `deleted`, `spool` |
 //! | Sum up the changes since a revision | `recent` |

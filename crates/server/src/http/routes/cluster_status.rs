@@ -105,6 +105,8 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
         round_trip_ms: seen.round_trip.map(|taken| (taken.as_secs_f64() * 100_000.0).round() / 100.0),
         clock_offset_ms: seen.clock.map(|clock| clock.millis),
         certificates: status.map(|status| status.certificates.clone()).unwrap_or_default(),
+        last_snapshot: status.and_then(|status| status.snapshots.last_good.clone()),
+        last_upload: status.and_then(|status| status.snapshots.s3.as_ref()?.last.clone()),
     }
 }
 

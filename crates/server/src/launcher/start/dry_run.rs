@@ -4,6 +4,7 @@
 //! Operators use it before a restart. `quorate rolling-restart` uses it to avoid stopping a server that would not come
 //! back.
 
+use crate::launcher::start::preflight::StartNotice;
 use quorate_api::status::ServerStatus;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, diagnostic};
@@ -11,12 +12,11 @@ use quorate_base::text::format_bytes;
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::cluster::record_file;
-use quorate_etcd::data_state::data_state;
 use quorate_etcd::external::ExternalEtcd;
 use quorate_recovery::first_start;
 use quorate_snapshot::data_checks;
 
-use crate::launcher::start::{clone_detection, ports, separate_cluster, token_file};
+use crate::launcher::start::{ports, preflight, separate_cluster, token_file};
 
 /// The database is larger than the quota, so etcd would start but reject the first write.
 #[derive(Debug, thiserror::Error)]
@@ -45,27 +45,37 @@ const MIN_REQUEST_BYTES: u64 = 16 << 10;
 ///
 /// # Errors
 /// Returns the error that a real start would fail with.
-pub async fn check(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> Result<(), AppError> {
+pub async fn check(
+    config: &Config,
+    data: &DataDir,
+    running: Option<&ServerStatus>,
+) -> Result<Option<StartNotice>, AppError> {
     data.check_owners()?;
     data.check_etcd_user()?;
     let launcher = running.and_then(|status| i32::try_from(status.launcher.pid).ok());
     ports::check(config, launcher)?;
     if let Some(external) = &config.external {
-        return Ok(ExternalEtcd::new(external.clone()).check_files().map(drop)?);
+        return Ok(ExternalEtcd::new(external.clone()).check_files().map(|_| None)?);
     }
     token_file::check(config, data)?;
     if !(separate_cluster::takes_configured_token(config, data) && first_start::is_unused(data, running.is_none())) {
         token_file::configured_token(config, data)?;
     }
-    // This also checks who owns the files, which matters if `etcd-user` has changed.
-    data_state(data)?;
+    let notice = Box::pin(preflight::check_data(config, data)).await?;
     let etcd = binary::find_installed(config, data).await?;
-    if !etcd.datastore.is_etcd() {
-        return Ok(());
-    }
-    if let Some(record) = record_file::load(data)? {
-        clone_detection::own_identity(data, &record).await?;
+    if etcd.datastore.is_etcd()
+        && let Some(record) = record_file::load(data)?
+    {
         data_checks::check(data, &record, etcd.version)?;
+    }
+    check_limits(config, data)?;
+    Ok(notice)
+}
+
+/// Checks for settings with which etcd would start, but reject all writes. They never stop a real start.
+pub(in crate::launcher) fn check_limits(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    if !binary::datastore(config, data).is_etcd() {
+        return Ok(());
     }
     let requests = config.etcd.argument("max-request-bytes").and_then(|bytes| bytes.parse().ok());
     if let Some(bytes) = requests.filter(|bytes| *bytes < MIN_REQUEST_BYTES) {

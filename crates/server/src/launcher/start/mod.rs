@@ -11,6 +11,7 @@
 //!    identity (`clone_detection`), and that its data still belongs to the cluster (`rejoin`). The other servers
 //!    usually confirm this immediately. If a check fails, the data is retired or the start fails.
 //! 4. `decide_start` chooses whether to resume, create a cluster, join a cluster, or refuse to start.
+//!    `preflight` has the part that changes nothing, which the dry run and `quorate doctor` also use.
 //!    `empty_start` keeps it from creating a cluster beside backups, and selects the backup for `restore-if-new`.
 //! 5. `ports` and `host_checks` check the ports, the clock, the free space and the disk. `advertised_host` checks
 //!    that the other servers can reach a new `advertise-host`.
@@ -32,6 +33,7 @@ pub(crate) mod host_checks;
 mod join;
 mod join_retry;
 pub(in crate::launcher) mod ports;
+pub(in crate::launcher) mod preflight;
 pub(in crate::launcher) mod rejoin;
 pub(in crate::launcher) mod remote_listener;
 pub(in crate::launcher) mod removed;
@@ -43,11 +45,11 @@ pub(in crate::launcher) mod token_file;
 use std::net::TcpListener;
 use std::time::Duration;
 
+use crate::launcher::start::preflight::{DiskState, read_disk_state, start_facts};
 use quorate_base::datadir::{DataDir, SQLITE_FILE, lock};
 use quorate_base::durable::{DirError, PRIVATE_FILE_MODE};
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::AppError;
 use quorate_base::job::{JobControl, blocking};
-use quorate_base::random::random_hex;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, log_failure};
 use quorate_config::Config;
@@ -57,7 +59,6 @@ use quorate_etcd::binary::InstalledEtcd;
 use quorate_etcd::data_state::data_version;
 use quorate_etcd::settings::MemberStartOptions;
 use quorate_pki::token_holder::TokenHolder;
-use quorate_pki::token_state::TokenState;
 use quorate_pki::{CertificateExpiry, certificates};
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::history::served::ServedTimelines;
@@ -76,8 +77,8 @@ use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
 
 use crate::launcher::start::advertised_host::KeptHost;
-use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
-use crate::launcher::start::host_checks::{HostCheckError, check_host, check_network};
+use crate::launcher::start::empty_start::StartStep;
+use crate::launcher::start::host_checks::{check_host, check_network};
 use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::rejoin::RejoinOutcome;
 use crate::launcher::start::remote_listener::{RemoteListener, RemotePort};
@@ -357,22 +358,6 @@ async fn lock_and_clean_up(config: &Config, data: &DataDir, grace: Duration) -> 
     Ok(lock)
 }
 
-/// The state of the data directory after any interrupted recovery has been finished or rolled back.
-struct DiskState {
-    /// The contents of `cluster.json`.
-    remembered: Option<ClusterRecord>,
-    state: DataState,
-    /// Whether the shared database already holds a cluster, in which case starting without data does not create an
-    /// empty cluster.
-    joins_database: bool,
-}
-
-/// Reads the cluster record and the state of etcd's data.
-fn read_disk_state(data: &DataDir) -> Result<DiskState, AppError> {
-    let state = data_checks::offline_data_state(data)?;
-    Ok(DiskState { remembered: quorate_etcd::cluster::record_file::load(data)?, state, joins_database: false })
-}
-
 /// Decides whether to resume, create a cluster, join a cluster, or refuse to start. If there is no data, it first looks
 /// for the cluster's backups.
 async fn decide_start(
@@ -380,15 +365,10 @@ async fn decide_start(
     data: &DataDir,
     found: &mut DiskState,
 ) -> Result<StartStep<(StartPlan, StartFacts)>, AppError> {
-    let is_without_data = found.state != DataState::Present && !config.new_cluster && !found.joins_database;
-    if is_without_data {
-        check_never_external(config, data)?;
-    }
-    durable::remove_file(&data.external())?;
     let mut facts = start_facts(config, data, found)?;
-    // A server that turns to other servers does not need the backups. A founder looks for them later.
+    durable::remove_file(&data.external())?;
     let decision = start::plan(&facts).map(|plan| plan.decision).ok();
-    let needs_backups = is_without_data && !matches!(decision, Some(StartDecision::Join | StartDecision::Found));
+    let needs_backups = preflight::needs_backups(&facts);
     if needs_backups {
         snapshot_dir::require(config).await?;
     }
@@ -404,11 +384,10 @@ async fn decide_start(
             facts = start_facts(config, data, found)?;
         }
     }
-    facts.newest.clone_from(&known.newest);
-    if needs_backups && let NewClusterSource::Backup(backup) = empty_start::source(config, &facts) {
-        return Ok(StartStep::RestoreFirst(backup));
-    }
-    let plan = start::plan(&facts).map_err(|refusal| known.explain(&refusal, config))?;
+    let plan = match preflight::decide(config, &mut facts, &known)? {
+        StartStep::Ready(plan) => plan,
+        StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
+    };
     if let Some(failure) = known.unseen {
         log_failure!(warn, failure.to_report(), "cannot list this server's snapshots in object storage");
     }
@@ -422,42 +401,6 @@ async fn decide_start(
         served::update(data, ServedTimelines::forget_data)?;
     }
     Ok(StartStep::Ready((plan, facts)))
-}
-
-/// Collects the inputs of the start decision, apart from the newest backup.
-fn start_facts(config: &Config, data: &DataDir, found: &DiskState) -> Result<StartFacts, AppError> {
-    Ok(StartFacts {
-        cluster: found.remembered.clone(),
-        data: found.state,
-        name: data.member_name(),
-        new_cluster: config.new_cluster || found.joins_database,
-        joins: !config.servers.is_empty(),
-        is_server_empty: config.is_server_empty && !config.cluster_init,
-        is_founder: config.is_founder(),
-        expects_others: config.cluster_init || !config.servers.is_empty(),
-        node_name: config.node_name.clone(),
-        newest: None,
-        // The token state is first written once the CAs have been stored in etcd, so it proves that etcd has run.
-        has_served: TokenState::load(data).is_ok_and(|token| token.generation > 0),
-        database: Some(data.etcd_bolt()).filter(|database| database.is_file()),
-        data_dir: data.root().to_path_buf(),
-        invocation: config.invocation.clone(),
-        random: random_hex().map_err(HostCheckError::Random)?,
-    })
-}
-
-/// The data directory belongs to a server that has monitored an external etcd.
-#[derive(Debug, thiserror::Error)]
-#[error("this server was backing up an external etcd, but `datastore-endpoint` no longer names one")]
-struct WasExternal(String);
-
-diagnostic! { WasExternal {
-    Self(start) => EtcdExternal("set datastore-endpoint again. To start a new, empty etcd here instead, run: {start}"),
-}}
-
-/// Refuses to start an etcd next to an external one, because the setting may have been lost by accident.
-fn check_never_external(config: &Config, data: &DataDir) -> Result<(), AppError> {
-    if data.external().exists() { Err(WasExternal(config.invocation.server("--new-cluster")).into()) } else { Ok(()) }
 }
 
 /// Checks that this version of etcd can read the existing data, and logs the notes of the start plan. Returns true if

@@ -140,6 +140,21 @@ async fn query_removal_reason(data: &DataDir, record: &ClusterRecord) -> Option<
     removal::query_members(data, &urls, cluster, member, QUERY_TIMEOUT).await
 }
 
+/// Returns the cluster record if this server was removed and may return. Fails if it may not.
+pub(super) async fn returning_member(data: &DataDir, config: &Config) -> Result<Option<ClusterRecord>, AppError> {
+    // A later step reports an unreadable record.
+    let Ok(Some(record)) = record_file::load(data) else { return Ok(None) };
+    let Some(mut removal) = record.removal.clone() else { return Ok(None) };
+    if !removal.may_return {
+        // An operator may have allowed the server to return since then.
+        removal = query_removal_reason(data, &record).await.and_then(RemovalStatus::removal).unwrap_or(removal);
+    }
+    if !removal.may_return || survey::other_servers(config, Some(&record)).is_empty() {
+        return Err(removed_error(&record, Some(removal), config).into());
+    }
+    Ok(Some(record))
+}
+
 /// Checks at startup whether the cluster record shows that this server was removed. If the server may return, its data
 /// is retired, and the startup continues as a join.
 ///
@@ -148,16 +163,7 @@ async fn query_removal_reason(data: &DataDir, record: &ClusterRecord) -> Option<
 /// # Errors
 /// Fails if this server was removed and may not return. The other servers are asked first in case that has changed.
 pub(in crate::launcher) async fn check(data: &DataDir, config: &Config) -> Result<(), AppError> {
-    // A later step reports an unreadable record.
-    let Ok(Some(record)) = record_file::load(data) else { return Ok(()) };
-    let Some(mut removal) = record.removal.clone() else { return Ok(()) };
-    if !removal.may_return {
-        // An operator may have allowed the server to return since then.
-        removal = query_removal_reason(data, &record).await.and_then(RemovalStatus::removal).unwrap_or(removal);
-    }
-    if !removal.may_return || survey::other_servers(config, Some(&record)).is_empty() {
-        return Err(removed_error(&record, Some(removal), config).into());
-    }
+    let Some(record) = returning_member(data, config).await? else { return Ok(()) };
     let joining = JoinTarget { cluster_id: record.current_cluster_id(), control_urls: &[] };
     if let Some(to) = retire_data(data, &record, joining, RetiredReason::Removed, None)? {
         tracing::warn!(

@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use quorate_base::backoff::Backoff;
 use quorate_base::job::blocking;
-use quorate_base::log_failure;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::check::BucketCheck;
-use quorate_plan::snapshot_name::NamePrefix;
 use tokio::time::Instant;
 
-use crate::snapshots::after_rotation::back_up;
+use crate::retry::AttemptOutcome;
+use crate::snapshots::after_event::{self, SnapshotEvent};
 use crate::snapshots::bucket_watch::evidence::check_interval;
-use crate::snapshots::service::{INITIAL_UPLOAD_REASON, SnapshotService};
+use crate::snapshots::service::SnapshotService;
 use crate::snapshots::timelines::is_leader;
 
 /// How many check intervals the other servers leave the snapshot to the leader, because it may be large.
@@ -60,15 +59,10 @@ pub(super) async fn refill(
     if now < due {
         return Some(due);
     }
-    if is_snapshot_on_its_way(service).await {
+    if is_snapshot_on_its_way(service).await
+        || after_event::attempt(service, SnapshotEvent::EmptyBucket).await == AttemptOutcome::Postponed
+    {
         return Some(now + POSTPONED_INTERVAL);
-    }
-    match Box::pin(back_up(service, NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON)).await {
-        Ok(false) => return Some(now + POSTPONED_INTERVAL),
-        Ok(true) => {}
-        Err(failure) => {
-            log_failure!(warn, failure.to_report(), "cannot take a snapshot for the empty bucket; retrying");
-        }
     }
     missing.next_attempt = Instant::now() + missing.backoff.next_delay();
     Some(missing.next_attempt)

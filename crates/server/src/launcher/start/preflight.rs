@@ -1,0 +1,172 @@
+//! Decides whether a server can start with the data that it has, and never changes anything.
+//!
+//! A real start calls [`decide`] once it has repaired what it can. The dry run and `quorate doctor` call
+//! [`check_data`], which predicts the result of those repairs, and then makes the same decision.
+
+use quorate_base::datadir::{DataDir, lock};
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::job::blocking;
+use quorate_base::random::random_hex;
+use quorate_config::Config;
+use quorate_etcd::binary;
+use quorate_etcd::cluster::record_file;
+use quorate_etcd::data_state::data_state;
+use quorate_pki::token_state::TokenState;
+use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::command::service;
+use quorate_plan::start::{self, DataState, StartDecision, StartFacts, StartPlan};
+use quorate_recovery::known_backups::{self, KnownSnapshots};
+use quorate_recovery::offline::assess::is_restore_unfinished;
+use quorate_snapshot::data_checks;
+
+use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
+use crate::launcher::start::host_checks::HostCheckError;
+use crate::launcher::start::{clone_detection, empty_start, removed};
+
+/// The state of the data directory after any interrupted recovery has been finished or rolled back.
+pub(super) struct DiskState {
+    /// The contents of `cluster.json`.
+    pub(super) remembered: Option<ClusterRecord>,
+    pub(super) state: DataState,
+    /// Whether the shared database already holds a cluster, in which case starting without data does not create an
+    /// empty cluster.
+    pub(super) joins_database: bool,
+}
+
+/// Reads the cluster record and the state of etcd's data.
+pub(super) fn read_disk_state(data: &DataDir) -> Result<DiskState, AppError> {
+    let state = data_checks::offline_data_state(data)?;
+    Ok(DiskState { remembered: record_file::load(data)?, state, joins_database: false })
+}
+
+/// Collects the inputs of the start decision, apart from the newest backup.
+pub(super) fn start_facts(config: &Config, data: &DataDir, found: &DiskState) -> Result<StartFacts, AppError> {
+    let new_cluster = config.new_cluster || found.joins_database;
+    // Never start an etcd next to an external one, because the setting may have been lost by accident.
+    if found.state != DataState::Present && !new_cluster && data.external().exists() {
+        return Err(WasExternal(config.invocation.server("--new-cluster")).into());
+    }
+    Ok(StartFacts {
+        cluster: found.remembered.clone(),
+        data: found.state,
+        name: data.member_name(),
+        new_cluster,
+        joins: !config.servers.is_empty(),
+        is_server_empty: config.is_server_empty && !config.cluster_init,
+        is_founder: config.is_founder(),
+        expects_others: config.cluster_init || !config.servers.is_empty(),
+        node_name: config.node_name.clone(),
+        newest: None,
+        // The token state is first written once the CAs have been stored in etcd, so it proves that etcd has run.
+        has_served: TokenState::load(data).is_ok_and(|token| token.generation > 0),
+        database: Some(data.etcd_bolt()).filter(|database| database.is_file()),
+        data_dir: data.root().to_path_buf(),
+        invocation: config.invocation.clone(),
+        random: random_hex().map_err(HostCheckError::Random)?,
+    })
+}
+
+/// The data directory belongs to a server that has monitored an external etcd.
+#[derive(Debug, thiserror::Error)]
+#[error("this server was backing up an external etcd, but `datastore-endpoint` no longer names one")]
+struct WasExternal(String);
+
+diagnostic! { WasExternal {
+    Self(start) => EtcdExternal("set datastore-endpoint again. To start a new, empty etcd here instead, run: {start}"),
+}}
+
+/// Checks whether the decision depends on the backups. A server that turns to other servers does not need them, and a
+/// founder looks for them later.
+pub(super) fn needs_backups(facts: &StartFacts) -> bool {
+    let joins =
+        start::plan(facts).is_ok_and(|plan| matches!(plan.decision, StartDecision::Join | StartDecision::Found));
+    facts.data != DataState::Present && !facts.new_cluster && !joins
+}
+
+/// Adds the backups to `facts`, and decides whether to resume, create, join or restore a cluster, or to refuse.
+pub(super) fn decide(
+    config: &Config,
+    facts: &mut StartFacts,
+    known: &KnownSnapshots,
+) -> Result<StartStep<StartPlan>, AppError> {
+    facts.newest.clone_from(&known.newest);
+    if let NewClusterSource::Backup(backup) = empty_start::source(config, facts) {
+        return Ok(StartStep::RestoreFirst(backup));
+    }
+    Ok(StartStep::Ready(start::plan(facts).map_err(|refusal| known.explain(&refusal, config))?))
+}
+
+/// What a server would do at its next start, if it would not just resume.
+#[derive(Debug)]
+pub struct StartNotice {
+    pub what: String,
+    pub next: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("this server's etcd data is damaged: {0}")]
+struct DamagedData(String);
+
+diagnostic!(DamagedData => DataIncomplete("recover the server from its backups: quorate restore"));
+
+/// Predicts the next start. Returns `None` if the server would resume with its data, and fails if it would not start.
+pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> Result<Option<StartNotice>, AppError> {
+    let notice = |what: &str, next| Ok(Some(StartNotice { what: what.to_owned(), next }));
+    let (is_running, datastore) = (lock::is_taken(data), binary::datastore(config, data));
+    // This also checks who owns the files, which matters if `etcd-user` has changed.
+    let state = if is_running { data_state(data)? } else { data_checks::offline_data_state(data)? };
+    let found = DiskState { remembered: record_file::load(data)?, state, joins_database: false };
+    if is_restore_unfinished(data)? {
+        return notice("this server will first finish or roll back a reset or restore", None);
+    }
+    if datastore.is_shared() {
+        let what = "this server has no local copy, so its start depends on the shared database";
+        return if state == DataState::Present { Ok(None) } else { notice(what, None) };
+    }
+    if removed::returning_member(data, config).await?.is_some() {
+        return notice("this server was removed from its cluster, and will join it again", None);
+    }
+    let record = found.remembered.clone().unwrap_or_default();
+    if state == DataState::Present && datastore.is_etcd() {
+        clone_detection::own_identity(data, &record).await?;
+        let stored = data.clone();
+        if !is_running && let Some(fault) = blocking(move || data_checks::find_fault(&stored)).await?? {
+            if record.member_count() > 1 {
+                return notice("this server's data is damaged, so it has to copy the other servers' data", None);
+            }
+            return Err(DamagedData(fault.message_with_causes()).into());
+        }
+    }
+    let mut facts = start_facts(config, data, &found)?;
+    let searches = needs_backups(&facts) || (state != DataState::Present && facts.is_founder && !record.was_healthy());
+    let known = if searches { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
+    let decision = match decide(config, &mut facts, &known)? {
+        StartStep::RestoreFirst(backup) => {
+            return notice(&format!("no data yet; this server will restore {backup}"), None);
+        }
+        StartStep::Ready(plan) => plan.decision,
+    };
+    match decision {
+        StartDecision::Resume => Ok(None),
+        StartDecision::NewCluster if found.remembered.is_none() && empty_start::is_undecided(config, &known) => {
+            notice("no data yet; this server will wait until it can search the bucket for backups", None)
+        }
+        StartDecision::NewCluster => notice("no data yet; this server will create a new, empty cluster", None),
+        StartDecision::Found => match decide(config, &mut facts.without_founders(), &known) {
+            Ok(StartStep::Ready(_)) => notice("no data yet; this server will join the other servers", None),
+            Ok(StartStep::RestoreFirst(backup)) => {
+                notice(&format!("no data yet; unless it joins a cluster, this server will restore {backup}"), None)
+            }
+            Err(refusal) => {
+                let what =
+                    "no data, but the cluster has existed before; this server will only start if another server has it";
+                notice(what, refusal.to_report().next)
+            }
+        },
+        StartDecision::Join if record.was_healthy() => {
+            let next = format!("start the server: {}. {}", service("start"), known_backups::total_loss_hint(config));
+            notice("this server has no data any more, and will copy it from the other servers", Some(next))
+        }
+        StartDecision::Join => notice("no data yet; this server will join the other servers", None),
+    }
+}
