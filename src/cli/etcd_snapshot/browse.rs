@@ -3,16 +3,14 @@
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
 
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_snapshot::browse;
-use quorate_snapshot::browse::{BrowseError, KeyDifference, KeyEvent, SnapshotValue, ValueDetail};
+use quorate_snapshot::browse::{KeyDifference, KeyEvent, SnapshotValue, ValueDetail};
 pub(super) use quorate_snapshot::browse_error::browse_error;
 use quorate_snapshot::display::{describe_value, escape_key, parse_key_argument};
 use quorate_snapshot::file::SnapshotFile;
-use quorate_snapshot::verify::VerifyError;
 use serde::Serialize;
 
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext, StoreSelection};

@@ -9,6 +9,8 @@ use super::{Pages, confirm_restore, has_no_barrier};
 use crate::kit::browser::Browser;
 use crate::kit::external::ExternalCluster;
 use crate::kit::{Etcd, Node, eventually};
+use crate::recovery::json;
+use crate::recovery::undelete::{keys, put_leased};
 
 fn search(browser: &Browser, moment: &str) {
     browser.fill("[name=at]", moment);
@@ -238,5 +240,18 @@ fn a_deletion_leads_to_exactly_its_keys() {
     assert_eq!(node.etcdctl(&["get", "--prefix", "/users/", "--keys-only"]).trim(), "/users/1");
     browser.open(&format!("{}key?name=/users/1", pages.address));
     browser.wait("#history h3", "UTC");
+
+    // The page skips a lock, as `undelete` does.
+    node.access().put_value("/pg/config", "1").unwrap();
+    put_leased(&node, "/pg/leader", "a");
+    node.etcdctl(&["del", "--prefix", "/pg/"]);
+    let plan = json(&node.quorate(&["undelete", "/pg/", "--dry-run", "-ojson"]));
+    browser.open(&format!("{}timeline?deleted=on", pages.address));
+    browser.click("#list li:first-child .copy-back");
+    browser.wait("#leased", "/pg/leader");
+    browser.click("#confirm button");
+    eventually("the copied key", || node.etcdctl(&["get", "/pg/config"]).contains('1').then_some(()));
+    let copied = node.etcdctl(&["get", "--prefix", "/pg/", "--keys-only"]);
+    assert_eq!([copied.split_whitespace().collect(), keys(&plan["keys"])], [["/pg/config"]; 2]);
     node.stop();
 }

@@ -1,5 +1,6 @@
 //! `quorate backup`, `backups`, `restore`, `undelete` and `revert`, and the recovery of a server that is running.
 
+mod agreement;
 mod early_start;
 mod gaps;
 mod handover;
@@ -11,7 +12,7 @@ mod newest;
 mod restore;
 mod revert;
 mod survivors;
-mod undelete;
+pub mod undelete;
 
 use serde_json::Value;
 

@@ -101,6 +101,13 @@ impl Model {
             None => Ok(json(&ran)),
             Some(code @ ErrorCode::ArchiveGap) if self.has_gap => Err(code),
             Some(code @ ErrorCode::KeyNotFound) => Err(code),
+            // Random writes often resemble routine deletions. The last command of the advice selects all of them.
+            Some(ErrorCode::SnapshotAmbiguous) if args.len() == 2 => {
+                let text = ran.out + &ran.err;
+                let words = text.rsplit_once("For all of them").unwrap().1.split([' ', '"']);
+                let limits = words.filter(|word| word.starts_with("--since=") || word.starts_with("--until=")).take(2);
+                self.run(&args.iter().copied().chain(limits.map(str::trim)).collect::<Vec<_>>())
+            }
             Some(_) => panic!("{ran:#?}\n{:#?}", self.history),
         }
     }

@@ -48,8 +48,11 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     let result = restored(&cluster[0], &["--exclude=node2,node3"], "reset");
     assert_eq!((&result["needs_start"], cluster[0].launcher_pid()), (&false.into(), launcher));
     assert_eq!(value(&cluster[0], "key"), "acknowledged");
+    cluster[0].status().exits(1, &["no-failure-tolerated", &cluster[2].control_url()]);
+    assert!(cluster[0].is_serving());
     cluster[1].start_ready();
     cluster[2].start_ready();
+    eventually("a healthy cluster", || (cluster[0].status().code == Some(0)).then_some(()));
     assert_eq!(value(&cluster[2], "key"), "acknowledged");
     cluster[0].quorate(&["undelete", "deleted", "--yes"]).succeeds();
     assert_eq!(value(&cluster[0], "deleted"), "value");

@@ -51,10 +51,16 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     assert_eq!(values(&node), ["bad", "", "created", "second", "later"]);
     assert_eq!(value(&node, "/app/later"), "kept");
 
-    put(&node, "/app/later2", "good");
-    put(&node, "/app/later2", "bad");
-    let sibling = json(&node.quorate(&["revert", "/app/later", "--dry-run", "-ojson"]));
-    assert!(sibling["notes"].to_string().contains("/app/later2"), "{sibling}");
+    let before = format!("--to={}", put(&node, "/app/later2", "old"));
+    put(&node, "/app/later", "mistake");
+    put(&node, "/app/later2", "wanted");
+    let preview =
+        |args: &[&str]| json(&node.quorate(&[&["revert", "/app/later", "--dry-run", "-ojson"], args].concat()));
+    assert_eq!(keys(&preview(&[])["overwrite"]), ["/app/later"]);
+    assert_eq!(keys(&preview(&[&before, "--exact"])["overwrite"]), ["/app/later"]);
+    assert_eq!(keys(&preview(&[&before])["overwrite"]), ["/app/later", "/app/later2"]);
+    let shows_values = |args: &[&str]| ["mistake", "kept"].map(|value| preview(args).to_string().contains(value));
+    assert_eq!([shows_values(&[]), shows_values(&["--show-values"])], [[false; 2], [true; 2]]);
 
     // The printed commands carry out the plan that was shown, and leave later writes alone.
     let to = format!("--to={}", ["/plan/a", "/plan/b"].map(|key| put(&node, key, "good"))[1]);
@@ -64,8 +70,12 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     let plan = node.quorate(&["revert", "/plan/", &to, "--dry-run"]).out;
     let command = plan.rsplit_once("run:").unwrap().1.split_whitespace().collect::<Vec<_>>().join(" ");
     put(&node, "/plan/b", "fixed");
-    node.type_hint(&format!("{command} --yes"))[0].succeeds();
+    let conflict = &node.type_hint(&format!("{command} --yes"))[0];
+    conflict.fails(ErrorCode::KeysChanged, &["/plan/b"]);
     assert_eq!(["/plan/a", "/plan/b"].map(|key| value(&node, key)), ["good", "fixed"]);
+    let advice = conflict.err.lines().rfind(|line| line.contains("quorate revert")).unwrap();
+    node.type_hint(&format!("{} --yes", &advice[advice.find("quorate revert").unwrap()..]))[0].succeeds();
+    assert_eq!(value(&node, "/plan/b"), "good");
     node.stop();
 }
 

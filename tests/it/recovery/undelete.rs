@@ -112,7 +112,10 @@ fn writes_during_a_deletion_do_not_split_it() {
         client.delete("/loop/4", None).await.ok()
     });
     deleted.unwrap();
-    assert_eq!(json(&node.quorate(&["undelete", "/loop/", "--yes", "-ojson"]))["copied"], 100);
+    // One key was created after the deletion had begun, as a job in a queue would be.
+    node.quorate(&["undelete", "/loop/", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["--since"]);
+    assert_eq!(value(&node, "/loop/0"), "");
+    assert_eq!(json(&node.quorate(&["undelete", "/loop/", "--since=1", "--yes", "-ojson"]))["copied"], 100);
     assert_eq!(["/loop/0", "/loop/4", "/loop/99"].map(|key| value(&node, key)), ["closing", "again", "closing"]);
     node.stop();
 }

@@ -24,6 +24,19 @@ pub struct RestorablePoint {
     pub is_archived: bool,
 }
 
+impl RestorablePoint {
+    /// Checks whether a snapshot has later data of the same cluster. This is for snapshots that are not part of the
+    /// graph, because they need another token.
+    #[must_use]
+    pub fn precedes(&self, snapshot: &SnapshotFacts) -> bool {
+        let ArchivePoint { timeline, revision } = &self.point;
+        let continues = (snapshot.cluster_id == timeline.cluster_id && snapshot.revision != *revision)
+            || snapshot.lineage.contains(&timeline.cluster_id);
+        (snapshot.timeline.as_ref() == Some(timeline) && snapshot.revision > *revision)
+            || (continues && snapshot.created_ms / 1000 >= self.time_ms / 1000)
+    }
+}
+
 /// Sorts the snapshots of a history from the oldest to the newest. Equal positions have the same data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryPosition {

@@ -317,7 +317,7 @@ async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<S
     // A copy of a server whose data is elsewhere cannot diverge from it.
     if context.external.is_none() && !context.binary.datastore.is_shared() {
         let facts = context.facts().map_err(|_| NotCompared)?;
-        let revision = service.archive.state.borrow().start.as_ref().map_or(facts.revision, |start| start.revision);
+        let revision = service.archive.start_revision().unwrap_or(facts.revision);
         start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
         start.quorum = quorum(facts.members);
     }

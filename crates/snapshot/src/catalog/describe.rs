@@ -105,11 +105,8 @@ impl Catalog {
     pub fn newer_with_other_token(&self, newest: &RestorablePoint) -> Option<String> {
         let ArchivePoint { timeline, revision } = &newest.point;
         let is_newer = |listed: &&ListedSnapshot| {
-            let Some(manifest) = listed.manifest.as_ref().filter(|_| self.is_enforced) else { return false };
-            let continues = (manifest.cluster_id == timeline.cluster_id && manifest.revision != *revision)
-                || manifest.lineage.iter().any(|life| life.cluster_id == timeline.cluster_id);
-            continues
-                && listed.created >= newest.time_ms / 1000
+            self.is_enforced
+                && super::facts_of(listed, &self.keys).is_some_and(|facts| newest.precedes(&facts))
                 && self.keys.describe(listed).signature == SignatureState::UnknownKey
         };
         let snapshots = self.ordinary_snapshots().map(|(listed, _)| listed).filter(is_newer);

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use super::oracle::{OracleView, TrueTimeline};
 use super::query::{NewestAnswer, TimeAnswer};
+use super::sabotage::Sabotage;
 use super::store::{BackupFile, Listing, ModelCatalog};
 use super::world::{BARE, World};
 use crate::archive::name::Timeline;
@@ -58,6 +59,7 @@ pub fn check_machine(world: &World, at: usize, times: &[u64]) -> Result<(), Viol
 
     let Some(history) = answer.choice.chosen() else { return Ok(()) };
     check_cas(&view, &catalog, history)?;
+    check_other_tokens(world, &catalog, history)?;
     for &at_ms in times {
         let (answer, other) = (catalog.at_time(&files, history, at_ms), full.at_time(&files, history, at_ms));
         require!(answer == other, DependsOnListing, "at {at_ms}: {answer:?} or {other:?}");
@@ -114,6 +116,23 @@ fn check_newest(view: &OracleView<'_>, viewer: &Viewer, answer: &NewestAnswer) -
             is_answered || is_noted || is_neighbour || is_given_up,
             PassedOverSilently,
             "{end} is missing: {answer:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that a restore of the newest state names the snapshots that have later writes, but need another token.
+fn check_other_tokens(world: &World, catalog: &ModelCatalog, history: &History) -> Result<(), Violation> {
+    let Some(newest) = catalog.graph.newest(&catalog.facts, history) else { return Ok(()) };
+    let ArchivePoint { timeline, revision } = &newest.point;
+    for snapshot in world.unopened.iter().filter(|snapshot| snapshot.timeline.as_ref() == Some(timeline)) {
+        let is_named = newest.precedes(snapshot) && world.sabotage != Some(Sabotage::HideOtherTokens);
+        let is_later = snapshot.revision > *revision;
+        require!(is_named || !is_later, PassedOverSilently, "{snapshot:?} follows {newest:?}");
+        require!(
+            !is_named || is_later || world.oracle.has_bad_clocks,
+            NeedlessRefusal,
+            "{snapshot:?} precedes {newest:?}"
         );
     }
     Ok(())

@@ -81,7 +81,9 @@ fn the_model_finds_needless_refusals() {
 /// The steps above are chosen by hand. This shows that the generator reaches such cases too.
 #[test]
 fn generated_scenarios_find_each_removed_rule() {
-    for sabotage in [Sabotage::StartBesideBackups, Sabotage::NeverOutlive, Sabotage::AlwaysRefuse] {
+    for sabotage in
+        [Sabotage::StartBesideBackups, Sabotage::NeverOutlive, Sabotage::AlwaysRefuse, Sabotage::HideOtherTokens]
+    {
         let mut runner = TestRunner::deterministic();
         let mut scenarios = (0..256).map(|_| any_scenario().new_tree(&mut runner).unwrap().current());
         assert!(scenarios.any(|one| run(&one, Some(sabotage)).is_err() && run(&one, None).is_ok()), "{sabotage:?}");

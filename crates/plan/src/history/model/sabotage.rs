@@ -9,4 +9,6 @@ pub enum Sabotage {
     NeverOutlive,
     /// Every query is refused with a list of all histories.
     AlwaysRefuse,
+    /// Snapshots that need another token are never mentioned.
+    HideOtherTokens,
 }

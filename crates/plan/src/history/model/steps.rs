@@ -55,6 +55,8 @@ pub enum Step {
     BootImage(usize),
     /// A machine becomes a clone of another server, which can only reach the bucket.
     Clone(usize),
+    /// A backup job uploads a snapshot, but its token has been changed without a rotation.
+    BackUpWithOtherToken(usize),
     /// Rotates the token and the CAs.
     Rotate,
     ShiftClock(usize, i64),
@@ -97,6 +99,7 @@ fn ordinary_step() -> impl Strategy<Value = Step> {
         3 => on(Step::Wipe),
         1 => on(Step::RollBack),
         1 => Just(Step::Rotate),
+        2 => on(Step::BackUpWithOtherToken),
         2 => on(Step::Freeze),
         5 => on(Step::Prune),
         1 => Just(Step::Plant),
@@ -146,7 +149,11 @@ impl World {
             Step::Upload(at) if self.serving(at).is_some() => self.upload(at),
             Step::Poll(at) => self.survey(at),
             Step::Prune(at) if self.serving(at).is_some() && !self.machines[at].is_legacy => self.prune(at),
-            Step::Snapshot(_) | Step::Upload(_) | Step::Prune(_) => {}
+            Step::BackUpWithOtherToken(at) if self.serving(at).is_some() => {
+                self.take_snapshot(at, false);
+                self.unopened.extend(self.machines[at].files.pop().unwrap().snapshot().cloned());
+            }
+            Step::Snapshot(_) | Step::Upload(_) | Step::Prune(_) | Step::BackUpWithOtherToken(_) => {}
             Step::Restore(at, pick) => self.restore(at, pick),
             Step::Rehearse(at) => {
                 self.wipe(at);

@@ -53,6 +53,8 @@ pub struct World {
     pub oracle: Oracle,
     pub machines: [Machine; MACHINES + 1],
     pub bucket: Vec<BackupFile>,
+    /// The snapshots in the bucket that the token does not open.
+    pub unopened: Vec<SnapshotFacts>,
     /// The true time.
     pub now_ms: u64,
     /// The number of times that the token and the CAs have been rotated.

@@ -16,7 +16,7 @@ use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::service;
 use quorate_plan::start::{self, DataState, StartDecision, StartFacts, StartPlan};
 use quorate_recovery::known_backups::{self, KnownSnapshots};
-use quorate_recovery::offline::assess::is_restore_unfinished;
+use quorate_recovery::offline::is_restore_unfinished;
 use quorate_snapshot::data_checks;
 
 use crate::launcher::start::empty_start::{NewClusterSource, StartStep};

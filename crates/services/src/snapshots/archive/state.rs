@@ -262,6 +262,11 @@ impl ArchiveService {
         let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
+    /// Returns etcd's revision at the time when this server began to record the current timeline.
+    pub(crate) fn start_revision(&self) -> Option<i64> {
+        self.state.borrow().start.as_ref().map(|start| start.revision)
+    }
+
     pub(crate) fn is_uploading(&self) -> bool {
         self.state.borrow().is_uploading
     }

@@ -228,7 +228,7 @@ async fn open(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<Rev
         until = Some((end.clone(), keys.map_err(browse_error(&file.path))?));
         if args.to.is_some() {
             description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
-        } else if browse::revision_range(&file).is_ok_and(|range| range.oldest <= point.revision) {
+        } else if browse::revision_range(&file).is_ok_and(|range| range.compacted <= Some(point.revision)) {
             state = Some(ArchivedState { file, revision: Some(point.revision) });
         }
     }

@@ -205,7 +205,7 @@ fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &A
         notes.push(format!(
             "this leaves out {} with {} {}, most recently at {}. To list those keys too: {}",
             plural(found.others.len(), "earlier deletion"),
-            plural(found.others.iter().map(|other| other.keys).sum(), "key"),
+            plural(found.others.iter().map(|other| other.keys).sum::<usize>(), "key"),
             if args.period.has_start() { "in that period" } else { "in the hour before" },
             zoned_time(newest.last_ms),
             command.command(&format!("{limits} --dry-run"))
