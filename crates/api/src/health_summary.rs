@@ -21,7 +21,7 @@ pub struct HealthSummary {
     pub snapshot: Option<GoodSnapshot>,
     /// The newest upload of any such server to the configured bucket and folder.
     pub upload: Option<GoodSnapshot>,
-    /// The oldest moment of the current timeline that the archive can restore, in Unix milliseconds.
+    /// The oldest moment of this cluster that the archive can restore, in Unix milliseconds.
     pub restorable_from_ms: Option<u64>,
 }
 
@@ -57,7 +57,9 @@ impl HealthSummary {
         });
         let windows = status.archive.iter().flat_map(|archive| {
             let all = archive.s3.iter().chain([&archive.local]).flat_map(|store| &store.windows);
-            all.filter(|window| Some(&window.timeline) == archive.timeline.as_ref())
+            all.filter(|window| {
+                archive.timeline.iter().chain(&archive.earlier_timelines).any(|own| *own == window.timeline)
+            })
         });
         Self {
             condition: status.condition(),

@@ -189,6 +189,8 @@ pub struct CopyKeysResponse {
     pub skipped_leased: Vec<String>,
     /// The first keys that a revert leaves alone, because they have changed again.
     pub skipped_changed: Vec<String>,
+    /// The `revert` of the request. Servers before 0.6.0 ignore that field, and so do not repeat it.
+    pub revert: bool,
     pub notes: Vec<String>,
 }
 

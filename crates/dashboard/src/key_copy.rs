@@ -9,8 +9,10 @@ use axum::Extension;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
+use quorate_api::client::ControlError;
 use quorate_api::endpoints;
 use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse, KeySource};
+use quorate_base::error::ErrorReport;
 use quorate_base::error::with_given_flags;
 use quorate_base::shell::quote;
 use quorate_base::text::format_bytes;
@@ -87,6 +89,9 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
         return layout::page(&frame, Some(&status), &render_external_help(&request));
     }
     let contents = match key_source::call(dashboard, &status, &request.from, endpoints::COPY_KEYS, &request).await {
+        Ok(answer) if request.revert && !answer.revert => {
+            layout::error_heading(&ErrorReport::of(&ControlError::Outdated))
+        }
         Ok(answer) => {
             request.from.clone_from(&answer.from);
             if !answer.summary.dry_run {

@@ -51,7 +51,9 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
     let configured = config.servers.len().max(1 + others().filter(|url| url.address().is_some()).count());
     let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
     let unmatched_urls = others().filter(|url| !present.contains(url)).map(ToString::to_string).collect();
-    (members.len() < configured).then_some(AbsentServers { members: members.len(), configured, unmatched_urls })
+    let mut is_complete = context.has_seen_all_servers.lock();
+    *is_complete |= members.len() >= configured;
+    (!*is_complete).then_some(AbsentServers { members: members.len(), configured, unmatched_urls })
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.

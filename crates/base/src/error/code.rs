@@ -242,7 +242,8 @@ codes! {
         at one of them and remove `cluster-init`, so that this server rejoins. Otherwise, run `quorate restore`, or \
         create an empty cluster with `--new-cluster`.";
     DataIncomplete "data-incomplete" Refused
-        "etcd's data directory contains a database, but no write-ahead log that etcd can start from.",
+        "etcd's data directory contains a database, but no write-ahead log that etcd can start from. \
+        `quorate server --dry-run` also reports a damaged database with this code.",
         "Restore the newest backup with `quorate restore @latest`. To \
         restore the remaining database file instead, replace `@latest` with the path of that file, and add \
         `--skip-hash-check`. To create an empty cluster, use `--new-cluster`, which moves the data to `etcd-old-…`.";
@@ -648,7 +649,8 @@ codes! {
         promoted.";
     SnapshotAmbiguous "snapshot-ambiguous" Usage
         "The name could refer to different data. For example, two timelines could be this cluster's, a time occurs \
-        twice because a clock was changed, or a local snapshot and a different snapshot in S3 have the same name.",
+        twice because a clock was changed, or a local snapshot and a different snapshot in S3 have the same name. \
+        For `quorate undelete`, routine deletions seem to be mixed with the mistake.",
         "Use one of the exact names in the message. To list the timelines, run `quorate backups`. To give up a \
         timeline that no cluster uses any more, run `quorate backups abandon TIMELINE`.";
     NoGoodSnapshot "no-good-snapshot" NotFound
@@ -736,9 +738,9 @@ codes! {
         "Run `quorate etcd-snapshot ls NAME` to list the keys in the snapshot, or `quorate etcd-snapshot changes` to \
          list the changes.";
     KeysChanged "keys-changed" Failed
-        "A client changed some keys after `quorate revert` had shown its plan. Those keys were left as they are, and \
+        "A client changed some keys again after the change that is being reverted. Those keys were left as they are, and \
          all other keys were reverted.",
-        "Stop the client if its writes are wrong, and run the command again.";
+        "Stop the client if its writes are wrong, and run the command in the message.";
     NamespaceTerminating "namespace-terminating" Refused
         "The namespace cannot be copied back, because it is being deleted, either in the live cluster or in the \
         snapshot. Kubernetes would delete its objects again.",
@@ -1138,7 +1140,8 @@ codes! {
         "Start the servers that are down, and remove any that are permanently gone with `quorate member remove`. If \
         the cluster has only two servers, add a third.";
     MemberUnreachable "member-unreachable" Failed
-        "etcd on another server is not responding to this server, or has no leader.",
+        "etcd on another server is not responding to this server, or has no leader, or a configured server has not \
+        rejoined since a recovery.",
         "Run `systemctl status quorate-server` on that server, and check the network between the two servers.";
     LauncherUnreachable "launcher-unreachable" Failed
         "etcd on another server is serving clients, but that server's control API is not responding.",
@@ -1190,7 +1193,8 @@ codes! {
         rejoin if it lost its data. This is a warning, and does not affect the server's health.",
         "Replace the contents of the file with the output of `quorate token show`.";
     QuotaFilling "quota-filling" Failed
-        "The database is at least half full, and will reach its quota within a day if it keeps growing.",
+        "At its current growth, a database that is half full will reach its quota within a day, or a database that \
+        is a tenth full will reach it within an hour.",
         "Run `quorate space` to see what is growing. Stop the client that writes it, or raise the quota. The problem \
         ends by itself once the growth has stopped.";
 }

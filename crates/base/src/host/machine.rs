@@ -7,7 +7,6 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::host::container::container_runtime;
-use crate::host::facts::machine_id;
 
 /// Where a server runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +31,8 @@ impl MachineIdentity {
         let cards = cards.filter_map(|path| std::fs::read_to_string(path.join("address")).ok());
         Self {
             place: data_dir.display().to_string(),
-            machine_id: machine_id(),
+            // The host name is no substitute, because a container with an init process gets a new name when recreated.
+            machine_id: std::fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),
             cards: cards.map(|address| address.trim().to_owned()).collect(),
         }
     }

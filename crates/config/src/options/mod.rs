@@ -479,7 +479,7 @@ pub const ETCD_QUOTA_BACKEND_BYTES: OptionSpec = spec(
     "etcd-quota-backend-bytes",
     OptionKind::Bytes,
     "8GiB",
-    "Maximum size of etcd's database, in bytes or with the suffix KiB, MiB or GiB. etcd rejects writes when the \
+    "Maximum size of etcd's database, in bytes or with a unit such as GiB or GB. etcd rejects writes when the \
      database exceeds this size.",
 );
 

@@ -26,7 +26,7 @@ pub enum OptionKind {
     Port,
     /// A whole number of milliseconds.
     Millis,
-    /// A number of bytes, optionally with the suffix KiB, MiB, GiB or TiB.
+    /// A number of bytes, optionally with a unit such as GiB or GB.
     Bytes,
     /// An IP address.
     Address,

@@ -14,6 +14,8 @@ pub enum RestoreEntrance {
     #[default]
     ServerFlag,
     RestoreIfNew,
+    /// `restore-if-new` with a named backup, which may be from another cluster that is still running.
+    InitialImport,
 }
 
 /// How the operator has selected the backup.
@@ -97,7 +99,9 @@ impl RestoreIntent {
     #[must_use]
     pub fn wants_newest(self) -> bool {
         match self.selection {
-            BackupSelection::NewestState => self.entrance != RestoreEntrance::Rehearsal,
+            BackupSelection::NewestState => {
+                !matches!(self.entrance, RestoreEntrance::Rehearsal | RestoreEntrance::InitialImport)
+            }
             BackupSelection::LatestSnapshot => self.entrance == RestoreEntrance::RestoreIfNew,
             BackupSelection::Moment | BackupSelection::Snapshot => false,
         }
@@ -187,6 +191,7 @@ mod tests {
             (ServerFlag, NewestState, None, "xxxx.xx"),
             (ServerFlag, NewestState, Force, "x......"),
             (RestoreIfNew, LatestSnapshot, None, ".xxxxxx"),
+            (RestoreEntrance::InitialImport, LatestSnapshot, None, "....xxx"),
             (RestoreIfNew, Snapshot, None, ".....xx"),
         ] {
             let intent = RestoreIntent { entrance, selection, accepted };

@@ -103,7 +103,7 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     let went_back = !is_external && problems.any(|problem| problem.code == ErrorCode::EtcdWentBack);
     if request.needs_backups || compares || (request.needs_comparison && (found.is_unused || went_back)) {
         match list_backups(config, data, &found).await {
-            Ok(catalog) => {
+            Ok(mut catalog) => {
                 describe_newest(&catalog, &mut found);
                 let conflicts = catalog.choice.chosen().map(|own| catalog.conflicts(own, &config.invocation));
                 if let Some(lost) = conflicts.into_iter().flatten().find(|one| one.code == ErrorCode::EtcdWentBack) {
@@ -121,6 +121,13 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                     if found.newer_own_data.is_none() && config.snapshot.s3.is_asked {
                         found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &mut found)).await;
                     }
+                }
+                // This comes last, because contested backups still prove that this server's data is outdated.
+                let RestoreSituation { data, has_newer_backup, .. } = found.situation;
+                let may_restore =
+                    request.needs_backups || has_newer_backup || found.is_unused || data != LocalData::Intact;
+                if may_restore && let Err(failure) = catalog.refuse_contested_newest().await {
+                    (found.newest, found.backups_failure) = (None, Some(failure.to_report()));
                 }
             }
             Err(failure) => found.backups_failure = Some(failure.to_report()),

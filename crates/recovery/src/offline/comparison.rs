@@ -83,12 +83,7 @@ pub(super) async fn list_backups(
     let mut locator = known_backups::locator(config, data);
     locator.owner.has_quorum = situation.activity == ServerActivity::Serving && !found.is_unused;
     let limit = if situation.data == LocalData::Intact { LISTING_TIMEOUT } else { Duration::MAX };
-    let listing = async {
-        let mut catalog = locator.catalog().await?;
-        catalog.refuse_contested_newest().await?;
-        Ok(catalog)
-    };
-    tokio::time::timeout(limit, listing).await.map_err(|_| StoreTimeout(limit))?
+    tokio::time::timeout(limit, locator.catalog()).await.map_err(|_| StoreTimeout(limit))?
 }
 
 /// Fills in the fields of `found` that describe the newest state in the backups.

@@ -138,6 +138,7 @@ pub(super) fn assemble(
         separate_cluster: Mutex::default(),
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
         root_setup_failure: Mutex::default(),
+        has_seen_all_servers: Mutex::default(),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         binary,

@@ -198,8 +198,9 @@ pub(super) async fn restore_new_cluster(
     };
     let Some(checked) = stay_alive(config, signals, Box::pin(check)).await else { return Ok(NextStep::Exit) };
     checked.map_err(|failure| not_restored(failure.to_report()))?;
+    let entrance = if wants_newest { RestoreEntrance::RestoreIfNew } else { RestoreEntrance::InitialImport };
     let request = RecoverRequest {
-        intent: backup_plan::intent(RestoreEntrance::RestoreIfNew, &backup, RestoreOverride::None),
+        intent: backup_plan::intent(entrance, &backup, RestoreOverride::None),
         action: RequestedRecovery::Restore(backup),
         // A cluster without keys is still worth restoring, because its clients depend on its CAs and users.
         allow_empty: wants_newest,

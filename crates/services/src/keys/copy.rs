@@ -149,7 +149,9 @@ fn plan_and_write(
     };
     let destination = CopyDestination::Own(vec![ListenAddresses::local_client_url(&context.config)]);
     let mut writer = KeyWriter::connect(&context.config, destination, job)?;
+    let selected: std::collections::BTreeSet<_> = earlier.keys().cloned().collect();
     let mut plan = RepairPlan::new(policy, &selection(request), earlier, until.as_ref(), &mut writer)?;
+    plan.leased.retain(|key| selected.contains(key));
     plan.check_quota(|| Some((context.facts().ok()?.db_in_use.unsigned_abs(), context.quota())));
     let (values, checksum): (&dyn ValueSource, _) = (&snapshot.file, plan.checksum());
     let first = plan.preview(request.show_values.then_some(values), &mut writer)?;
@@ -179,6 +181,7 @@ fn plan_and_write(
         from: snapshot.key_source(),
         revision: request.revision.filter(|revision| *revision > 0).unwrap_or(snapshot.revision),
         plan: checksum,
+        revert: request.revert,
         skipped_leased: listed(&plan.leased),
         skipped_changed: listed(&[plan.conflicts, summary.changed.clone()].concat()),
         notes: plan.notes,

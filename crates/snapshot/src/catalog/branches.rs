@@ -43,12 +43,15 @@ diagnostic! { MixedTimeline {
 #[error("the cluster's data was started on another machine at {time}, so the later writes may be a clone's")]
 struct MovedCluster {
     time: String,
-    before: String,
+    before: Option<String>,
     after: String,
 }
 
 diagnostic! { MovedCluster {
-    Self { before, after, .. } => SnapshotAmbiguous(
+    Self { before: None, after, .. } => SnapshotAmbiguous(
+        "no backup from before that is left here. To accept those writes, restore {after}"
+    ),
+    Self { before: Some(before), after, .. } => SnapshotAmbiguous(
         "if the cluster was moved, restore {after}. If that machine was a clone, restore {before}. After a bucket's URL, \
          a name that begins with @ goes in --to"
     ),
@@ -181,8 +184,10 @@ impl Catalog {
         };
         let Some(last) = moves.iter().filter(in_doubt).max_by_key(|one| one.time_ms) else { return Ok(()) };
         let own = moves.iter().filter(|one| one.known.record.node == self.viewer.node).max_by_key(|one| one.time_ms);
+        let serves_with_them =
+            own.is_none() && self.viewer.has_quorum && self.viewer.timeline.as_ref() == Some(&point.timeline);
         if self.viewer.served.contains(&point.timeline.cluster_id)
-            && self.machine_since_ms >= own.unwrap_or(last).time_ms
+            && (serves_with_them || self.machine_since_ms >= own.unwrap_or(last).time_ms)
         {
             return Ok(());
         }
@@ -191,7 +196,7 @@ impl Catalog {
         let name = |point| self.graph.restorable(&self.facts, point).map(|found| exact_name(&found));
         let snapshots = self.snapshots_of(&self.graph.history(&point.timeline));
         let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
-        let Some(before) = name(&shared).or(earlier.map(|one| escape_control(&one.name))) else { return Ok(()) };
+        let before = name(&shared).or(earlier.map(|one| escape_control(&one.name)));
         Err(MovedCluster { time, before, after: name(point).unwrap_or_else(|| point.to_string()) }.into())
     }
 

@@ -61,7 +61,7 @@ diagnostic! { RevertError {
     Self::Unconfirmed { command } => Usage("to carry out this plan, run: {command}"),
     Self::NoKeys { advice, .. } => KeyNotFound("{advice}"),
     Self::UnknownException(_) => KeyNotFound("pass each key in full. To list the keys, replace --except with --dry-run"),
-    Self::Changed { again, .. } => KeysChanged("check those keys. To revert their later changes too, run: {again}"),
+    Self::Changed { again, .. } => KeysChanged("check those keys. {again}"),
 }}
 
 /// A plan, and its result once it has been carried out.
@@ -272,10 +272,17 @@ impl Revert {
         let (changed, to) =
             ([&self.plan.conflicts[..], &self.summary.changed].concat(), exact_moment(&self.target.point));
         let deletes = if args.delete_created { " --delete-created" } else { "" };
-        let again = match changed.as_slice() {
-            _ if changed.is_empty() || args.flags.dry_run => return Ok(AppExitCode::Done),
-            [key] => command.command_matching("revert", &format!(" --to={to}{deletes}"), key, KeyMatch::Key),
-            _ => command.command(&args.flags_between(&to, None)),
+        if changed.is_empty() || args.flags.dry_run {
+            return Ok(AppExitCode::Done);
+        }
+        let again = if changed.len() <= MAX_NAMED_KEYS {
+            let flags = format!(" --to={to}{deletes}");
+            let each: Vec<_> =
+                changed.iter().map(|key| command.command_matching("revert", &flags, key, KeyMatch::Key)).collect();
+            format!("To revert their later changes too, run: {}", each.join(" && "))
+        } else {
+            let all = command.command(&args.flags_between(&to, None));
+            format!("To revert the later changes of all selected keys, and not only of these keys, run: {all}")
         };
         let keys: Vec<_> = changed.iter().take(MAX_NAMED_KEYS).map(|key| shortened_key(key)).collect();
         Err(RevertError::Changed { count: changed.len(), keys: keys.join(", "), again }.into())
