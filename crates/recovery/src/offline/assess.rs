@@ -12,7 +12,7 @@ use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
 use quorate_base::datadir::{DataDir, Datastore, datastore_of, lock};
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
-use quorate_base::job::blocking;
+use quorate_base::job::{blocking, blocking_future};
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::client::EtcdClient;
@@ -56,7 +56,15 @@ pub fn assess<'a>(
     Box::pin(async move {
         let (config, request) = (config.clone(), request.clone());
         // The assessment reads files synchronously, so a hung disk must not block the caller's other tasks.
-        blocking(move || tokio::runtime::Handle::current().block_on(assess_server(&config, &request))).await?
+        blocking_future(|job| async move {
+            tokio::select! {
+                biased;
+                // If the server is exiting, the next timer would panic. Nobody is waiting for the result then.
+                () = job.cancelled() => Ok(RecoveryAssessment::default()),
+                found = Box::pin(assess_server(&config, &request)) => found,
+            }
+        })
+        .await?
     })
 }
 
