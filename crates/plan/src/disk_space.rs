@@ -309,7 +309,7 @@ mod tests {
         let old = DiskContents { old_data: old_data(40 * GIB), ..nothing.clone() };
         assert!(next(old).ends_with("quorate space --delete-old /srv/q/etcd-old-1 /srv/q/etcd-old-2"));
         let snapshots = vec![group("daily", 9, 50 * GIB), group("before-x", 2, 20 * GIB), group("one", 1, 25 * GIB)];
-        assert!(next(DiskContents { archive: 40 * GIB, ..nothing.clone() }).contains("etcd-archive-max-size"));
+        assert!(next(DiskContents { archive: 80 * GIB, ..nothing.clone() }).contains("etcd-archive-max-size"));
         let kept = next(DiskContents { snapshots, ..nothing });
         assert!(kept.contains("quorate etcd-snapshot prune --local --name=daily --keep-last=1 --dry-run;"), "{kept}");
         assert!(next(DiskContents { etcd: 90 * GIB, ..DiskContents::default() }).ends_with("quorate space"));

@@ -126,7 +126,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     let is_own = args.verb.is_none() && args.url.is_none() && context.stores.overrides.is_empty();
     let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
     let at_risk = status.and_then(|status| status.at_risk);
-    let catalog = block_on(async {
+    let mut catalog = block_on(async {
         context.flush_archive().await;
         let mut catalog = context.locator(args.which).catalog().await?;
         catalog.list_bucket_tails().await.map(|()| catalog)
@@ -137,6 +137,12 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
             let windows = block_on(catalog.outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
+            if let Err(doubt) = block_on(catalog.refuse_contested_newest())? {
+                let doubt = doubt.to_report();
+                let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();
+                let what = doubt.message_with_causes();
+                output::print_stderr(&format!("quorate: warning: the newest state may be ambiguous: {what}\n{next}"));
+            }
             if catalog.choice.candidates().len() > 1 {
                 output::print_note(&format!(
                     "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: {}\n",

@@ -1,8 +1,8 @@
 //! Implements `quorate restore`, which chooses one of the existing ways to recover, shows its plan, asks, and then runs
 //! exactly what it has shown. Start at `run`.
 //!
-//! `quorate_recovery::offline::decision` makes the choice. `online`, `offline` and `external` each carry out some of the
-//! methods, `plan` presents them, and `new_machine` writes the configuration of a machine that has none.
+//! `quorate_recovery::offline::decision` makes the choice. `online`, `offline` and `external` each carry out some of
+//! the methods, `plan` presents them, and `new_machine` writes the configuration of a machine that has none.
 
 mod args;
 mod context;

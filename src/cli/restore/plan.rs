@@ -205,10 +205,8 @@ impl RestoreSummary {
         }
         row("loses", &self.loses);
         if let Some(discards) = &self.discards {
-            row(
-                "discards",
-                &format!("{discards}. To undo only some of them, use `quorate revert` or `quorate undelete` instead"),
-            );
+            let instead = ". To undo only some of them, use `quorate revert` or `quorate undelete` instead";
+            row("discards", &format!("{discards}{}", if self.method == RestoreMethod::Online { instead } else { "" }));
         }
         row("servers", &self.effect);
         if !self.excluded.is_empty() {

@@ -319,9 +319,9 @@ impl StatusTable {
         let last = health.snapshot.as_ref().map_or_else(
             || {
                 if health.restorable_from_ms.is_some() {
-                    "only the archive's own so far"
+                    "none on the running servers, except in the archive"
                 } else {
-                    "no good snapshot yet"
+                    "no running server has a good snapshot yet"
                 }
                 .into()
             },
@@ -351,7 +351,7 @@ impl StatusTable {
         }
         let Some(s3) = &snapshots.s3 else { return };
         let last = health.upload.as_ref().map_or_else(
-            || "no scheduled or manual snapshot yet".to_owned(),
+            || "for its snapshots, see quorate backups".to_owned(),
             |last| {
                 format!("last upload {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },

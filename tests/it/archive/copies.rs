@@ -45,6 +45,8 @@ fn in_bucket(node: &Node, moment: &str) -> String {
 
 fn assert_restore_asks(store: &Store, choices: &[&str]) {
     restore_from(store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, choices);
+    let listed = machine(store).quorate_with(&[("QUORATE_TOKEN", TOKEN)], &["backups"]);
+    assert!(listed.code == Some(0) && listed.err.contains("ambiguous"), "{listed:#?}");
 }
 
 /// Regression test. A restore returned the clone's keys, while the original was healthy.
@@ -195,6 +197,22 @@ fn image_without_streaming_prunes_nothing_until_the_loss_is_accepted() {
         assert_eq!(snapshots(), 1, "{option}");
         node.stop();
     }
+}
+
+/// Regression test. The archive ignored a snapshot that was taken before it had started.
+#[test]
+fn image_without_a_snapshot_from_before_the_archive_is_reported() {
+    let store = Store::start();
+    let [mut node, image] = original_and_copy(&store, &format!("{}etcd-archive: false\n", store.config()));
+    node.start_ready();
+    write(&node, 11, "lost");
+    node.quorate(&["backup"]).succeeds();
+    node.stop();
+    copy_dir(&image.data_dir, &node.data_dir);
+    node = node.config(&uploading_config(&store));
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "backups abandon");
+    recover_lost_writes(&mut node);
 }
 
 #[test]

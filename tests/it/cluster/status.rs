@@ -109,7 +109,9 @@ mod cases {
             assert!(of("round_trip").unwrap() < 2.0 && of("clock_offset").unwrap().abs() < 1.0);
         }
         let text = cluster[0].quorate(&["status"]).out;
-        assert!(text.contains("NODE") && text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        let (clients, rest): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.starts_with("clients"));
+        assert!(text.contains("NODE") && rest.iter().all(|line| line.chars().count() <= 80), "{text}");
+        assert_eq!(clients[0].split(',').count(), 3, "{text}");
         // One identity of programs at every server.
         let client = |node: &Node, file: &str| fs::read(node.server_dir().join("tls/etcd").join(file)).unwrap();
         for file in ["client.key", "client.crt"] {

@@ -94,7 +94,7 @@ fn a_snapshot_is_taken_held_restored_and_undone_with_a_mouse() {
     node.access().put_value("kept", "1").unwrap();
     node.access().put_value("/registry/namespaces/default", "1").unwrap();
     let pages = Pages::open(&node, &browser);
-    browser.wait("#answer.attention", "no backup yet");
+    browser.wait("#answer.good", "Healthy");
     assert_eq!(browser.url(), pages.address, "the key is in the address still");
     has_no_barrier(&browser);
 

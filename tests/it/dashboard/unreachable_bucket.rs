@@ -6,7 +6,7 @@ use crate::kit::browser::Browser;
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{Etcd, Node, eventually};
 
-/// Regression test: the overview said "no uploads waiting", and the Keys page rejected a moment without its `@`.
+/// Regression test: the dashboard said "no uploads waiting", and the Keys page rejected a moment without its `@`.
 #[test]
 fn changes_are_shown_as_waiting_and_the_local_archive_can_be_browsed() {
     let Some(browser) = Browser::start() else { return };
@@ -19,7 +19,8 @@ fn changes_are_shown_as_waiting_and_the_local_archive_can_be_browsed() {
     flush(&node);
     eventually("the failure", || node.status_json()["archive"]["s3"]["last_failure"].as_str().map(drop));
     let pages = Pages::open(&node, &browser);
-    browser.wait("#facts .attention", "changes waiting");
+    browser.open(&format!("{}snapshots", pages.address));
+    browser.wait("#uploads strong", "waiting");
     browser.open(&format!("{}keys?source={revision}&prefix=/del", pages.address));
     browser.wait("main", "/deleted");
     node.stop();

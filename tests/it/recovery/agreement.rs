@@ -27,7 +27,7 @@ fn prompt_warns_about_a_snapshot_in_the_bucket_and_downloads_it_once() {
         store.seen().iter().filter(|seen| seen.method == "GET" && is_data(&seen.path)).count()
     };
     let before = downloads();
-    restore(&node, &[name, "--dry-run"]).exits(0, &["authentication"]);
+    assert!(restore(&node, &[name, "--dry-run"]).succeeds().contains("authentication"));
     let once = downloads() - before;
     restore(&node, &[name]).fails(ErrorCode::Usage, &["authentication", "--yes"]);
     let before = downloads();

@@ -137,7 +137,8 @@ fn server_with_a_gap_names_the_servers_that_have_the_changes() {
     // The server catches up, but has no times for the changes that it has missed.
     cluster[2].start_ready();
     cluster[2].quorate(&restore).fails(ErrorCode::ArchiveGap, &["outdated", "node1"]);
-    cluster[2].quorate(&[&restore[..], &["--accept-loss"]].concat()).exits(0, &["outdated"]);
+    let accepted = cluster[2].quorate(&[&restore[..], &["--accept-loss"]].concat());
+    assert!(accepted.succeeds().contains("outdated"), "{accepted:#?}");
     cluster[2].quorate(&["revert", "config", "--to", &(bad - 1).to_string(), "--dry-run"]).succeeds();
 
     // On a new disk, it has neither the changes nor etcd's history.

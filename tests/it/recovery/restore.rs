@@ -48,7 +48,8 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     let result = restored(&cluster[0], &["--exclude=node2,node3"], "reset");
     assert_eq!((&result["needs_start"], cluster[0].launcher_pid()), (&false.into(), launcher));
     assert_eq!(value(&cluster[0], "key"), "acknowledged");
-    cluster[0].status().exits(1, &["no-failure-tolerated", &cluster[2].control_url()]);
+    let problems = cluster[0].status_json()["problems"].to_string();
+    assert!(problems.contains("no-failure-tolerated") && problems.contains(&cluster[2].control_url()), "{problems}");
     assert!(cluster[0].is_serving());
     cluster[1].start_ready();
     cluster[2].start_ready();

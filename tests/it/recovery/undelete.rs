@@ -180,7 +180,8 @@ fn printed_time_selects_the_whole_deletion_and_a_partial_period_is_reported() {
         |period: &[&str]| json(&node.quorate(&[&["undelete", "/users/", "--dry-run", "-ojson"], period].concat()));
 
     let text = node.quorate(&["undelete", "/users/", "--dry-run"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (time, _) = text.split_once("deleted at ").unwrap().1.split_once(" (").unwrap();
+    let (times, _) = text.split_once("keys deleted ").unwrap().1.split_once(" (").unwrap();
+    let time = times.rsplit(" and ").next().unwrap().trim_start_matches("at ");
     let whole = plan(&["--until", time]);
     assert_eq!((keys(&whole["keys"]), &whole["notes"]), (names.to_vec(), &serde_json::json!([])));
 

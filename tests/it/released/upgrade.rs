@@ -121,3 +121,24 @@ fn upgrade_and_restore(commit: &str) {
     ledger.verify(&replacement.access());
     replacement.stop();
 }
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn mixed_cluster_is_restored_from_either_version() {
+    let Some(released) = released_executable("589f65bc") else { return };
+    let store = Store::start();
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
+    cluster[0].executable.clone_from(&released);
+    cluster.start_ready();
+    kit::eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    // The last command is newer than its server, as it is between the installation of a package and the restart.
+    for (index, command) in [(0, released), (1, kit::executable()), (0, kit::executable())] {
+        cluster.all(crate::archive::wait_restorable);
+        let [good, _] = ["good", "bad"].map(|value| crate::archive::put(&cluster[index], "key", value));
+        cluster[index].executable = command;
+        cluster[index].quorate(&["restore", &format!("--to={good}"), "--yes"]).succeeds();
+        let values = cluster.all(|node| node.etcdctl(&["get", "key", "--print-value-only"]));
+        assert_eq!(values, ["good\n"; 3]);
+    }
+    cluster.stop();
+}

@@ -53,7 +53,8 @@ impl RepairPlan {
     }
 
     /// Writes the keys, and counts them in `summary`. If it ends early, the error suggests the command `again`. A
-    /// revert with conflicts succeeds, but its summary is not complete. `progress` receives the bytes sent, and the total.
+    /// revert with conflicts succeeds, but its summary is not complete. `progress` receives the bytes sent, and the
+    /// total.
     pub fn write(
         &self,
         values: &dyn ValueSource,

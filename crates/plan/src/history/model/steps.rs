@@ -402,7 +402,10 @@ impl World {
         let Some(old) = self.serving(at).filter(|timeline| self.members(timeline) == [at]) else { return };
         let revisions = &self.oracle.timelines[&old].revisions;
         let Some(&revision) = revisions.keys().nth_back(2) else { return };
-        if self.oracle.timelines.contains_key(&old.next()) {
+        // Only 0.6.0 diverges, and a cluster that has diverged is never downgraded.
+        let has_diverged =
+            |file: &&BackupFile| matches!(&file.content, FileContent::Record(one) if one.divergence.is_some());
+        if self.oracle.timelines.contains_key(&old.next()) || self.files(at).iter().any(has_diverged) {
             return;
         }
         self.branch(&old.next(), &ArchivePoint { timeline: old.clone(), revision }, revision);

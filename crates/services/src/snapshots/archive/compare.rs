@@ -14,6 +14,8 @@ use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::resume::{MAX_CATCH_UP_REVISIONS, RevisionHistory, TimelineAgreement};
 use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
+use quorate_plan::history::graph::TimelineGraph;
+use quorate_plan::history::record::Trust;
 use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::protect::RevisionEvidence;
 use quorate_snapshot::archive::segment::{RevisionDigest, RevisionHasher};
@@ -49,7 +51,18 @@ pub(super) async fn compare(
         one.timeline.as_ref() == Some(timeline)
             && (is_from_copy(service, one) || unchecked.as_ref().is_some_and(is_lost))
     };
-    if listed.index.last_revision(timeline) > Some(current) || listed.snapshots.iter().any(is_copied) {
+    // A snapshot names no timeline if it was taken while the archive was off, or had not started yet.
+    let graph = std::sync::LazyLock::new(|| TimelineGraph::new(listed));
+    let is_ahead = |one: &SnapshotFacts| {
+        one.cluster_id == timeline.cluster_id
+            && one.revision > current
+            && one.trust > Trust::Unconfirmed
+            && !one.is_external
+            && graph.placement.timeline_of(one) == *timeline
+    };
+    if listed.index.last_revision(timeline) > Some(current)
+        || listed.snapshots.iter().any(|one| is_copied(one) || is_ahead(one))
+    {
         return Ok(TimelineAgreement::Different);
     }
     let (config, local) = (service.settings.borrow().clone(), service.archive.state.borrow().index.clone());

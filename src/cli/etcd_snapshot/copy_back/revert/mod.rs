@@ -52,7 +52,7 @@ enum RevertError {
     NoKeys { keys: String, revision: i64, advice: String },
     #[error("--except names {0}, which is not one of the selected keys; nothing was written")]
     UnknownException(String),
-    #[error("the revert has left {} alone that clients have changed again: {keys}", plural(*count, "key"))]
+    #[error("clients have changed {} again, which the revert has left alone: {keys}", plural(*count, "key"))]
     Changed { count: usize, keys: String, again: String },
 }
 
@@ -114,6 +114,11 @@ impl Revert {
         let has_keys = !(plan.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
         if !had_keys && !has_keys && !target.has_later_changes {
             let (keys, revision) = (command.scope.describe(), target.point.revision);
+            if args.exact {
+                let keys = format!("named exactly {}", shortened_key(command.scope.prefix()));
+                let advice = "check the spelling. To select a prefix, omit --exact".to_owned();
+                return Err(RevertError::NoKeys { keys, revision, advice }.into());
+            }
             return Err(
                 RevertError::NoKeys { keys, revision, advice: command.spelling_advice(&target.flags(args)) }.into()
             );

@@ -43,7 +43,7 @@ enum UndeleteRefusal {
     #[error(
         "an application's routine deletions seem to be among the keys that were deleted {when}; nothing was written"
     )]
-    Mixed { when: String, choices: String },
+    Mixed { when: String, choices: Vec<String> },
 }
 
 diagnostic! { UndeleteRefusal {
@@ -52,7 +52,7 @@ diagnostic! { UndeleteRefusal {
          before the archive begins, copy them from a snapshot: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX"
     ),
     Self::Overwritten { revert, .. } => KeyNotFound("to put the previous value back, run: {revert}"),
-    Self::Mixed { choices, .. } => SnapshotAmbiguous("choose the keys. {choices}"),
+    Self::Mixed { choices, .. } => SnapshotAmbiguous("choose the keys.\n    {}", choices.join("\n    ")),
     Self::NoValues(_) => ArchiveGap("run this command on another server. To copy back the other keys, add --accept-gap"),
 }}
 
@@ -134,7 +134,8 @@ async fn cut_off_notes(
             && !(filter.revisions.contains(&change.point.revision) && filter.times.contains(&change.time.ms))
         {
             notes.push(format!(
-                "more keys were deleted just {place}, in revision {} at {}. To include them, extend the period",
+                "more keys were deleted just {place}, most recently in revision {} at {}. If you need them too, \
+                 extend the period",
                 change.point.revision,
                 zoned_time(change.time.ms)
             ));
@@ -244,7 +245,7 @@ fn choices_if_mixed(
     deletion: &Deletion,
     shape: &DeletionShape,
     plan: &RepairPlan,
-) -> Option<String> {
+) -> Option<Vec<String>> {
     /// With more directories than this, a list of commands would not help.
     const MAX_DIRECTORIES: usize = 4;
     if !shape.seems_mixed(deletion, plan.keys.values().map(|saved| saved.create_revision).max()?) {
@@ -265,7 +266,7 @@ fn choices_if_mixed(
         }));
     }
     choices.push(format!("For all of them, run: {}", command.command(&limits)));
-    Some(choices.join(". "))
+    Some(choices)
 }
 
 pub(super) fn find(
@@ -321,6 +322,7 @@ pub(super) fn find(
         if args.flags.yes && !args.flags.dry_run && !args.period.starts_at_revision() {
             return Err(UndeleteRefusal::Mixed { when: heading, choices }.into());
         }
+        let choices = choices.join(". ");
         notes.push(format!("an application's routine deletions seem to be among these keys. {choices}"));
     }
     Ok(UndeletePlan {
