@@ -654,7 +654,10 @@ impl Node {
 
     /// Returns every file and directory under the data directory.
     pub fn files(&self) -> Vec<PathBuf> {
-        files_under(&self.data_dir)
+        // Rewriting a cache file changes the order of its directory on tmpfs.
+        let mut files = files_under(&self.data_dir);
+        files.sort();
+        files
     }
 }
 

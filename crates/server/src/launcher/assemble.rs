@@ -369,8 +369,8 @@ fn start_services(
     };
     tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), decided()));
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), decided()));
-    tasks
-        .spawn("after-rotation", after_event::after_rotation(state.snapshots.clone(), state.tokens.clone(), decided()));
+    let after_rotation = after_event::after_rotation(state.snapshots.clone(), state.tokens.clone(), decided());
+    tasks.spawn("after-rotation", after_rotation);
     tasks.spawn_finite("after-restore", after_event::after_restore(state.snapshots.clone()));
     tasks.spawn_finite("after-upgrade", after_event::after_upgrade(state.snapshots.clone(), decided()));
     tasks.spawn("timelines", timelines::run(state.snapshots.clone(), decided()));

@@ -180,7 +180,6 @@ pub(super) async fn poll_servers(
         MembershipView::query(&service.context, member_number(&known.own), known.members.clone(), STATUS_TIMEOUT);
     let ids: Vec<String> = others().map(|member| member.id.clone()).collect();
     let (MembershipView { members, .. }, mut launchers) = tokio::join!(etcds, poll_launchers(service, ids));
-    let own_faults = service.context.member_faults().await;
     // Check for a leader only now, because a leader may have stepped down while the poll waited for unreachable
     // servers.
     let has_leader = if ClusterSize::of(&members).has_quorum() { None } else { has_leader(service).await };
@@ -197,10 +196,7 @@ pub(super) async fn poll_servers(
             ..ObservedServer::default()
         };
         match launchers.remove(&id) {
-            None if server.member.is_self => {
-                server.member.faults = own_faults.clone();
-                complete_own_entry(&mut server, has_leader);
-            }
+            None if server.member.is_self => complete_own_entry(&mut server, has_leader),
             None => {}
             Some(Ok(report)) if runs_other_member(&report.status, &id, &known.members) => {
                 server.launcher = LauncherReachability::Silent("another server is using its address".into());
@@ -218,16 +214,16 @@ pub(super) async fn poll_servers(
         }
         view.servers.push(server);
     }
-    let unreported = view.servers.iter_mut().filter(|server| server.launcher != LauncherReachability::Answers);
-    let probes: Vec<_> = unreported.map(|server| probe_faults(service, &mut server.member)).collect();
+    let probes: Vec<_> =
+        view.servers.iter_mut().map(|server| add_faults(service, &mut server.member, &view.statuses)).collect();
     join_all(probes).await;
     view.servers.sort_by_key(|server| (server.member.node.clone(), server.member.id()));
     learn_whether_token_is_copied(service, &view).await;
     view
 }
 
-async fn probe_faults(service: &ClusterService, member: &mut Member) {
-    member.faults = read_probe::faults_of(&service.context, member).await;
+async fn add_faults(service: &ClusterService, member: &mut Member, statuses: &BTreeMap<String, PolledStatus>) {
+    member.faults = read_probe::faults_of(&service.context, member, statuses.get(&member.listed.id)).await;
 }
 
 /// Lets `quorate token show` on one server resolve `backup-key-only-here` on all servers.
@@ -261,7 +257,6 @@ fn apply_launcher_report(service: &ClusterService, server: &mut ObservedServer, 
     server.own_problem = unhealthy_reason(&report.status);
     (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
     let member = &mut server.member;
-    member.faults = report.status.member_faults.clone();
     // A launcher only reports its member ID while its etcd is serving.
     let said = report.status.member.as_ref().filter(|said| said.id == member.listed.id);
     if said.is_some() || member.node.is_empty() {

@@ -1,7 +1,8 @@
-//! Checks a member whose launcher does not respond, and so cannot report the member's faults.
+//! Finds the faults of a member. If its launcher does not report them, the member is checked with a read.
 
 use std::time::Duration;
 
+use quorate_api::status::PolledStatus;
 use quorate_etcd::client::EtcdClient;
 use quorate_plan::member_faults::{MemberFaults, MemberStall};
 use quorate_plan::membership::Member;
@@ -18,9 +19,22 @@ pub(crate) fn unreported(context: &ServerContext, member: &Member) -> MemberFaul
     MemberFaults { is_unreported, ..MemberFaults::default() }
 }
 
+/// Returns the faults of any member. `reported` is the response of another server's launcher, if there was one.
+pub(crate) async fn faults_of(
+    context: &ServerContext,
+    member: &Member,
+    reported: Option<&PolledStatus>,
+) -> MemberFaults {
+    match reported {
+        Some(status) => status.member_faults.clone(),
+        None if member.is_self => context.member_faults().await,
+        None => probe(context, member).await,
+    }
+}
+
 /// Reports a stall if a linearizable read succeeds on the local member, but times out on `member`, which applies
 /// nothing meanwhile.
-pub(crate) async fn faults_of(context: &ServerContext, member: &Member) -> MemberFaults {
+async fn probe(context: &ServerContext, member: &Member) -> MemberFaults {
     let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
     let Some(url) = member.listed.client_urls.first().filter(|_| is_checked) else { return MemberFaults::default() };
     let limit = context.config.peer_timeout(READ_TIMEOUT);

@@ -10,6 +10,7 @@ use quorate_etcd::members::STATUS_TIMEOUT;
 use quorate_plan::cluster_record::MemberRemoval;
 use quorate_plan::keep_members::{self, KeepRefusal};
 use quorate_plan::membership::{ClusterSize, Member, MemberLookupError, select};
+use quorate_recovery::report::ProgressReporter;
 
 use crate::members::remove::{refusal_error, remove_now, save_snapshot_before_removal};
 use crate::members::{MembersError, MembersService, MembershipView, display_name, member_ref, query_members};
@@ -19,7 +20,7 @@ use crate::members::{MembersError, MembersService, MembershipView, display_name,
 pub async fn keep(
     service: &MembersService,
     request: KeepMembersRequest,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+    progress: ProgressReporter,
 ) -> Result<KeepMembersResponse, MembersError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     service.check_changeable()?;

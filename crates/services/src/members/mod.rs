@@ -153,32 +153,19 @@ impl MembershipView {
         }
         let credentials = ControlCredentials::of_launcher(&context.data).await.ok();
         let ask = async |member: &Member| {
-            if member.is_self {
-                return Some(context.member_faults().await);
-            }
-            if !member.serves() {
-                return None;
-            }
             let from_launcher = async {
                 let (url, credentials) = (context.directory.control_url(&member.listed.id)?, credentials.as_ref()?);
                 let get =
                     async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
-                Some(
-                    with_timeout(context.config.peer_timeout(members::STATUS_TIMEOUT), &url, get)
-                        .await
-                        .ok()?
-                        .member_faults,
-                )
+                with_timeout(context.config.peer_timeout(members::STATUS_TIMEOUT), &url, get).await.ok()
             };
-            match from_launcher.await {
-                Some(faults) => Some(faults),
-                None => Some(read_probe::faults_of(context, member).await),
-            }
+            let reported = if member.serves() && !member.is_self { from_launcher.await } else { None };
+            read_probe::faults_of(context, member, reported.as_ref()).await
         };
         let asked: Vec<_> = self.members.iter().map(|member| tokio::time::timeout(timeout, ask(member))).collect();
         let answers = join_all(asked).await;
         for (member, faults) in self.members.iter_mut().zip(answers) {
-            member.faults = faults.map_or_else(|_| read_probe::unreported(context, member), Option::unwrap_or_default);
+            member.faults = faults.unwrap_or_else(|_| read_probe::unreported(context, member));
         }
     }
 

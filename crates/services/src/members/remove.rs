@@ -18,6 +18,7 @@ use quorate_plan::membership;
 use quorate_plan::membership::{ClusterSize, Member, RemovalEffect, RemovalRefusal};
 use quorate_plan::roster::ServerRoster;
 use quorate_plan::snapshot_name::NamePrefix;
+use quorate_recovery::report::ProgressReporter;
 
 use crate::cluster::roster;
 use crate::members::{
@@ -53,7 +54,7 @@ pub async fn remove(
     service: &MembersService,
     request: RemoveMemberRequest,
     target: RemovalTarget,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+    progress: ProgressReporter,
 ) -> Result<RemoveMemberResponse, AppError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     if target == RemovalTarget::Named && service.context.binary.datastore.is_shared() {
@@ -156,7 +157,7 @@ pub(super) fn refusal_error(refusal: RemovalRefusal, member: &Member) -> Members
 /// Saves a snapshot and returns its name.
 pub(super) async fn save_snapshot_before_removal(
     service: &MembersService,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+    progress: ProgressReporter,
 ) -> Result<String, MembersError> {
     let step = |error| MembersError::Snapshot(AppError::from(MembersError::Step(error)).to_report());
     faults::point("member::before_snapshot").map_err(step)?;

@@ -5,6 +5,7 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_etcd::settings::ListenAddresses;
 use quorate_recovery::authentication;
 use quorate_recovery::build::DroppedLeases;
+use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::fetch::FetchedBackup;
 use quorate_snapshot::file;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
@@ -30,7 +31,7 @@ pub(super) fn inspect(
     backup: &FetchedBackup,
     demands: VerifyOptions,
     job: &JobControl,
-    progress: &(impl Fn(&'static str, u64, u64) + Sync),
+    progress: &ProgressReporter,
 ) -> Result<(DatabaseSummary, DroppedLeases), AppError> {
     if let Some(open) = &backup.open {
         return Ok((open.verified.inspection.clone(), DroppedLeases::find(&open.file, job)?));

@@ -33,7 +33,7 @@ pub(super) async fn prepare_and_stop(
     request: &PrepareRequest,
     path: &Path,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let offered = OfferedSnapshot { operation: request.operation.clone(), path: path.to_path_buf() };
     *state.restore.offered.lock() = Some(offered);
@@ -59,7 +59,7 @@ async fn prepare_all(
     request: &PrepareRequest,
     path: &Path,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let credentials = ControlCredentials::of_launcher(&state.context.data).await?;
     let mut others = JoinSet::new();

@@ -22,6 +22,7 @@ use quorate_base::{durable, random};
 use quorate_config::s3::S3Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_plan::command::on;
+use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::list;
 use quorate_snapshot::protection::keyring::BackupKeys;
@@ -58,7 +59,7 @@ pub(super) async fn ask_others(
     service: &RestoreService,
     servers: &[NewClusterMember],
     asked: &RestoreRequest,
-    progress: &(impl Fn(&'static str, u64, u64) + Sync),
+    progress: &ProgressReporter,
 ) -> Result<ServerAnswers, AppError> {
     let snapshot = &asked.snapshot;
     // If the request is for a snapshot in S3, the servers' local directories are not searched.
@@ -166,7 +167,7 @@ pub(super) async fn copy_from(
     operation: &str,
     name: &str,
     size: u64,
-    progress: impl Fn(&'static str, u64, u64),
+    progress: ProgressReporter,
 ) -> Result<PathBuf, AppError> {
     let credentials = ControlCredentials::of_launcher(data).await?;
     let path = clear_downloads(data)?.join(Path::new(name).file_name().unwrap_or_default());

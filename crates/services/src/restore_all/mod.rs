@@ -46,6 +46,7 @@ use quorate_recovery::build::DroppedLeases;
 use quorate_recovery::drill::RestoreDrill;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
+use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::{authentication, backup_plan, identity, revision};
 use quorate_snapshot::kubernetes;
 use quorate_snapshot::manifest::Manifest;
@@ -65,7 +66,7 @@ const UNDO_SOURCE_LABEL: &str = "the data from before the restore";
 pub async fn restore(
     state: Arc<ServerState>,
     request: RestoreRequest,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     blocking_future(async move |job| {
         let plan = coordinate(&state, &request, &job, progress).await;
@@ -81,7 +82,8 @@ pub async fn header(state: Arc<ServerState>, request: RestoreRequest) -> Result<
         // The search replaces the files that the other servers offer, so it must not overlap with a restore.
         let _only = state.restore.begin_coordinating(&job)?;
         let participants = participants::find(&state, &request).await?;
-        let result = search::find(&state, &request, &participants.servers, &|_, _, _| {}).await?;
+        let unreported: ProgressReporter = Arc::new(|_, _, _| {});
+        let result = search::find(&state, &request, &participants.servers, &unreported).await?;
         Ok(SnapshotHeader { header: result.found.header().await? })
     })
     .await?
@@ -103,7 +105,7 @@ async fn coordinate(
     state: &Arc<ServerState>,
     request: &RestoreRequest,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     let _only = state.restore.begin_coordinating(job)?;
     // The snapshot may be downloaded from S3 or from another server.
@@ -134,7 +136,7 @@ async fn restore_from(
     participants: RestoreParticipants,
     source: &RestoreSource,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
@@ -221,7 +223,7 @@ async fn dry_run(
     source: &RestoreSource,
     plan: &mut RestorePlan,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let (context, skip_hash) = (&state.context, request.undo.is_some() || request.skip_hash_check);
     let (passed, leases) = contents::inspect(&source.backup, VerifyOptions { skip_hash }, job, &progress)?;

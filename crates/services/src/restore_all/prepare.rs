@@ -72,7 +72,7 @@ pub async fn prepare(
         let from = request.servers.iter().find(|server| server.node == request.coordinator);
         let from = from.ok_or_else(|| RestoreAllError::UnknownNode(request.coordinator.clone()))?;
         let (name, size) = (request.snapshot.as_str(), request.size);
-        fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, progress.as_ref()).await?
+        fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, progress.clone()).await?
     };
     let _key = request.file_key.clone().map(LentFileKey::new);
     let built = build(service, request, own, path, job, &progress).await;

@@ -14,6 +14,7 @@ use quorate_plan::restore_choice::{self, ServerMatch};
 use quorate_plan::snapshot_name;
 use quorate_plan::snapshot_select::LATEST;
 use quorate_recovery::backup_plan;
+use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::revision::database_revision;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::fetch::{Provenance, ResolvedBackup, listed_from};
@@ -143,7 +144,7 @@ pub(super) async fn find(
     state: &ServerState,
     request: &RestoreRequest,
     servers: &[NewClusterMember],
-    progress: &(impl Fn(&'static str, u64, u64) + Sync),
+    progress: &ProgressReporter,
 ) -> Result<SearchResult, AppError> {
     progress("looking for the snapshot", 0, 0);
     let (locator, accepted) = (locator(state, request)?, RestoreOverride::AcceptLoss.given(request.accept_loss));

@@ -16,6 +16,7 @@ use quorate_pki::backup::stream::FileKey;
 use quorate_recovery::archive_tail;
 use quorate_recovery::known_backups::point_before;
 use quorate_recovery::options::StagedBackup;
+use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::source::SnapshotInput;
 use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::protection::decrypt::KeyMissing;
@@ -103,7 +104,7 @@ pub(super) async fn resolve(
     request: &RestoreRequest,
     servers: &[NewClusterMember],
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<RestoreSource, AppError> {
     let (context, staged) = (&state.context, &state.restore.staged);
     if request.dry_run {
@@ -189,7 +190,7 @@ async fn make_available(
     data: &DataDir,
     found: SnapshotMatch,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Send,
+    progress: ProgressReporter,
 ) -> Result<FetchedBackup, AppError> {
     let shown = found.location();
     match found.place {

@@ -19,6 +19,7 @@ use quorate_etcd::data_state;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore_vote::RestoreDecision;
 use quorate_recovery::export;
+use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::vote::VoteRecord;
 
 use crate::restore_all::error::RestoreAllError;
@@ -104,7 +105,7 @@ pub async fn export(
     service: &RestoreService,
     operation: &str,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Send + 'static,
+    progress: ProgressReporter,
 ) -> Result<PathBuf, AppError> {
     let record = find_committed(service, operation).await?;
     let context = &service.context;
@@ -130,7 +131,7 @@ pub(super) async fn fetch_newest_previous_data(
     operation: &str,
     without_quorum: bool,
     job: &JobControl,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static,
+    progress: ProgressReporter,
 ) -> Result<PathBuf, AppError> {
     progress("comparing the previous data", 0, 0);
     let VoteRecord { operation, participants, members, .. } = find_committed(service, operation).await?;

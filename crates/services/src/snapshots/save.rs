@@ -19,6 +19,7 @@ use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::client::{ClientError, EtcdClient, HealthError, SourceMemberStatus};
 use quorate_plan::snapshot_name::{NamePrefix, ON_DEMAND};
 use quorate_plan::timeout;
+use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::save::SaveError;
 use quorate_snapshot::save::request::{LiveSource, SaveRequest};
@@ -51,7 +52,7 @@ pub struct SavedSnapshotFile {
 pub async fn save_and_upload(
     service: &Arc<SnapshotService>,
     command: SaveCommand,
-    progress: impl Fn(&'static str, u64, u64) + Clone + Send + 'static,
+    progress: ProgressReporter,
 ) -> Result<SaveSnapshotResponse, AppError> {
     let options = command.s3.clone();
     let s3 = service.settings.borrow().s3.with(&options)?;

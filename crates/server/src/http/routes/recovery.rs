@@ -21,6 +21,6 @@ pub(in crate::http) async fn recover(
     JsonBody(request): JsonBody<RecoverRequest>,
 ) -> StreamResponse<RecoveryReport> {
     stream_across_restarts("the operation is cancelled, unless it has already been committed", |progress| async move {
-        service.recover(request, Arc::new(progress_callback(progress))).await
+        service.recover(request, progress_callback(progress)).await
     })
 }

@@ -108,7 +108,7 @@ pub async fn prepare_here(
 ) -> StreamResponse<PrepareResponse> {
     stream::stream_response(state, ON_DISCONNECT, |state, progress| async move {
         let preparing = blocking_future(async move |job| {
-            prepare::prepare(&state.restore, &request, None, &job, Arc::new(stream::progress_callback(progress))).await
+            prepare::prepare(&state.restore, &request, None, &job, stream::progress_callback(progress)).await
         });
         preparing.await?
     })

@@ -21,6 +21,7 @@ use quorate_api::StreamEvent;
 use quorate_api::endpoint::FileReply;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
+use quorate_recovery::report::ProgressReporter;
 use quorate_services::state::ServerState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,10 +46,8 @@ pub(super) struct ProgressUpdate {
 pub(super) type ProgressSender = Arc<watch::Sender<ProgressUpdate>>;
 
 /// Wraps `progress` in a callback that takes the current step, the amount done and the total.
-pub(super) fn progress_callback(
-    progress: ProgressSender,
-) -> impl Fn(&'static str, u64, u64) + Clone + Send + Sync + 'static {
-    move |what, done, all| drop(progress.send_replace(ProgressUpdate { what: what.into(), done, all }))
+pub(super) fn progress_callback(progress: ProgressSender) -> ProgressReporter {
+    Arc::new(move |what, done, all| drop(progress.send_replace(ProgressUpdate { what: what.into(), done, all })))
 }
 
 /// What happens to the operation if the client disconnects or the server stops.
