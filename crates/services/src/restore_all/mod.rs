@@ -69,7 +69,7 @@ pub async fn restore(
     progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     blocking_future(async move |job| {
-        let plan = coordinate(&state, &request, &job, progress).await;
+        let plan = Box::pin(coordinate(&state, &request, &job, progress)).await;
         plan.map_err(|failure| file_key::with_restore_hint(failure, &request, &state.context.data))
     })
     .await?
