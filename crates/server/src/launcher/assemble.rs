@@ -106,8 +106,7 @@ pub(super) fn assemble(
     let until_others = others_to_wait_for(&config, binary.datastore, &prepared.identity);
     let (certificates, certificates_seen) = watch::channel(prepared.expiries);
     let (maintenance_settings, maintenance_seen) = watch::channel(config.maintenance.clone());
-    let signals = Arc::<MonitorSignals>::default();
-    let (name, remembered) = (&prepared.identity.name, prepared.remembered.as_ref());
+    let (name, remembered, signals) = (&prepared.identity.name, prepared.remembered.as_ref(), Arc::default());
     let (monitor, health) = HealthMonitor::new(&config, &data, name, &handle, &certificates_seen, &signals);
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
     let (snapshot_settings, snapshot_seen) = watch::channel(first_settings(&config, &data, remembered));
