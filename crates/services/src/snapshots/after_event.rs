@@ -16,7 +16,7 @@ use quorate_snapshot::list;
 use quorate_snapshot::manage::prune::{self, RetentionScope};
 use quorate_snapshot::store::local::LocalStore;
 
-use crate::retry::{AttemptOutcome, retry_while_serving};
+use crate::retry::{AttemptOutcome, SNAPSHOT_BACKOFF, retry_while_serving};
 use crate::snapshots::manage;
 use crate::snapshots::save::{SaveCommand, save_in_background};
 use crate::snapshots::service::{
@@ -24,7 +24,8 @@ use crate::snapshots::service::{
 };
 use crate::token::{ReplacedSeals, TokenService};
 
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
+/// Shorter than the usual backoff, because no backup has the new token until this snapshot succeeds.
+const ROTATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 /// How long the snapshot waits for the archive after a restart of etcd, so that it can serve as a base.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -46,7 +47,7 @@ pub async fn after_restore(service: Arc<SnapshotService>) {
             let marker = service.context.data.snapshot_due();
             Ok(blocking(move || durable::remove_file(&marker).map(drop)).await??)
         };
-        retry(&service, || attempt_then(&service, SnapshotEvent::Restore, remove_marker())).await;
+        retry(&service, SNAPSHOT_BACKOFF, || attempt_then(&service, SnapshotEvent::Restore, remove_marker())).await;
     }
 }
 
@@ -66,7 +67,7 @@ pub async fn after_rotation(
         attempt_then(&service, SnapshotEvent::Rotation, replaced.forget(&tokens)).await
     };
     while seal.changed().await.is_ok() {
-        retry(&service, if_due).await;
+        retry(&service, ROTATION_BACKOFF, if_due).await;
     }
 }
 
@@ -82,12 +83,16 @@ pub async fn after_upgrade(service: Arc<SnapshotService>, decided: impl Future<O
         }
     };
     if service.context.binary.datastore.is_etcd() && has_just_changed_version(&service).await {
-        retry(&service, if_due).await;
+        retry(&service, SNAPSHOT_BACKOFF, if_due).await;
     }
 }
 
-async fn retry<F: Future<Output = AttemptOutcome>>(service: &SnapshotService, attempt: impl FnMut() -> F) {
-    retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), RETRY_BACKOFF, attempt).await;
+async fn retry<F: Future<Output = AttemptOutcome>>(
+    service: &SnapshotService,
+    backoff: Backoff,
+    attempt: impl FnMut() -> F,
+) {
+    retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), backoff, attempt).await;
 }
 
 /// Tries once to take the snapshot for `event`, and logs a failure.
