@@ -199,8 +199,10 @@ fn schedule_chart(
     let is_on = |spec| settings_form::is_on(settings, spec);
     let due = settings_form::saved_value(settings, &options::ETCD_SNAPSHOT_SCHEDULE_CRON);
     let due: Option<Schedule> = due.and_then(|text| text.parse().ok());
-    let due = due.filter(|_| !is_on(&options::ETCD_DISABLE_SNAPSHOTS)).map(|due| scheduled_times(&due, period));
-    let Some(due) = due else { return Markup::default() };
+    let due = match due {
+        Some(due) if !is_on(&options::ETCD_DISABLE_SNAPSHOTS) => scheduled_times(&due, period),
+        _ => return Markup::default(),
+    };
     let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
     // A snapshot that an operator took says nothing about the schedule.
@@ -418,6 +420,8 @@ mod tests {
     #[test]
     fn a_week_has_the_times_of_its_schedule() {
         let period = Period::covering([0], NOW);
+        assert_eq!([period.begin, u64::MAX].map(|at| period.x_coordinate(at)), ["0.0", "700.0"]);
+        assert_eq!(period.begin + 7 * DAY, NOW);
         let all = |text: &str| scheduled_times(&text.parse().unwrap(), &period);
         let daily = all("0 3 * * *");
         assert!((6..=7).contains(&daily.len()) && daily.windows(2).all(|two| two[1] - two[0] == DAY), "{daily:?}");

@@ -20,7 +20,8 @@ fn changes_are_shown_as_waiting_and_the_local_archive_can_be_browsed() {
     eventually("the failure", || node.status_json()["archive"]["s3"]["last_failure"].as_str().map(drop));
     let pages = Pages::open(&node, &browser);
     browser.open(&format!("{}snapshots", pages.address));
-    browser.wait("#uploads strong", "waiting");
+    let pending = browser.wait("#uploads strong", "waiting");
+    assert!(pending.to_lowercase().contains("changes waiting"), "{pending}");
     browser.open(&format!("{}keys?source={revision}&prefix=/del", pages.address));
     browser.wait("main", "/deleted");
     node.stop();
