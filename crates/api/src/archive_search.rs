@@ -17,7 +17,7 @@ pub struct ArchiveSearchRequest {
     pub moment: Option<String>,
     /// Selects the changes to list. If it is absent, the response contains no key names.
     pub changes: Option<ChangeQuery>,
-    /// A key prefix whose last deletion is to be found.
+    /// Finds the last deletion under this key prefix.
     pub last_deletion: Option<String>,
 }
 

@@ -203,6 +203,6 @@ pub struct PlannedKey {
     pub had_lease: bool,
     /// The start of the value in etcd, if the values were requested and the key exists.
     pub current: Option<String>,
-    /// Likewise, the start of the value that is written.
+    /// The start of the value that is written, if the values were requested.
     pub restored: Option<String>,
 }

@@ -53,7 +53,7 @@ fn parse_request(asked: &RequestParams) -> CopyKeysRequest {
         exact,
         deleted: asked.get("deleted").is_some(),
         revert: asked.get("revert").is_some(),
-        // The keys of a moment are repaired as `undelete` and `revert` would, and those of a snapshot as `copy-back`.
+        // Skip leased keys for a moment, as `undelete` does, but copy them from a snapshot, as `copy-back` does.
         skip_leased: !exact && asked.get("source").is_some_and(is_moment),
         show_values: asked.get("values").is_some(),
         revision: asked.get("rev").and_then(|text| text.parse().ok()),

@@ -96,7 +96,7 @@ impl RecoveryOperation<'_> {
         let mut sealed = SealedCas::Missing;
         let (mut opened, mut is_later) = (None, false);
         if let Some(snapshot) = snapshot
-            .filter(|_| !self.options.new_identity || self.options.intent.stops_at(RestoreObstacle::SecondCluster))
+            && (!self.options.new_identity || self.options.intent.stops_at(RestoreObstacle::SecondCluster))
         {
             let own = self.seals(snapshot).await?;
             sealed = if own.is_empty() { sealed } else { SealedCas::Closed };

@@ -49,11 +49,14 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
     let others = || config.servers.iter().filter(|url| !config.is_own(url));
     // A DNS name may be this server's, or a load balancer's, so it does not prove that the list omits this server.
     let configured = config.servers.len().max(1 + others().filter(|url| url.address().is_some()).count());
-    let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
-    let unmatched_urls = others().filter(|url| !present.contains(url)).map(ToString::to_string).collect();
     let mut is_complete = context.has_seen_all_servers.lock();
     *is_complete |= members.len() >= configured;
-    (!*is_complete).then_some(AbsentServers { members: members.len(), configured, unmatched_urls })
+    if *is_complete {
+        return None;
+    }
+    let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
+    let unmatched_urls = others().filter(|url| !present.contains(url)).map(ToString::to_string).collect();
+    Some(AbsentServers { members: members.len(), configured, unmatched_urls })
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.

@@ -13,7 +13,8 @@ use crate::space::outlook::rough_duration;
 
 /// A database that is at least half full is a problem if it will be full within this many seconds.
 const MAX_FILLING_SECONDS: u64 = 86_400;
-/// The same limit for a database that is at least a tenth full. Below that, a short import would look like a runaway.
+/// A database that is at least a tenth full is a problem if it will be full within this many seconds. In an emptier
+/// database, a short import would look like a runaway writer.
 const MAX_URGENT_SECONDS: u64 = 3600;
 
 pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {

@@ -104,7 +104,7 @@ impl RepairPlan {
         Ok(Self { keys: earlier, ..plan })
     }
 
-    /// Decides about one key, and returns true if its earlier value is to be written.
+    /// Adds one key to the plan. Returns true if the repair writes its earlier value.
     fn add(
         &mut self,
         key: &[u8],

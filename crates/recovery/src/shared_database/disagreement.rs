@@ -167,7 +167,10 @@ async fn is_related(data: &DataDir, database: &DatabaseHandle, cluster: u64) -> 
 pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<(), AppError> {
     let (database, member) = (access::configured_database(config)?, data.etcd_member());
     local_copy::check_single_primary(&*database).await?;
-    let Some(cluster) = cluster_id_in(&database).await?.filter(|_| !options.intent.is_forced()) else { return Ok(()) };
+    let Some(cluster) = cluster_id_in(&database).await? else { return Ok(()) };
+    if options.intent.is_forced() {
+        return Ok(());
+    }
     let standing = match local_copy::read_history(&member) {
         Ok(copy) => local_copy::relation(&mut *database.tables(), cluster, &member, &copy)
             .await

@@ -1,9 +1,9 @@
 //! Chooses the timeline on which the archive continues.
 //!
-//! A server stays on the timeline of its own archive, or follows the other members to a later timeline. A new member
-//! takes its cluster's only timeline, and the servers of an external etcd take the last timeline. Any other timeline
-//! must provably have etcd's history. If the bucket has writes that etcd lacks, the server starts
-//! a timeline that replaces nothing, so that the operator decides.
+//! A server continues the timeline of its own archive, unless the other members have moved to a later timeline. A new
+//! member uses its cluster's only timeline, and the servers of an external etcd use the last timeline. Any other
+//! timeline is only used if it matches etcd's history. If the bucket has writes that etcd lacks, the server starts a
+//! timeline that replaces nothing, so that the operator can choose between them.
 
 use std::time::Duration;
 

@@ -262,7 +262,7 @@ impl ArchiveService {
         let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
-    /// Returns etcd's revision at the time when this server began to record the current timeline.
+    /// Returns etcd's revision from when this process first connected to its cluster.
     pub(crate) fn start_revision(&self) -> Option<i64> {
         self.state.borrow().start.as_ref().map(|start| start.revision)
     }

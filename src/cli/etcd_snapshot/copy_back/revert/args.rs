@@ -31,7 +31,7 @@ pub(in crate::cli) struct RevertArgs {
     /// Only revert the changes up to this time or revision, and skip the keys that have changed again since
     #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true, requires = "to")]
     pub(super) until: Option<String>,
-    /// Select only the key with exactly this name, and no longer keys
+    /// Select only the key with exactly this name, instead of a prefix
     #[arg(long, conflicts_with_all = ["prefix_flag", "namespace", "all"])]
     pub(super) exact: bool,
     /// Also delete the keys that have been created since
