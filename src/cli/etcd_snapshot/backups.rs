@@ -1,5 +1,5 @@
-//! Implements `quorate backups`, which shows the histories in the stores and their newest states, and `backups
-//! abandon`, which settles a split between two of them.
+//! Implements `quorate backups`, which shows the histories in the stores and their newest states, and `backups abandon`
+//! and `backups confirm`, which record the operator's choice of a history.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use quorate_config::RawOptions;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::history::graph::{History, TimelineGraph};
+use quorate_plan::history::moved::confirming_record;
 use quorate_plan::history::record::KnownRecord;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::records::RecordFile;
@@ -65,6 +66,18 @@ pub(in crate::cli) struct BackupsArgs {
 #[derive(Debug, clap::Subcommand)]
 enum BackupsVerb {
     Abandon(AbandonArgs),
+    Confirm(ConfirmArgs),
+}
+
+/// Confirm that this cluster has moved to other machines, and is not a clone
+///
+/// Until then, a restore on a new machine asks whether to use the writes since the move. Run this on a server of the
+/// moved cluster, and never on a clone.
+#[derive(Debug, clap::Args)]
+struct ConfirmArgs {
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Give up a timeline that no cluster uses any more
@@ -85,7 +98,7 @@ struct AbandonArgs {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the argument must be a bucket's folder, such as s3://backups/prod/, or the subcommand abandon")]
+#[error("the argument must be a bucket's folder, such as s3://backups/prod/, or a subcommand")]
 struct NotABucketUrl;
 
 diagnostic!(NotABucketUrl => Usage("to show this server's backups, run: quorate backups"));
@@ -133,6 +146,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     })??;
     match &args.verb {
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
+        Some(BackupsVerb::Confirm(ConfirmArgs { yes })) => confirm_move(&context, &catalog, *yes)?,
         None => {
             let windows = block_on(catalog.outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
@@ -218,6 +232,22 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
     output::print_stderr(&output::labelled_row("abandon", &catalog.describe_history(&catalog.graph.history(timeline))));
     output::print_stderr(&output::labelled_row("keep", &catalog.describe_history(&catalog.graph.history(&kept))));
     confirm::confirm("Abandon the timeline, and allow retention to delete its backups?", args.yes)?;
+    store_record(context, catalog, &file)?;
+    Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
+}
+
+fn confirm_move(context: &SnapshotContext, catalog: &Catalog, is_confirmed: bool) -> Result<(), AppError> {
+    catalog.require_all_stores()?;
+    let Some(record) = confirming_record(&catalog.own_unconfirmed_moves(), &catalog.viewer.node) else {
+        return Ok(output::print_stdout("this server has no move to confirm\n")?);
+    };
+    let file = RecordFile::sign(&record)?;
+    confirm::confirm("Is this the real cluster, so that a restore may use its writes without asking?", is_confirmed)?;
+    store_record(context, catalog, &file)?;
+    Ok(output::print_stdout(&format!("confirmed that this cluster continues the timeline {}\n", record.timeline))?)
+}
+
+fn store_record(context: &SnapshotContext, catalog: &Catalog, file: &RecordFile) -> Result<(), AppError> {
     if let Some(bucket) = &catalog.bucket {
         block_on(file.upload(&bucket.0))??;
     }
@@ -225,5 +255,5 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
         file.write(&context.stores.dir)?;
     }
     output::print_note("Running servers notice this within a minute.\n");
-    Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
+    Ok(())
 }

@@ -43,6 +43,11 @@ fn in_bucket(node: &Node, moment: &str) -> String {
     node.quorate(&["etcd-snapshot", "get", moment, "key", "--s3"]).succeeds().trim_end().to_owned()
 }
 
+pub fn warns_of_move(node: &Node) -> bool {
+    let warnings = node.status_json()["warnings"].as_array().cloned().unwrap_or_default();
+    warnings.iter().any(|warning| warning["code"] == ErrorCode::SnapshotAmbiguous.name())
+}
+
 fn assert_restore_asks(store: &Store, choices: &[&str]) {
     restore_from(store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, choices);
     let listed = machine(store).quorate_with(&[("QUORATE_TOKEN", TOKEN)], &["backups"]);
@@ -99,7 +104,9 @@ fn clone_and_original_keep_separate_histories() {
 #[test]
 fn restore_asks_about_writes_from_another_machine() {
     let store = Store::start();
-    let [original, mut clone] = original_and_copy(&store, &uploading_config(&store));
+    // The copy has the path and the ports of the server that it was taken from.
+    let [mut clone, original] = original_and_copy(&store, &uploading_config(&store));
+    copy_dir(&original.data_dir, &clone.data_dir);
     resume(&mut clone);
     let (first, own) = (write(&clone, 1, "test"), timeline(&clone));
     wait_uploaded(&clone);
@@ -111,6 +118,16 @@ fn restore_asks_about_writes_from_another_machine() {
     let members = format!("--members-out={}", original.dir.path().join("members").display());
     restore_from(&store, &bare_machine(), TOKEN, &[&members]).fails(ErrorCode::SnapshotAmbiguous, &[]);
     assert_eq!(in_bucket(&original, &format!("@{}:{own}", first - 1)), "shared");
+
+    // Only the moved server can confirm the move.
+    original.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    assert_restore_asks(&store, &[]);
+    resume(&mut clone);
+    eventually("the warning", || warns_of_move(&clone).then_some(()));
+    clone.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    eventually("the confirmation", || (!warns_of_move(&clone)).then_some(()));
+    clone.stop();
+    restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
 }
 
 /// Version 0.5.0 let a clone write to its original's timeline.

@@ -21,7 +21,7 @@ pub enum RecordReason {
     Reset,
     /// The cluster was still serving after another timeline had claimed to replace it.
     Outlived,
-    /// An operator has given up another timeline in favour of this timeline.
+    /// An operator has given up another timeline in favour of this timeline, or has confirmed a move.
     Abandoned,
     /// The record only carries a server's settings, and says nothing about the history.
     Configured,

@@ -167,10 +167,16 @@ impl ServedTimelines {
         origins.filter(move |one| one.reason == RecordReason::Restored && one.is_of(cluster_id))
     }
 
+    /// Checks whether the server has served `timeline` last. Versions before 0.4.0 did not record that.
+    #[must_use]
+    pub fn continues(&self, timeline: &Timeline) -> bool {
+        self.current.as_ref().map_or(self.clusters.is_empty() && self.origin.is_none(), |last| last == timeline)
+    }
+
     /// Notes that the server runs on `machine`. `start` applies if it has moved. Call this before [`Self::serve`].
     pub fn note_machine(&mut self, machine: MachineIdentity, mut start: MachineStart) {
         if self.machine.as_ref().is_none_or(|last| !last.is_same(&machine)) {
-            start.moved_at.take_if(|point| self.machine.is_none() || self.current.as_ref() != Some(&point.timeline));
+            start.moved_at.take_if(|point| self.machine.is_none() || !self.continues(&point.timeline));
             self.machine_start = start;
         }
         self.machine = Some(machine);

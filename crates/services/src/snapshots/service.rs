@@ -18,6 +18,7 @@ use quorate_config::encryption::EncryptionConfig;
 use quorate_etcd::client::MemberHealth;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::health::FailedDrill;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
@@ -65,6 +66,8 @@ pub struct TimelineState {
     pub rivals: Vec<Timeline>,
     /// Describes each of them on which the operator has to decide.
     pub conflicts: Vec<ErrorReport>,
+    /// Set until the operator confirms that the cluster has moved to other machines.
+    pub move_warning: Option<SecurityWarning>,
     /// True once two timelines of this cluster ID have diverged.
     pub has_forked: bool,
 }
@@ -102,6 +105,8 @@ pub struct SnapshotService {
     pub(crate) served: watch::Sender<Option<Timeline>>,
     /// The timeline of the last survey, and whether the bucket has its record.
     pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
+    /// When this process started, until the bucket has the record of any move since then.
+    pub(crate) unsent_moves_since_ms: Mutex<Option<u64>>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
     pub(crate) key_file_failure: Mutex<Option<ErrorReport>>,
     /// Why the snapshot after a rotation could not be saved, if the last attempt failed.
@@ -134,6 +139,7 @@ impl SnapshotService {
             timelines: watch::Sender::default(),
             served: watch::Sender::default(),
             record_upload: Mutex::default(),
+            unsent_moves_since_ms: Mutex::new(Some(clock::unix_millis(clock::now()))),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
         }

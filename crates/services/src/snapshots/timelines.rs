@@ -10,19 +10,17 @@ use std::time::Duration;
 
 use quorate_api::status::RecordUpload;
 use quorate_base::error::{AppError, ReportDeduplicator};
-use quorate_base::host::MachineIdentity;
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
-use quorate_plan::history::moved::{ClusterMove, moves_on};
+use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS, moves_on};
 use quorate_plan::history::record::{
     DivergenceCause, MachineStart, RecordReason, SavedSettings, TimelineRecord, Trust,
 };
 use quorate_plan::history::served::ServedTimelines;
-use quorate_plan::membership::quorum;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -32,9 +30,9 @@ use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::sleep;
 
 use crate::snapshots::archive::compare::leave_timeline;
-use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::bucket_watch::evidence::served_timeline;
+use crate::snapshots::machine::{configured_record, note_machine};
 use crate::snapshots::manage::stores;
 use crate::snapshots::service::{SnapshotService, TimelineState, dir, owner};
 use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
@@ -104,9 +102,9 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
     service.context.external.is_some() || service.context.facts().is_ok_and(|facts| facts.is_leader)
 }
 
-/// Checks whether this server lists the records. A server that reports a conflict has to notice its resolution.
+/// Checks whether this server lists the records. A server that asks for a decision has to notice it.
 fn polls(service: &SnapshotService) -> bool {
-    is_leader(service) || has_conflict(service)
+    is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
@@ -268,6 +266,9 @@ impl TimelineKeeper {
             let is_image = !self.has_caught_up && catalog.bucket_records.iter().any(is_forgotten);
             missing.push(TimelineRecord { divergence: is_image.then_some(DivergenceCause::WentBack), ..record });
         }
+        // The other servers may not have recorded their part of the move yet.
+        let is_moving = machine_start.moved_at.is_some()
+            && clock::unix_millis(clock::now()).abs_diff(machine_start.time_ms) <= MAX_START_SPREAD_MS;
         missing.extend(settings_record(service, &catalog, timeline, machine_start));
         if !missing.is_empty() {
             for record in missing {
@@ -302,7 +303,7 @@ impl TimelineKeeper {
         }
         let is_uploaded = self.bucket.is_some() && !has_open_claims;
         *service.record_upload.lock() = is_uploaded.then(|| (timeline.clone(), RecordUpload::Uploaded));
-        Ok(if is_complete && !has_open_claims {
+        Ok(if is_complete && !has_open_claims && !is_moving {
             faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", SURVEY_INTERVAL)
         } else {
             poll_interval()
@@ -312,23 +313,9 @@ impl TimelineKeeper {
 
 /// Notes that the server is serving `timeline` on this machine.
 async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<ServedTimelines, AppError> {
-    let (context, timeline, time_ms) = (&service.context, timeline.clone(), clock::unix_millis(clock::now()));
-    let mut start = MachineStart { time_ms, ..MachineStart::default() };
-    // A copy of a server whose data is elsewhere cannot diverge from it.
-    if context.external.is_none() && !context.binary.datastore.is_shared() {
-        let facts = context.facts().map_err(|_| NotCompared)?;
-        let revision = service.archive.start_revision().unwrap_or(facts.revision);
-        start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
-        start.quorum = quorum(facts.members);
-    }
-    let (data, host) = (context.data.clone(), context.config.advertise_host.clone());
-    let update = move || {
-        served::update(&data, |served| {
-            served.note_machine(MachineIdentity::observe(data.root(), host.as_deref()), start);
-            served.serve(&timeline, time_ms);
-        })
-    };
-    Ok(blocking(update).await??)
+    note_machine(service, timeline).await?;
+    let (data, timeline, time_ms) = (service.context.data.clone(), timeline.clone(), clock::unix_millis(clock::now()));
+    Ok(blocking(move || served::update(&data, |served| served.serve(&timeline, time_ms))).await??)
 }
 
 /// Returns the timeline to continue on, if the archive is off, and a snapshot shows that etcd has gone back or a copy
@@ -368,7 +355,7 @@ fn settings_record(
     timeline: &Timeline,
     machine: MachineStart,
 ) -> Option<TimelineRecord> {
-    let (config, node) = (service.settings.borrow(), &service.context.config.node_name);
+    let (config, node) = (service.settings.borrow().clone(), &service.context.config.node_name);
     let own = catalog
         .settings_records
         .iter()
@@ -380,9 +367,7 @@ fn settings_record(
     });
     // The new record must be the newest, even if the clock was set back.
     let time_ms = clock::unix_millis(clock::now()).max(newest.map_or(0, |known| known.record.time_ms + 1));
-    let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
-    let record = TimelineRecord { settings: Some(config.saved.clone()), machine: Some(machine), ..record };
-    (config.s3.is_on && !(is_current && has_machine)).then_some(record)
+    (config.s3.is_on && !(is_current && has_machine)).then(|| configured_record(service, timeline, machine, time_ms))
 }
 
 fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {
@@ -415,7 +400,12 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
     };
     let is_fork =
         |one: &Timeline| one.cluster_id == own.head.cluster_id && catalog.graph.summary(one).diverged_from().is_some();
+    let move_warning = match &catalog.bucket_failure {
+        Some(_) => service.timelines.borrow().move_warning.clone(),
+        None => catalog.bucket.as_ref().and_then(|_| catalog.move_warning(&service.context.config.invocation)),
+    };
     let state = TimelineState {
+        move_warning,
         has_forked: service.timelines.borrow().has_forked || catalog.graph.timelines().any(is_fork),
         conflicts,
         prunable: catalog.prunable(),

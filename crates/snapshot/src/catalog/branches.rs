@@ -6,22 +6,21 @@
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
-use quorate_base::text::escape_control;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::history::moved::{ClusterMove, DOUBT_TTL_MS, moves_on};
 
 use crate::archive::describe::zoned_second;
 use crate::archive::protect::RevisionEvidence;
 use crate::catalog::Catalog;
-use crate::catalog::describe::exact_name;
 
 /// The number of segments that are compared at one revision.
 const MAX_COMPARED_SEGMENTS: usize = 8;
 /// How far back the search for a second writer goes, if the servers would have noticed that writer themselves.
 const MAX_SEARCHED_INTERVALS: usize = 12;
 const MAX_SEARCHED_SEGMENTS: usize = 2000;
+/// How far back that search goes on a timeline of a version before 0.6.0, whose servers never noticed.
+const MAX_SEARCHED_AGE_MS: u64 = 7 * 24 * 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
 #[error("two copies of the cluster have written different changes to the timeline {timeline}")]
@@ -36,24 +35,6 @@ diagnostic! { MixedTimeline {
     Self { timeline, .. } => SnapshotAmbiguous(
         "both end at the same revision, so move the clone's last file out of the bucket's .changes/{timeline}/. To find the files \
          that disagree, run: quorate etcd-snapshot verify --changes"
-    ),
-}}
-
-#[derive(Debug, thiserror::Error)]
-#[error("the cluster's data was started on another machine at {time}, so the later writes may be a clone's")]
-struct MovedCluster {
-    time: String,
-    before: Option<String>,
-    after: String,
-}
-
-diagnostic! { MovedCluster {
-    Self { before: None, after, .. } => SnapshotAmbiguous(
-        "no backup from before that is left here. To accept those writes, restore {after}"
-    ),
-    Self { before: Some(before), after, .. } => SnapshotAmbiguous(
-        "if the cluster was moved, restore {after}. If that machine was a clone, restore {before}. After a bucket's URL, \
-         a name that begins with @ goes in --to"
     ),
 }}
 
@@ -156,7 +137,7 @@ impl Catalog {
         }
         let mut records = self.settings_records.iter().map(|known| &known.record);
         if !records.any(|record| record.timeline == *timeline && record.machine.is_some()) {
-            let since_ms = self.written_ms(point).saturating_sub(DOUBT_TTL_MS);
+            let since_ms = self.written_ms(point).saturating_sub(MAX_SEARCHED_AGE_MS);
             let recent = self.facts.index.bases_of(timeline).filter(|one| one.created_ms >= since_ms);
             let oldest = recent.map(|one| one.revision).fold(base, i64::min);
             self.list_range(timeline, &(*intervals.ending_with(oldest).start()..=base)).await?;
@@ -173,38 +154,6 @@ impl Catalog {
     fn written_ms(&self, point: &ArchivePoint) -> u64 {
         let restorable = self.graph.restorable(&self.facts, point);
         restorable.map_or_else(|| self.graph.summary(&point.timeline).last_ms, |found| found.time_ms)
-    }
-
-    /// Fails if `point`, which quorate has chosen, was written soon after the cluster had started on other machines.
-    /// Those machines are not asked, because it is their own data.
-    pub(crate) async fn refuse_moved(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
-        let (moves, written_ms) = (moves_on(&self.settings_records, &point.timeline), self.written_ms(point));
-        let in_doubt = |one: &&ClusterMove<'_>| {
-            one.point.revision < point.revision && written_ms.saturating_sub(one.time_ms) < DOUBT_TTL_MS
-        };
-        let Some(last) = moves.iter().filter(in_doubt).max_by_key(|one| one.time_ms) else { return Ok(()) };
-        let own = moves.iter().filter(|one| one.known.record.node == self.viewer.node).max_by_key(|one| one.time_ms);
-        let serves_with_them =
-            own.is_none() && self.viewer.has_quorum && self.viewer.timeline.as_ref() == Some(&point.timeline);
-        if self.viewer.served.contains(&point.timeline.cluster_id)
-            && (serves_with_them || self.machine_since_ms >= own.unwrap_or(last).time_ms)
-        {
-            return Ok(());
-        }
-        let (shared, time) = (last.point.clone(), zoned_second(last.time_ms));
-        self.list_around(&shared).await?;
-        let name = |point| self.graph.restorable(&self.facts, point).map(|found| exact_name(&found));
-        let snapshots = self.snapshots_of(&self.graph.history(&point.timeline));
-        let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
-        let before = name(&shared).or(earlier.map(|one| escape_control(&one.name)));
-        Err(MovedCluster { time, before, after: name(point).unwrap_or_else(|| point.to_string()) }.into())
-    }
-
-    /// Fails if the newest state may be a clone's.
-    pub async fn refuse_contested_newest(&mut self) -> Result<(), AppError> {
-        let Some(newest) = self.choice.chosen().and_then(|history| self.newest(history)) else { return Ok(()) };
-        Box::pin(self.refuse_mixed(&newest.point)).await?;
-        Box::pin(self.refuse_moved(&newest.point)).await
     }
 
     /// Drops the segments that do not lead to `point`, which the operator has named.

@@ -1,6 +1,8 @@
 //! Puts the catalog's answers into words: where some data came from, what an answer has passed over, which backup to
 //! restore, and why the operator has to choose.
 
+use std::collections::HashMap;
+
 use futures_util::future::join_all;
 use quorate_base::clock;
 use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
@@ -8,8 +10,8 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::authenticity::SignatureState;
-use quorate_plan::history::facts::SnapshotFacts;
-use quorate_plan::history::graph::History;
+use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
+use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::record::RecordReason;
 use quorate_plan::history::shortfall::BackupShortfall;
@@ -20,6 +22,7 @@ use crate::archive::store::ARCHIVE_DIR;
 use crate::catalog::Catalog;
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manifest::METADATA_DIR;
+use crate::store::SnapshotStore as _;
 
 /// The number of servers and of other histories that a message names.
 const MAX_NAMED: usize = 5;
@@ -68,6 +71,18 @@ pub fn exact_name(point: &RestorablePoint) -> String {
 
 fn abandon_command(timeline: &Timeline) -> String {
     with_given_flags(&format!("quorate backups abandon {timeline}"))
+}
+
+/// Checks whether `other` has nothing but safety copies, which servers of `own` took of data that came from `own`. A
+/// cluster that serves also leaves a record, a segment or another snapshot, so a real rival never passes.
+fn is_unserved_leftover(graph: &TimelineGraph, facts: &BackupFacts, own: &History, other: &History) -> bool {
+    let has_served = graph.any_in(other, |summary| summary.last_ms > 0);
+    let is_own = |snapshot: &SnapshotFacts| {
+        graph.nodes(own).contains(snapshot.node.as_str())
+            && own.past.iter().any(|timeline| snapshot.lineage.contains(&timeline.cluster_id))
+    };
+    let mut snapshots = facts.snapshots.iter().filter(|one| other.contains(&graph.placement.timeline_of(one)));
+    other.head != own.head && !has_served && snapshots.all(is_own)
 }
 
 impl Catalog {
@@ -213,6 +228,35 @@ impl Catalog {
         all.into_iter().map(|(_, one)| one).collect()
     }
 
+    /// Checks whether `other` only holds data that this cluster's servers have built and replaced without serving it.
+    #[must_use]
+    pub fn is_unserved_leftover(&self, other: &History) -> bool {
+        self.choice.chosen().is_some_and(|own| is_unserved_leftover(&self.graph, &self.facts, own, other))
+    }
+
+    /// Returns the files of [`Self::snapshots_of`] with their URLs. For this cluster's history, it adds the snapshots
+    /// of the timelines that never served.
+    #[must_use]
+    pub fn listing_of(&self, history: &History) -> Vec<(&ListedSnapshot, String)> {
+        let mut all = self.snapshots_of(history);
+        if self.choice.chosen() == Some(history) {
+            let leftovers = self.graph.histories().into_iter().filter(|other| self.is_unserved_leftover(other));
+            for added in leftovers.flat_map(|other| self.snapshots_of(&other)) {
+                all.insert(all.iter().take_while(|one| one.created_ms > added.created_ms).count(), added);
+            }
+        }
+        let files: HashMap<_, _> =
+            self.ordinary_snapshots().map(|(one, is_local)| ((&one.name, is_local), one)).collect();
+        let locate = |SnapshotFacts { name, is_local, .. }: &SnapshotFacts| {
+            let url = match &self.bucket {
+                Some(bucket) if !is_local => bucket.0.location(name),
+                _ => format!("file://{}", self.local.0.join(name).display()),
+            };
+            Some((*files.get(&(name, *is_local))?, url))
+        };
+        all.into_iter().filter_map(locate).collect()
+    }
+
     /// Names the folders directly below the bucket's folder that have backups, if there are any. It helps an operator
     /// who has found nothing, so a failure counts as no folders.
     pub async fn describe_backup_folders(&self) -> Option<String> {
@@ -248,7 +292,8 @@ impl Catalog {
                 abandon_command(&rival.head)
             )
         };
-        self.graph.rivals(history).iter().take(MAX_NAMED).map(describe).collect()
+        let rivals = self.graph.rivals(history);
+        rivals.iter().filter(|rival| !self.is_unserved_leftover(rival)).take(MAX_NAMED).map(describe).collect()
     }
 
     /// Returns a warning if a time has selected `timeline`, although the data of `history` did not come from there.
@@ -345,5 +390,39 @@ impl Catalog {
             revision: Some(newest.point.revision).filter(|revision| *revision > 0),
             is_verified: !newest.snapshot.is_some_and(|snapshot| is_unverified(&snapshot.name)),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_plan::history::record::{KnownRecord, TimelineRecord, Trust};
+
+    use super::*;
+
+    #[test]
+    fn only_own_data_that_never_served_is_a_leftover() {
+        let snapshot = |id: &str, created_ms| SnapshotFacts {
+            cluster_id: id.into(),
+            node: "s1".into(),
+            created_ms,
+            ..SnapshotFacts::default()
+        };
+        let descendant = SnapshotFacts { lineage: ["a".to_owned()].into(), ..snapshot("b", 2000) };
+        let safety_copy = SnapshotFacts { is_safety_copy: true, ..descendant.clone() };
+        let record = TimelineRecord::new(Timeline::first("b"), RecordReason::Reset, "s1", 1500);
+        let served = KnownRecord { id: "1".into(), record, trust: Trust::CurrentToken };
+        for (what, of_other, record, expected) in [
+            ("a reset that never served", safety_copy.clone(), None, true),
+            ("a reset that served", safety_copy.clone(), Some(served), false),
+            ("an ordinary snapshot", descendant, None, false),
+            ("another server", SnapshotFacts { node: "clone".into(), ..safety_copy.clone() }, None, false),
+            ("another cluster", SnapshotFacts { lineage: ["x".to_owned()].into(), ..safety_copy }, None, false),
+        ] {
+            let snapshots = vec![snapshot("a", 9000), of_other];
+            let facts = BackupFacts { snapshots, records: record.into_iter().collect(), ..BackupFacts::default() };
+            let graph = TimelineGraph::new(&facts);
+            let [own, other] = ["a", "b"].map(|id| graph.history(&Timeline::first(id)));
+            assert_eq!(is_unserved_leftover(&graph, &facts, &own, &other), expected, "{what}");
+        }
     }
 }

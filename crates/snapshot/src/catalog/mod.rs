@@ -11,7 +11,7 @@
 //! | Read and write timeline records | `records`, `served` |
 //! | Link the backups of earlier versions | `authority` |
 //! | Report another history of the same cluster | `conflict` |
-//! | Tell two writers on one timeline apart | `branches` |
+//! | Tell two writers on one timeline apart, or a clone from a move | `branches`, `moves` |
 //! | Describe an answer, and what it has passed over | `describe` |
 //! | Find what a new machine would restore from the bucket | `safe_point` |
 
@@ -19,6 +19,7 @@ mod authority;
 mod branches;
 mod conflict;
 pub mod describe;
+mod moves;
 mod outline;
 pub mod records;
 pub mod safe_point;

@@ -110,15 +110,19 @@ pub(crate) fn may_be_enforced(all: &[&ListedSnapshot]) -> bool {
     settings.is_on() || settings.requires_signature || all.iter().any(|listed| listed.is_encrypted())
 }
 
-/// Returns the snapshots that only a token which is not available here can decrypt or vouch for. That may be the only
-/// token of which the operator has a copy. This blocks.
+/// Returns the snapshots that a token which is not available here has signed, unless they are encrypted to recipients.
+/// That may be the only token of which the operator has a copy. This blocks.
 pub fn of_other_tokens<'a>(all: impl IntoIterator<Item = &'a ListedSnapshot>) -> Vec<&'a ListedSnapshot> {
     let requires_signature = keyring::settings().requires_signature;
-    let needs_token = |listed: &&ListedSnapshot| {
-        let encryption = listed.manifest.as_ref().and_then(|manifest| manifest.encryption.as_ref());
-        encryption.map_or(requires_signature, |encryption| encryption.keys.iter().all(EncryptionKey::is_token))
-    };
     let keys = std::cell::LazyCell::new(BackupKeys::load);
+    // A server that backs up an external etcd may generate a token at every start, which then protects nothing.
+    let is_given = || keys.token.as_ref().is_some_and(|token| token.data.is_none());
+    let needs_token = |listed: &&ListedSnapshot| {
+        listed.manifest.as_ref().is_some_and(|manifest| match &manifest.encryption {
+            Some(encryption) => encryption.keys.iter().all(EncryptionKey::is_token),
+            None => requires_signature || manifest.seal.is_some() || is_given(),
+        })
+    };
     let is_unknown = |listed: &&ListedSnapshot| {
         keys.token.is_some() && keys.describe(listed).signature == SignatureState::UnknownKey
     };

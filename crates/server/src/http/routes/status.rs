@@ -71,6 +71,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let warning = auth_bypass::check_own(data, invocation, auth_bypass::versions_in(&status)).await;
     status.warnings.extend(warning);
     status.warnings.extend(exported_certs::warnings(&state));
+    status.warnings.extend(state.snapshots.timelines.borrow().move_warning.clone());
     status.incidents = state.incidents.incidents();
     status.space = state.space.outlook();
     status.maintenance = state.maintenance_mode.current().await;

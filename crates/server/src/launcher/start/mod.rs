@@ -399,6 +399,8 @@ async fn decide_start(
         }
     } else if found.state != DataState::Present && !found.remembered.as_ref().is_some_and(ClusterRecord::is_rejoining) {
         served::update(data, ServedTimelines::forget_data)?;
+    } else if let (DataState::Present, Some(cluster)) = (found.state, &found.remembered) {
+        served::check_unrecorded_run(data, cluster)?;
     }
     Ok(StartStep::Ready((plan, facts)))
 }

@@ -45,6 +45,7 @@ use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::state::log_ignored;
 use crate::snapshots::bucket_watch::evidence::current_check;
 use crate::snapshots::bucket_watch::state::place_of;
+use crate::snapshots::machine::upload_move;
 use crate::snapshots::service::SnapshotService;
 use crate::snapshots::timelines::{has_conflict, is_leader};
 
@@ -469,7 +470,7 @@ impl Uploader {
             self.sending_base.is_empty() && service.uploads.base_failure().is_none_or(|(_, wait)| wait.is_zero());
         let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
         if let Some(base) = self.missing(service, true).base.filter(|base| is_free && is_allowed(base)) {
-            self.publish_key_file().await?;
+            self.prepare_bucket(service).await?;
             let (bucket, local) = (self.bucket.clone(), LocalArchive(service.archive.state.borrow().dir.clone()));
             let service = service.clone();
             self.sending_base.spawn(async move { bucket_upkeep::send_base(&service, &bucket, &local, &base).await });
@@ -500,9 +501,10 @@ impl Uploader {
         KnownFiles { is_enforced: self.is_enforced, segments: self.index.segments.clone() }
     }
 
-    /// Makes sure that the newest token opens everything in the bucket. Call it after choosing the files to upload, so
-    /// that it covers their keys.
-    async fn publish_key_file(&mut self) -> Result<(), AppError> {
+    /// Makes sure that the bucket shows a move, and that the newest token opens everything there. Call it after
+    /// choosing the files to upload, so that it covers their keys.
+    async fn prepare_bucket(&mut self, service: &SnapshotService) -> Result<(), AppError> {
+        upload_move(service, &self.bucket.0.bucket).await;
         let ids = Some(blocking(|| BackupKeys::load().token_keys().map(|key| key.id().clone()).collect()).await?);
         if self.published_keys != ids {
             key_files::required_before_backup(Box::pin(key_files::publish_in_bucket(&self.bucket.0.bucket)).await)?;
@@ -519,7 +521,7 @@ impl Uploader {
         concurrency: usize,
     ) -> Result<(), AppError> {
         if !segments.is_empty() {
-            self.publish_key_file().await?;
+            self.prepare_bucket(service).await?;
         }
         let (bucket, place) = (self.bucket.clone(), self.place());
         let uploads: Vec<_> = segments.into_iter().map(|segment| upload_segment(service, &bucket, segment)).collect();

@@ -20,6 +20,7 @@ use quorate_snapshot::store::s3::upload::MultipartState;
 use quorate_snapshot::store::s3::{Bucket, listing, upload};
 use quorate_snapshot::store::source::SnapshotSource;
 
+use crate::snapshots::machine::upload_move;
 use crate::snapshots::service;
 use crate::snapshots::service::SnapshotService;
 use crate::snapshots::uploads::queue::{MultipartUpload, NewestUpload, PendingUploadEntry};
@@ -73,6 +74,7 @@ pub(crate) async fn attempt(
             *connected = None;
             return Err(failed_with(&place, failure));
         }
+        upload_move(service, &bucket).await;
         if pending.is_shared
             && let Some(found) = find_slot_in_bucket(service, &bucket, &manifest).await
         {

@@ -1,0 +1,75 @@
+//! Notes on which machine this server runs. If its data has run elsewhere, the bucket gets a record of that before it
+//! gets any backup, because this server may be a clone.
+
+use quorate_base::error::AppError;
+use quorate_base::host::MachineIdentity;
+use quorate_base::job::blocking;
+use quorate_base::{clock, log_failure};
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::record::{MachineStart, RecordReason, TimelineRecord};
+use quorate_plan::membership::quorum;
+use quorate_snapshot::catalog::records::RecordFile;
+use quorate_snapshot::catalog::served;
+use quorate_snapshot::store::s3::Bucket;
+use quorate_snapshot::store::s3::store::S3Store;
+
+use crate::snapshots::archive::error::NotCompared;
+use crate::snapshots::service::SnapshotService;
+
+/// Notes that the server is serving `timeline` on this machine, and returns when it first did so.
+pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline) -> Result<MachineStart, AppError> {
+    let context = &service.context;
+    let mut start = MachineStart { time_ms: clock::unix_millis(clock::now()), ..MachineStart::default() };
+    // A copy of a server whose data is elsewhere cannot diverge from it.
+    if context.external.is_none() && !context.binary.datastore.is_shared() {
+        let facts = context.facts().map_err(|_| NotCompared)?;
+        let revision = service.archive.start_revision().unwrap_or(facts.revision);
+        start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
+        start.quorum = quorum(facts.members);
+    }
+    let (data, host) = (context.data.clone(), context.config.advertise_host.clone());
+    let update = move || {
+        served::update(&data, |served| served.note_machine(MachineIdentity::observe(&data, host.as_deref()), start))
+    };
+    Ok(blocking(update).await??.machine_start)
+}
+
+/// Returns the record with this server's settings and machine.
+pub(super) fn configured_record(
+    service: &SnapshotService,
+    timeline: &Timeline,
+    machine: MachineStart,
+    time_ms: u64,
+) -> TimelineRecord {
+    let (settings, node) = (service.settings.borrow().saved.clone(), &service.context.config.node_name);
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
+    TimelineRecord { settings: Some(settings), machine: Some(machine), ..record }
+}
+
+/// Uploads the record of a move that this process has noticed. Call it before uploading a backup. A failure does not
+/// prevent the backup, because the status reports a missing record.
+pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) {
+    if let Err(failure) = Box::pin(try_upload_move(service, bucket)).await {
+        log_failure!(warn, failure.to_report(), "cannot record in the bucket that this server has moved");
+    }
+}
+
+async fn try_upload_move(service: &SnapshotService, bucket: &Bucket) -> Result<(), AppError> {
+    let Some(since_ms) = *service.unsent_moves_since_ms.lock() else { return Ok(()) };
+    // Without a quorum, the server cannot have written anything since it started.
+    let Ok(facts) = service.context.facts() else { return Ok(()) };
+    let data = service.context.data.clone();
+    let known = blocking(move || served::load(&data)).await?;
+    let timeline = known.current.clone().unwrap_or_else(|| Timeline::first(&facts.cluster_id));
+    if timeline.cluster_id == facts.cluster_id && known.continues(&timeline) {
+        let start = note_machine(service, &timeline).await?;
+        if start.moved_at.as_ref().is_some_and(|point| point.timeline == timeline) && start.time_ms >= since_ms {
+            let record = configured_record(service, &timeline, start.clone(), start.time_ms);
+            let file = blocking(move || RecordFile::sign(&record)).await??;
+            file.upload(&S3Store::new(bucket.clone(), &service.context.data)).await?;
+        }
+    }
+    *service.unsent_moves_since_ms.lock() = None;
+    Ok(())
+}
