@@ -2,6 +2,7 @@
 //!
 //! Heavy background work runs on low-priority threads, so that it does not slow down etcd's clients.
 
+use std::fmt;
 use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -107,23 +108,47 @@ impl Drop for CancelOnDrop {
     }
 }
 
+/// A callback that reports the progress of a long step. It receives a description of the step, the amount done and the
+/// total.
+pub type ProgressReporter = Arc<dyn Fn(&'static str, u64, u64) + Send + Sync>;
+
 /// A shared handle to the progress and the cancellation flag of a long job, such as saving a snapshot.
 ///
 /// Cancellation is cooperative. Every thread of the job checks the flag, so a cancelled job has stopped and cleaned up
 /// by the time it returns.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default)]
 pub struct JobControl {
     done: Arc<AtomicU64>,
     is_cancelled: Arc<watch::Sender<bool>>,
+    reporter: Option<ProgressReporter>,
 }
 
-impl Default for JobControl {
-    fn default() -> Self {
-        Self { done: Arc::default(), is_cancelled: Arc::new(watch::Sender::new(false)) }
+impl fmt::Debug for JobControl {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("JobControl").field("done", &self.done).finish_non_exhaustive()
     }
 }
 
 impl JobControl {
+    /// Returns a handle to the same job, whose steps are passed to `reporter`.
+    #[must_use]
+    pub fn reporting_to(&self, reporter: ProgressReporter) -> Self {
+        Self { reporter: Some(reporter), ..self.clone() }
+    }
+
+    /// Reports that `done` of the `total` bytes of `step` are complete. `total` is 0 if it is unknown.
+    pub fn report(&self, step: &'static str, done: u64, total: u64) {
+        if let Some(reporter) = &self.reporter {
+            reporter(step, done, total);
+        }
+    }
+
+    /// Returns a callback that reports the progress of `step`, for functions that only count bytes.
+    pub fn step_reporter(&self, step: &'static str) -> impl FnMut(u64, u64) + Send + use<> {
+        let job = self.clone();
+        move |done, total| job.report(step, done, total)
+    }
+
     /// Returns the number of bytes that the job has processed so far.
     #[must_use]
     pub fn done(&self) -> u64 {

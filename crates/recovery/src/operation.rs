@@ -24,7 +24,7 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::history::record::RecordReason;
-use quorate_plan::history::served::DataOrigin;
+use quorate_plan::history::served::{DataOrigin, SkippedRevisions};
 use quorate_plan::restore as plan;
 use quorate_plan::restore::JournalPhase;
 use quorate_plan::restore::intent::RestoreObstacle;
@@ -38,12 +38,12 @@ use quorate_sql::datastore;
 use crate::build::ExpectedCluster;
 use crate::database_cas::DatabaseCas;
 use crate::error::ResetError;
-use crate::gate::GateInput;
+use crate::gate::{GateInput, GateReport};
 use crate::isolated_etcd::{IsolatedEtcd, IsolatedEtcdError, IsolatedProgram};
 use crate::journal::{OperationKind, RecoveryJournal};
 use crate::offline_snapshot::DataChange;
 use crate::options::RecoveryOptions;
-use crate::report::{ProgressReporter, RecoveryReport};
+use crate::report::RecoveryReport;
 use crate::source::SnapshotInput;
 use crate::{gate, isolated_etcd, offline_snapshot, retired, revision, swap, workspace};
 
@@ -63,7 +63,6 @@ pub struct RecoveryOperation<'a> {
     /// The program that applies the WAL of the data in use, if it differs from `program`.
     pub source: Option<IsolatedProgram>,
     pub control: &'a JobControl,
-    pub progress: &'a ProgressReporter,
     pub options: &'a RecoveryOptions,
     /// The ID of the restore of all servers that this operation belongs to, if any.
     pub id: Option<String>,
@@ -237,13 +236,13 @@ impl RecoveryOperation<'_> {
         if prepared.journal.phase == JournalPhase::Swapped {
             let expected = self.expected_by_gate(&prepared);
             if expected.members.len() == 1 {
-                let mut revision = self.run_gate(&prepared.journal, &expected, None).await?;
+                let mut passed = self.run_gate(&prepared.journal, &expected, None).await?;
                 if !prepared.pending_bump.is_none() {
-                    revision = self.bump_in_place(&prepared, &expected, revision).await?;
+                    passed = self.bump_in_place(&prepared, &expected, &passed).await?;
                 }
                 prepared.report.is_verified = true;
                 if let Some((_, after)) = &mut prepared.report.revision {
-                    *after = revision;
+                    *after = passed.revision;
                 }
             }
             faults::point("restore::verified").map_err(system_error("record that the data is verified"))?;
@@ -294,29 +293,31 @@ impl RecoveryOperation<'_> {
         ExpectedCluster::alone(name, ListenAddresses::peer_url(self.config), String::new())
     }
 
-    /// Bumps the revision of data that has passed the gate at revision `applied`, and runs the gate again. Returns the
-    /// new revision.
+    /// Bumps the revision of data that has `passed` the gate, and runs the gate again.
     async fn bump_in_place(
         &self,
         prepared: &PreparedData,
         expected: &ExpectedCluster,
-        applied: i64,
-    ) -> Result<i64, AppError> {
-        let target = prepared.pending_bump.apply(applied)?;
+        passed: &GateReport,
+    ) -> Result<GateReport, AppError> {
+        let target = prepared.pending_bump.apply(passed.revision)?;
         workspace::check_in_place(self.data, prepared.member)?;
         if self.program.datastore().is_etcd() {
-            revision::bump_etcd_in_place(self.data, applied, target)?;
+            revision::bump_etcd_in_place(self.data, passed.revision, target)?;
         }
-        self.run_gate(&prepared.journal, expected, Some(target)).await
+        let bumped = self.run_gate(&prepared.journal, expected, Some(target)).await?;
+        let (cluster_id, after) = (prepared.journal.after.cluster_id.clone(), passed.member.revision);
+        served::update(self.data, |served| served.note_bump(SkippedRevisions { cluster_id, after, last: target }))?;
+        Ok(bumped)
     }
 
-    /// Runs the gate on the data that is now in place, and returns its revision afterwards.
+    /// Runs the gate on the data that is now in place.
     async fn run_gate(
         &self,
         journal: &RecoveryJournal,
         expected: &ExpectedCluster,
         bumped_to: Option<i64>,
-    ) -> Result<i64, AppError> {
+    ) -> Result<GateReport, AppError> {
         let size = journal.expected.map_or_else(|| datastore::file_size(self.data), |data| data.size);
         let trust = isolated_etcd::trust(&self.data.restore());
         let isolated_etcd = IsolatedEtcd {
@@ -332,14 +333,14 @@ impl RecoveryOperation<'_> {
         tracing::info!("the new data is in place; verifying it with an isolated etcd");
         let own = ExpectedMember { name: expected.own_name.clone(), peer_url: ListenAddresses::peer_url(self.config) };
         let input = GateInput { own, expected, data: journal.expected.as_ref(), size, bumped_to };
-        (self.progress)("testing the new data", 0, 0);
+        self.control.report("testing the new data", 0, 0);
         let answer = gate::verify(&isolated_etcd, &self.program, &input, self.control).await?;
         tracing::info!(
             healthy_after_ms = answer.took.as_millis(),
             revision = answer.revision,
             "etcd is healthy on the new data, serves the expected contents, and accepted a write"
         );
-        Ok(answer.revision)
+        Ok(answer)
     }
 
     /// Fails if the reset flag exists. The server must start normally before it can be reset or restored again.
@@ -356,11 +357,11 @@ impl RecoveryOperation<'_> {
     /// operation is cancelled.
     pub(crate) fn start_check(&self, what: &'static str) -> impl FnMut(u64, u64) -> ControlFlow<()> + Send + use<> {
         tracing::info!(event = "reset-checking", "{what}");
-        let (progress, control) = (self.progress.clone(), self.control.clone());
+        let control = self.control.clone();
         move |done, all| {
             // Tests use this fault point only to hold the check, so an injected error is ignored.
             let _ = faults::cancellable_point("restore::check", || control.is_cancelled());
-            progress(what, done, all);
+            control.report(what, done, all);
             control.flow()
         }
     }

@@ -13,22 +13,21 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_snapshot::trailer::for_each_chunk;
 
 use crate::journal::RecoveryJournal;
-use crate::report::ProgressReporter;
 use crate::workspace;
 
 /// The cluster may already be down, and the database may not fit into memory, so the delay is limited.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reads the prepared etcd database, if there is one. It never fails, because etcd's start is the test of the data.
-pub async fn preload_prepared(data: &DataDir, job: &JobControl, progress: &ProgressReporter) {
-    let (data, job, progress) = (data.clone(), job.clone(), progress.clone());
-    let reading = blocking(move || read_database(&data, &job, &progress));
+pub async fn preload_prepared(data: &DataDir, job: &JobControl) {
+    let (data, job) = (data.clone(), job.clone());
+    let reading = blocking(move || read_database(&data, &job));
     if let Ok(Ok(Err(failure))) = tokio::time::timeout(PRELOAD_TIMEOUT, reading).await {
         tracing::debug!(error = failure.to_report().message, "cannot read the new data into the page cache");
     }
 }
 
-fn read_database(data: &DataDir, job: &JobControl, progress: &ProgressReporter) -> Result<(), AppError> {
+fn read_database(data: &DataDir, job: &JobControl) -> Result<(), AppError> {
     let (begun, mut done) = (clock::monotonic(), 0);
     let Some(database) = open_database(data)? else { return Ok(()) };
     let read = database.metadata().and_then(|found| {
@@ -37,7 +36,7 @@ fn read_database(data: &DataDir, job: &JobControl, progress: &ProgressReporter) 
                 return false;
             }
             done += chunk.len() as u64;
-            progress("loading the new data", done, found.len());
+            job.report("loading the new data", done, found.len());
             true
         })
     });
@@ -82,13 +81,14 @@ mod tests {
                 RecoveryJournal::begin(OperationKind::Restore, String::new(), paths, ClusterRecord::default());
             journal.write(&data).unwrap();
 
-            let (job, read) = (JobControl::default(), Arc::new(AtomicU64::new(0)));
+            let read = Arc::new(AtomicU64::new(0));
             let counter = read.clone();
-            let progress: ProgressReporter = Arc::new(move |_, done, _| counter.store(done, Ordering::Relaxed));
-            read_database(&data, &job, &progress).unwrap();
+            let job =
+                JobControl::default().reporting_to(Arc::new(move |_, done, _| counter.store(done, Ordering::Relaxed)));
+            read_database(&data, &job).unwrap();
             assert_eq!(read.swap(0, Ordering::Relaxed), 1 << 20);
             job.cancel();
-            read_database(&data, &job, &progress).unwrap();
+            read_database(&data, &job).unwrap();
             assert_eq!(read.load(Ordering::Relaxed), 0);
         }
     }

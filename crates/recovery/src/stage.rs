@@ -60,7 +60,7 @@ impl RecoveryOperation<'_> {
     /// Takes a safety snapshot of the data in use. A failure only adds a note to the report, because the data itself is
     /// also kept.
     async fn save_safety_snapshot(&self, before: Option<&ClusterRecord>, report: &mut RecoveryReport) {
-        (self.progress)("saving the current data", 0, 0);
+        self.control.report("saving the current data", 0, 0);
         let known = before.cloned().unwrap_or_default();
         match offline_snapshot::save(DataChange::Restore, self.config, self.data, known, self.control).await {
             Ok(path) => report.pre_restore_snapshot = Some(path),
@@ -322,13 +322,9 @@ impl RecoveryOperation<'_> {
         work: &StageDir,
         spec: &DataDirSpec,
     ) -> Result<BuiltDataDir, AppError> {
-        let (dir, spec, control, notify) =
-            (work.through(StageDir::BUILT), spec.clone(), self.control.clone(), self.progress.clone());
-        let built = blocking(move || {
-            build::build_from_source(&snapshot, &dir, &spec, &control, &mut |done, all| {
-                notify("building the new data", done, all);
-            })
-        });
+        let (dir, spec, control) = (work.through(StageDir::BUILT), spec.clone(), self.control.clone());
+        let mut progress = control.step_reporter("building the new data");
+        let built = blocking(move || build::build_from_source(&snapshot, &dir, &spec, &control, &mut progress));
         Ok(built.await??)
     }
 
@@ -358,11 +354,9 @@ impl RecoveryOperation<'_> {
         if self.data.datastore().is_some_and(|found| !found.is_etcd()) {
             return self.build_from_sqlite(work, spec, member).await;
         }
-        let (copy, notify) = (work.through(REPLAY_DIR).join(DataDir::MEMBER_NAME), self.progress.clone());
-        let kept = blocking(move || {
-            replay::copy(&member, &copy, &mut |done, all| notify("copying the current data", done, all))
-        });
-        let kept = kept.await??;
+        let copy = work.through(REPLAY_DIR).join(DataDir::MEMBER_NAME);
+        let mut progress = self.control.step_reporter("copying the current data");
+        let kept = blocking(move || replay::copy(&member, &copy, &mut progress)).await??;
         if kept.uncertain > 0 {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
         }

@@ -71,13 +71,13 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
         ..SaveCommand::automatic(NamePrefix::rescue(), "rescue")
     };
     // `save_and_queue` already logs failures, with the next step.
-    let mut saved = save::save_and_queue(&state.snapshots, command.clone(), |_, _| {}).await;
+    let mut saved = save::save_and_queue(&state.snapshots, command.clone(), None).await;
     if saved.is_err() && state.snapshots.settings.borrow().dir.is_some() {
         // This may be the only copy of the data, so it must not depend on a share.
         let dir = state.context.data.snapshots();
         let command = SaveCommand { dir: Some(dir.clone()), ..command };
         let _ = blocking(move || durable::create_dir_all(&dir, PRIVATE_DIR_MODE)).await;
-        saved = save::save_and_queue(&state.snapshots, command, |_, _| {}).await;
+        saved = save::save_and_queue(&state.snapshots, command, None).await;
     }
     let SavedSnapshotFile { manifest, path } = saved.ok()?;
     let is_moved = {

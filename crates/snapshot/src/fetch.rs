@@ -397,12 +397,12 @@ impl ResolvedBackup {
         catalog.map(|catalog| Provenance::of_snapshot(&catalog, manifest, &self.named)).unwrap_or_default()
     }
 
-    /// Makes the data available as a local file. `scratch` is only called for a download or a replay.
+    /// Makes the data available as a local file, and reports its progress to the job in `options`. `scratch` is only
+    /// called for a download or a replay.
     pub async fn fetch(
         self,
         options: &FetchOptions,
         scratch: impl FnOnce(FetchStep) -> Result<ScratchDir, AppError>,
-        progress: &mut (dyn FnMut(FetchStep, u64, u64) + Send),
     ) -> Result<FetchedBackup, AppError> {
         let (shown, job) = (self.location(), &options.job);
         let (located, manifest) = match self.data {
@@ -410,6 +410,7 @@ impl ResolvedBackup {
             ResolvedData::Moment { mut reader, point } => {
                 let scratch = scratch(FetchStep::Replay)?;
                 let replay = ReplayOptions { dir: scratch.path.clone(), history: options.history, job: job.clone() };
+                let progress = &mut |step: FetchStep, done, all| job.report(step.label(), done, all);
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
                     replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
@@ -423,7 +424,7 @@ impl ResolvedBackup {
             LocatedSnapshot::Local(path) => (SnapshotSource::file(&path, &self.snapshot_dir), path, None),
             LocatedSnapshot::Remote(object) => {
                 let scratch = scratch(FetchStep::Download)?;
-                let progress = &mut |done, all| progress(FetchStep::Download, done, all);
+                let progress = &mut job.step_reporter(FetchStep::Download.label());
                 let path = if options.accepts_unopened {
                     object.fetch_as_stored(&scratch.path, job, progress).await?
                 } else {

@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider, future};
+use parking_lot::Mutex;
 use quorate_api::client::{ControlError, ControlTarget};
 use quorate_api::status::EncryptionStatus;
 use quorate_api::{client, endpoints};
@@ -356,8 +358,7 @@ impl SnapshotContext {
         {
             return self.export_data_dir(given, member);
         }
-        let (locator, options) =
-            (self.locator(request.which), FetchOptions { history: request.history, ..FetchOptions::default() });
+        let locator = self.locator(request.which);
         let flush = async {
             let freshness = self.flush_archive().await;
             // The server's local archive says nothing about how recent the copy in the bucket is.
@@ -383,11 +384,12 @@ impl SnapshotContext {
             if request.refuses_uncertain && resolved.snapshot().is_none() {
                 resolved.provenance(&locator).await.refuse_uncertain()?;
             }
-            let mut bar: Option<ProgressDisplay> = None;
-            let progress = &mut |step: FetchStep, done, all| {
-                bar.get_or_insert_with(|| ProgressDisplay::new(step.label())).set(done, all);
-            };
-            Ok::<_, AppError>((resolved.fetch(&options, scratch, progress).await?, origin.notes))
+            let bar: Mutex<Option<ProgressDisplay>> = Mutex::new(None);
+            let job = JobControl::default().reporting_to(Arc::new(move |step, done, all| {
+                bar.lock().get_or_insert_with(|| ProgressDisplay::new(step)).set(done, all);
+            }));
+            let options = FetchOptions { history: request.history, job, ..FetchOptions::default() };
+            Ok::<_, AppError>((resolved.fetch(&options, scratch).await?, origin.notes))
         })??;
         let FetchedBackup { path, manifest, shown, summary, notes, source, scratch, .. } = fetched;
         if let Some(summary) = summary {

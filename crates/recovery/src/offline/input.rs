@@ -101,7 +101,7 @@ impl RestoredBackup {
         operation: &mut RecoveryOperation<'_>,
         expected: Option<&ExpectedCluster>,
     ) -> Result<RecoveryReport, AppError> {
-        let (data, kind, progress) = (operation.data, OperationKind::Restore, operation.progress.clone());
+        let (data, kind) = (operation.data, OperationKind::Restore);
         let scratch = |step| match (step, expected) {
             // The download is kept after a failure, so that the next attempt can resume it.
             (FetchStep::Download, Some(_)) => Ok(ScratchDir { path: data.downloads(), pending: None }),
@@ -114,10 +114,9 @@ impl RestoredBackup {
             job: operation.control.clone(),
             ..FetchOptions::default()
         };
-        let notify = &mut |step: FetchStep, done, all| progress(step.label(), done, all);
         let fetched = match operation.options.staged.take(&location) {
             Some(staged) => Ok(staged),
-            None => Box::pin(self.resolved.fetch(&options, scratch, notify)).await.map(|mut fetched| {
+            None => Box::pin(self.resolved.fetch(&options, scratch)).await.map(|mut fetched| {
                 // A dry run must make the same choice as the real run, because it affects the space that is needed.
                 let input = SnapshotInput::of(&mut fetched, !operation.options.intent.is_planned());
                 (fetched, input)

@@ -157,7 +157,7 @@ impl KineImport {
         let _ = durable::sweep_named(parent, SCRATCH_DIR);
         let dir = durable::create_pending_dir(&parent.join(SCRATCH_DIR))?;
         let path = dir.path().join("converted.db");
-        let mut progress = |done, all| (operation.progress)("reading the source", done, all);
+        let mut progress = operation.control.step_reporter("reading the source");
         let writing = self.reader.write_etcd_database(&path, operation.control, &mut progress);
         unless_cancelled(operation.control, writing).await?;
         if !operation.options.intent.is_forced()

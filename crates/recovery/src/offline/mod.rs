@@ -82,7 +82,7 @@ pub fn run<'a>(
         if config.external.is_some() {
             return Err(ExternalRefusal::Restore.into());
         }
-        let (control, config, mut options) = (control.clone(), config.clone(), options.clone());
+        let (control, config, mut options) = (control.reporting_to(progress), config.clone(), options.clone());
         // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot
         // block the caller's other tasks, such as signal handling.
         let done = tokio::task::spawn_blocking(move || {
@@ -91,7 +91,7 @@ pub fn run<'a>(
                 options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
                 options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
             }
-            tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control, &progress))
+            tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control))
         });
         done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
     })
@@ -134,7 +134,6 @@ async fn run_operation(
     config: &Config,
     options: &RecoveryOptions,
     control: &JobControl,
-    progress: &ProgressReporter,
 ) -> Result<RecoveryReport, AppError> {
     let data = &config.data();
     let (kind, found) = match &options.action {
@@ -177,7 +176,6 @@ async fn run_operation(
         program,
         source,
         control,
-        progress,
         options,
         id: None,
         newest,

@@ -162,8 +162,7 @@ pub(super) async fn save_snapshot_before_removal(
     let step = |error| MembersError::Snapshot(AppError::from(MembersError::Step(error)).to_report());
     faults::point("member::before_snapshot").map_err(step)?;
     let command = SaveCommand::automatic(NamePrefix::before_member_remove(), SNAPSHOT_REASON);
-    let saving = move |done, all| progress("saving", done, all);
-    let saved = save::save_and_queue(&service.snapshots, command, saving).await;
+    let saved = save::save_and_queue(&service.snapshots, command, Some(progress)).await;
     saved.map(|saved| saved.manifest.name).map_err(|error| MembersError::Snapshot(error.to_report()))
 }
 

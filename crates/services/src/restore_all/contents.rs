@@ -5,7 +5,6 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_etcd::settings::ListenAddresses;
 use quorate_recovery::authentication;
 use quorate_recovery::build::DroppedLeases;
-use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::fetch::FetchedBackup;
 use quorate_snapshot::file;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
@@ -31,14 +30,13 @@ pub(super) fn inspect(
     backup: &FetchedBackup,
     demands: VerifyOptions,
     job: &JobControl,
-    progress: &ProgressReporter,
 ) -> Result<(DatabaseSummary, DroppedLeases), AppError> {
     if let Some(open) = &backup.open {
         return Ok((open.verified.inspection.clone(), DroppedLeases::find(&open.file, job)?));
     }
     let file = file::open(&backup.path)?;
     let verified = verify::verify_open(&file, backup.source.hashes(), demands, &mut |done, all| {
-        progress("verifying the snapshot", done, all);
+        job.report("verifying the snapshot", done, all);
         job.flow()
     })?;
     Ok((verified.inspection, DroppedLeases::find(&file, job)?))

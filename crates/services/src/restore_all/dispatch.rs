@@ -14,7 +14,6 @@ use quorate_base::job::JobControl;
 use quorate_base::log_failure;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::preload::preload_prepared;
-use quorate_recovery::report::ProgressReporter;
 use tokio::task::JoinSet;
 
 use crate::restore_all::error::RestoreAllError;
@@ -33,12 +32,11 @@ pub(super) async fn prepare_and_stop(
     request: &PrepareRequest,
     path: &Path,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let offered = OfferedSnapshot { operation: request.operation.clone(), path: path.to_path_buf() };
     *state.restore.offered.lock() = Some(offered);
     let begun = async {
-        let built = prepare_all(state, request, path, job, progress).await?;
+        let built = prepare_all(state, request, path, job).await?;
         if job.is_cancelled() {
             return Err(IsolatedEtcdError::Cancelled.into());
         }
@@ -59,7 +57,6 @@ async fn prepare_all(
     request: &PrepareRequest,
     path: &Path,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let credentials = ControlCredentials::of_launcher(&state.context.data).await?;
     let mut others = JoinSet::new();
@@ -79,12 +76,12 @@ async fn prepare_all(
             (server.node, prepared)
         });
     }
-    let (service, node) = (state.restore.clone(), request.coordinator.clone());
-    let report: ProgressReporter = Arc::new(move |step, done, total| {
+    let (service, node, for_client) = (state.restore.clone(), request.coordinator.clone(), job.clone());
+    let job = &job.reporting_to(Arc::new(move |step, done, total| {
         service.set_progress(&node, step, done, total);
-        progress(step, done, total);
-    });
-    let own = prepare::prepare(&state.restore, request, Some(path.to_path_buf()), job, report.clone()).await?;
+        for_client.report(step, done, total);
+    }));
+    let own = prepare::prepare(&state.restore, request, Some(path.to_path_buf()), job).await?;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     loop {
         let prepared = tokio::select! {
@@ -102,7 +99,7 @@ async fn prepare_all(
             return Err(RestoreAllError::DataDiffers { node }.into());
         }
     }
-    preload_prepared(&state.context.data, job, &report).await;
+    preload_prepared(&state.context.data, job).await;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     Ok(own)
 }

@@ -17,12 +17,11 @@ use quorate_api::snapshots::{VerifyRequest, VerifyResponse};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, WriteError};
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, system_error, verbatim};
-use quorate_base::job::blocking;
+use quorate_base::job::{JobControl, blocking};
 use quorate_base::{durable, random};
 use quorate_config::s3::S3Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_plan::command::on;
-use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::list;
 use quorate_snapshot::protection::keyring::BackupKeys;
@@ -59,7 +58,7 @@ pub(super) async fn ask_others(
     service: &RestoreService,
     servers: &[NewClusterMember],
     asked: &RestoreRequest,
-    progress: &ProgressReporter,
+    job: &JobControl,
 ) -> Result<ServerAnswers, AppError> {
     let snapshot = &asked.snapshot;
     // If the request is for a snapshot in S3, the servers' local directories are not searched.
@@ -67,7 +66,7 @@ pub(super) async fn ask_others(
     if snapshot.contains('/') || is_in_bucket {
         return Ok(ServerAnswers::default());
     }
-    progress("looking for the snapshot on the other servers", 0, 0);
+    job.report("looking for the snapshot on the other servers", 0, 0);
     let operation = hex::encode(random::random_bytes::<16>().map_err(system_error("generate random numbers"))?);
     let request = LocateRequest { operation: operation.clone(), snapshot: snapshot.clone() };
     let others = servers.iter().filter(|server| server.node != service.context.config.node_name);
@@ -167,7 +166,7 @@ pub(super) async fn copy_from(
     operation: &str,
     name: &str,
     size: u64,
-    progress: ProgressReporter,
+    job: &JobControl,
 ) -> Result<PathBuf, AppError> {
     let credentials = ControlCredentials::of_launcher(data).await?;
     let path = clear_downloads(data)?.join(Path::new(name).file_name().unwrap_or_default());
@@ -178,7 +177,7 @@ pub(super) async fn copy_from(
     let write = |bytes: &[u8]| {
         file.write_all(bytes)?;
         done += bytes.len() as u64;
-        progress("copying the snapshot", done, size);
+        job.report("copying the snapshot", done, size);
         Ok(())
     };
     connection.download(endpoints::OFFERED_SNAPSHOT, &request, STALL_TIMEOUT, write).await?;

@@ -38,7 +38,7 @@ use quorate_api::restore_all::{
 };
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, ErrorReport, system_error};
-use quorate_base::job::{JobControl, blocking, blocking_future};
+use quorate_base::job::{JobControl, ProgressReporter, blocking, blocking_future};
 use quorate_base::{clock, durable, log_failure, random};
 use quorate_plan::restore::check_not_empty;
 use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
@@ -46,7 +46,6 @@ use quorate_recovery::build::DroppedLeases;
 use quorate_recovery::drill::RestoreDrill;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
-use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::{authentication, backup_plan, identity, revision};
 use quorate_snapshot::kubernetes;
 use quorate_snapshot::manifest::Manifest;
@@ -69,7 +68,7 @@ pub async fn restore(
     progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     blocking_future(async move |job| {
-        let plan = Box::pin(coordinate(&state, &request, &job, progress)).await;
+        let plan = Box::pin(coordinate(&state, &request, &job.reporting_to(progress))).await;
         plan.map_err(|failure| file_key::with_restore_hint(failure, &request, &state.context.data))
     })
     .await?
@@ -82,8 +81,7 @@ pub async fn header(state: Arc<ServerState>, request: RestoreRequest) -> Result<
         // The search replaces the files that the other servers offer, so it must not overlap with a restore.
         let _only = state.restore.begin_coordinating(&job)?;
         let participants = participants::find(&state, &request).await?;
-        let unreported: ProgressReporter = Arc::new(|_, _, _| {});
-        let result = search::find(&state, &request, &participants.servers, &unreported).await?;
+        let result = search::find(&state, &request, &participants.servers, &job).await?;
         Ok(SnapshotHeader { header: result.found.header().await? })
     })
     .await?
@@ -105,23 +103,22 @@ async fn coordinate(
     state: &Arc<ServerState>,
     request: &RestoreRequest,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     let _only = state.restore.begin_coordinating(job)?;
     // The snapshot may be downloaded from S3 or from another server.
     let _downloads = DownloadsGuard(&state.context.data);
     state.restore.clear_progress();
-    progress("contacting the other servers", 0, 0);
+    job.report("contacting the other servers", 0, 0);
     if let Some(operation) = &request.undo {
         shared_database::check_undo(state, operation).await?;
     }
     let participants = participants::find(state, request).await?;
     let request = &RestoreRequest { without_quorum: participants.without_quorum, ..request.clone() };
     let source = tokio::select! {
-        found = source::resolve(state, request, &participants.servers, job, progress.clone()) => found?,
+        found = source::resolve(state, request, &participants.servers, job) => found?,
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
     };
-    let plan = Box::pin(restore_from(state, request, participants, &source, job, progress)).await;
+    let plan = Box::pin(restore_from(state, request, participants, &source, job)).await;
     let plan = source.record_if_corrupt(&state.context.data, plan).await?;
     if request.dry_run && (request.preview || request.stages_backup) {
         source.stage(&state.restore.staged);
@@ -136,7 +133,6 @@ async fn restore_from(
     participants: RestoreParticipants,
     source: &RestoreSource,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<RestorePlan, AppError> {
     let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
@@ -145,11 +141,11 @@ async fn restore_from(
         mixed_versions::check(participants.outdated.clone(), request, &source.backup.path, job).await?;
     }
     let data = if request.dry_run {
-        Box::pin(dry_run(state, request, source, &mut plan, job, progress)).await?
+        Box::pin(dry_run(state, request, source, &mut plan, job)).await?
     } else {
         let preparation = prepare_request(state, request, participants, source, size).await?;
         plan.operation = Some(preparation.operation.clone());
-        dispatch::prepare_and_stop(state, &preparation, &source.backup.path, job, progress).await?
+        dispatch::prepare_and_stop(state, &preparation, &source.backup.path, job).await?
     };
     let PrepareResponse { revision, keys, dropped, has_kubernetes_keys: kubernetes, .. } = data;
     let auth = authentication::change(&state.context.config, had_auth, data.is_auth_enabled);
@@ -223,14 +219,13 @@ async fn dry_run(
     source: &RestoreSource,
     plan: &mut RestorePlan,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let (context, skip_hash) = (&state.context, request.undo.is_some() || request.skip_hash_check);
-    let (passed, leases) = contents::inspect(&source.backup, VerifyOptions { skip_hash }, job, &progress)?;
+    let (passed, leases) = contents::inspect(&source.backup, VerifyOptions { skip_hash }, job)?;
     check_not_empty(passed.keys, request.allow_empty || request.undo.is_some())?;
     if !request.preview {
         let (program, dir) = (&prepare::isolated_program(context), &context.data.db());
-        let trying = move |done, all| progress("testing the snapshot with an isolated etcd", done, all);
+        let trying = job.step_reporter("testing the snapshot with an isolated etcd");
         let drill = RestoreDrill { config: &context.config, program, dir, skip_hash };
         drill.run(&source.backup.path, source.backup.manifest.as_ref(), job, trying).await?;
     }

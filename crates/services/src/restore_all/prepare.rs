@@ -22,7 +22,6 @@ use quorate_recovery::journal::OperationKind;
 use quorate_recovery::operation::RecoveryOperation;
 use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
 use quorate_recovery::preload::preload_prepared;
-use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::source::SnapshotInput;
 use quorate_recovery::swap;
 use quorate_recovery::vote::VoteRecord;
@@ -55,7 +54,6 @@ pub async fn prepare(
     request: &PrepareRequest,
     local: Option<PathBuf>,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let context = &service.context;
     let _turn = service.begin_preparing(request)?;
@@ -72,15 +70,15 @@ pub async fn prepare(
         let from = request.servers.iter().find(|server| server.node == request.coordinator);
         let from = from.ok_or_else(|| RestoreAllError::UnknownNode(request.coordinator.clone()))?;
         let (name, size) = (request.snapshot.as_str(), request.size);
-        fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, progress.clone()).await?
+        fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, job).await?
     };
     let _key = request.file_key.clone().map(LentFileKey::new);
-    let built = build(service, request, own, path, job, &progress).await;
+    let built = build(service, request, own, path, job).await;
     if local.is_none() {
         durable::remove_dir_all(&context.data.downloads())?;
         // The coordinator does this last, because it usually has to wait for the other servers.
         if built.is_ok() {
-            preload_prepared(&context.data, job, &progress).await;
+            preload_prepared(&context.data, job).await;
         }
     }
     built
@@ -108,7 +106,6 @@ async fn build(
     own: &NewClusterMember,
     path: PathBuf,
     job: &JobControl,
-    progress: &ProgressReporter,
 ) -> Result<PrepareResponse, AppError> {
     let context = &service.context;
     let config = Config { cluster_reset_bump_revision: request.bump, bumps_by_clock: false, ..context.config.clone() };
@@ -145,7 +142,6 @@ async fn build(
         program: isolated_program(context),
         source: None,
         control: job,
-        progress,
         options: &options,
         id: Some(request.operation.clone()),
         above: Some(request.above),

@@ -4,7 +4,7 @@
 use quorate_api::restore_all::{NewClusterMember, RestoreRequest};
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, in_one_line};
-use quorate_base::job::blocking;
+use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_pki::backup::stream::AgeHeader;
 use quorate_plan::archive::moment::is_moment;
@@ -14,7 +14,6 @@ use quorate_plan::restore_choice::{self, ServerMatch};
 use quorate_plan::snapshot_name;
 use quorate_plan::snapshot_select::LATEST;
 use quorate_recovery::backup_plan;
-use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::revision::database_revision;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::fetch::{Provenance, ResolvedBackup, listed_from};
@@ -144,9 +143,9 @@ pub(super) async fn find(
     state: &ServerState,
     request: &RestoreRequest,
     servers: &[NewClusterMember],
-    progress: &ProgressReporter,
+    job: &JobControl,
 ) -> Result<SearchResult, AppError> {
-    progress("looking for the snapshot", 0, 0);
+    job.report("looking for the snapshot", 0, 0);
     let (locator, accepted) = (locator(state, request)?, RestoreOverride::AcceptLoss.given(request.accept_loss));
     let intent = backup_plan::intent(RestoreEntrance::Restore, &request.snapshot, accepted);
     // Read this before the flush, because clients keep writing.
@@ -185,7 +184,7 @@ pub(super) async fn find(
     let ServerAnswers { offers, failures } = if is_exact || is_moment(&request.snapshot) {
         ServerAnswers::default()
     } else {
-        fetch::ask_others(&state.restore, servers, request, progress).await?
+        fetch::ask_others(&state.restore, servers, request, job).await?
     };
     notes
         .extend(failures.iter().map(|failure| in_one_line(&ErrorReport { next: None, ..failure.clone() }.to_string())));

@@ -16,9 +16,8 @@ use quorate_pki::backup::stream::FileKey;
 use quorate_recovery::archive_tail;
 use quorate_recovery::known_backups::point_before;
 use quorate_recovery::options::StagedBackup;
-use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::source::SnapshotInput;
-use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
+use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchedBackup, Provenance, ScratchDir};
 use quorate_snapshot::protection::decrypt::KeyMissing;
 use quorate_snapshot::protection::keyring::{BackupKeys, LentFileKey};
 use quorate_snapshot::store::select::LocatedSnapshot;
@@ -104,7 +103,6 @@ pub(super) async fn resolve(
     request: &RestoreRequest,
     servers: &[NewClusterMember],
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<RestoreSource, AppError> {
     let (context, staged) = (&state.context, &state.restore.staged);
     if request.dry_run {
@@ -117,8 +115,7 @@ pub(super) async fn resolve(
         let backup = if let Some((backup, _)) = staged.take(&place) {
             backup
         } else {
-            let fetching =
-                undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job, progress);
+            let fetching = undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job);
             keep_download(&context.data, &fetching.await?, String::new())?
         };
         // Without its parent, the record of the undo could not lead a later recovery to this data.
@@ -141,7 +138,7 @@ pub(super) async fn resolve(
         });
     }
     let SearchResult { found, notes, relies_on_signature, provenance } =
-        Box::pin(search::find(state, request, servers, &progress)).await?;
+        Box::pin(search::find(state, request, servers, job)).await?;
     let key = unlock(state, request, servers, &found).await?;
     let lent_key = key.clone().map(LentFileKey::new);
     let place = found.location();
@@ -154,7 +151,7 @@ pub(super) async fn resolve(
     let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
     let backup = match staged.take(&(request.snapshot.clone() + &place)) {
         Some((backup, _)) => backup,
-        None => Box::pin(make_available(&context.data, found, job, progress)).await?,
+        None => Box::pin(make_available(&context.data, found, job)).await?,
     };
     let notes = [notes, provenance.notes.clone(), backup.notes.clone()].concat();
     let source =
@@ -186,23 +183,17 @@ async fn unlock(
 }
 
 /// Downloads the snapshot or replays the moment, unless the file is on this server.
-async fn make_available(
-    data: &DataDir,
-    found: SnapshotMatch,
-    job: &JobControl,
-    progress: ProgressReporter,
-) -> Result<FetchedBackup, AppError> {
+async fn make_available(data: &DataDir, found: SnapshotMatch, job: &JobControl) -> Result<FetchedBackup, AppError> {
     let shown = found.location();
     match found.place {
         MatchPlace::Here(resolved) => {
             let options = FetchOptions { job: job.clone(), ..FetchOptions::default() };
-            let mut notify = move |step: FetchStep, done, all| progress(step.label(), done, all);
-            resolved.fetch(&options, |_| ScratchDir::temporary(&data.db(), PLAN_DIR_LABEL), &mut notify).await
+            resolved.fetch(&options, |_| ScratchDir::temporary(&data.db(), PLAN_DIR_LABEL)).await
         }
         MatchPlace::OtherServer(offer) => {
             let ServerOffer { node, url, operation, found } = *offer;
             tracing::info!(node, name = found.name, revision = found.revision, "the snapshot is on another server");
-            let path = fetch::copy_from(data, &url, &operation, &found.name, found.size, progress).await?;
+            let path = fetch::copy_from(data, &url, &operation, &found.name, found.size, job).await?;
             Ok(FetchedBackup { manifest: found.manifest, ..keep_download(data, &path, shown)? })
         }
     }

@@ -19,7 +19,6 @@ use quorate_etcd::data_state;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore_vote::RestoreDecision;
 use quorate_recovery::export;
-use quorate_recovery::report::ProgressReporter;
 use quorate_recovery::vote::VoteRecord;
 
 use crate::restore_all::error::RestoreAllError;
@@ -101,18 +100,13 @@ pub async fn retired_log_end(service: &RestoreService, operation: &str) -> Resul
 ///
 /// # Errors
 /// Fails if that data is gone, or if etcd does not run on a copy of it.
-pub async fn export(
-    service: &RestoreService,
-    operation: &str,
-    job: &JobControl,
-    progress: ProgressReporter,
-) -> Result<PathBuf, AppError> {
+pub async fn export(service: &RestoreService, operation: &str, job: &JobControl) -> Result<PathBuf, AppError> {
     let record = find_committed(service, operation).await?;
     let context = &service.context;
     let operation = record.operation.clone();
     let member = open_retired_member(&context.data, record)?;
     let path = fetch::clear_downloads(&context.data)?.join(EXPORT_FILE);
-    let copying = move |done, all| progress("copying the previous data", done, all);
+    let copying = job.step_reporter("copying the previous data");
     let program = prepare::isolated_program(context);
     export::export_database(&context.config, &program, &context.data, member, &path, job, copying).await?;
     let offered = OfferedSnapshot { operation, path: path.clone() };
@@ -131,9 +125,8 @@ pub(super) async fn fetch_newest_previous_data(
     operation: &str,
     without_quorum: bool,
     job: &JobControl,
-    progress: ProgressReporter,
 ) -> Result<PathBuf, AppError> {
-    progress("comparing the previous data", 0, 0);
+    job.report("comparing the previous data", 0, 0);
     let VoteRecord { operation, participants, members, .. } = find_committed(service, operation).await?;
     let request = RestoreOperationRequest { operation: operation.clone() };
     let own = retired_log_end(service, &operation).await;
@@ -156,10 +149,10 @@ pub(super) async fn fetch_newest_previous_data(
         }
     }
     let there = newest.1.and_then(|node| Some((node, participants.get(node)?)));
-    let Some((node, url)) = there else { return export(service, &operation, job, progress).await };
+    let Some((node, url)) = there else { return export(service, &operation, job).await };
     tracing::info!(node, "the newest previous data is on another server");
     let credentials = ControlCredentials::of_launcher(&service.context.data).await?;
     let mut connection = RemoteConnection::open(url, &credentials).await?;
     connection.stream(endpoints::EXPORT_RETIRED_DATA, &request, STALL_TIMEOUT, |_, _, _| {}).await?;
-    fetch::copy_from(&service.context.data, url, &operation, EXPORT_FILE, 0, progress).await
+    fetch::copy_from(&service.context.data, url, &operation, EXPORT_FILE, 0, job).await
 }

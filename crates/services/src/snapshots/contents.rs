@@ -121,7 +121,7 @@ async fn make_available(service: &SnapshotService, name: &str, needs_key: bool) 
         FetchOptions { history: ReplayHistory::Kept, accepts_unopened: !needs_key, ..FetchOptions::default() };
     let scratch = |_| Ok(durable::create_pending_dir(&service.context.data.db().join(DOWNLOAD_DIR))?.into());
     let FetchedBackup { path, manifest, summary, source, scratch: download, .. } =
-        resolved.fetch(&options, scratch, &mut |_, _, _| {}).await?;
+        resolved.fetch(&options, scratch).await?;
     let recorded = summary.and(manifest).map(|manifest| manifest.created);
     Ok(AvailableSnapshot { path, exact_name, recorded, download, source })
 }

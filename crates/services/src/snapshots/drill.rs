@@ -234,7 +234,7 @@ async fn corrupt_snapshots(service: &SnapshotService) -> Result<BTreeMap<String,
 /// Downloads or replays `resolved` into a temporary directory in `parent`, if necessary.
 async fn fetch(resolved: ResolvedBackup, parent: &Path, job: &JobControl) -> Result<FetchedBackup, AppError> {
     let options = FetchOptions { job: job.clone(), ..FetchOptions::default() };
-    Box::pin(resolved.fetch(&options, |_| ScratchDir::temporary(parent, DOWNLOAD_DIR), &mut |_, _, _| {})).await
+    Box::pin(resolved.fetch(&options, |_| ScratchDir::temporary(parent, DOWNLOAD_DIR))).await
 }
 
 /// Checks that the archive reproduces the newest snapshot, and then drills `@latest`. `name` is only changed if this

@@ -12,14 +12,13 @@ use quorate_api::snapshots::{SAVING_STEP, SaveSnapshotResponse};
 use quorate_base::compression::Compression;
 use quorate_base::datadir::Datastore;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic};
-use quorate_base::job::{CancelOnDrop, JobControl, blocking, blocking_future};
+use quorate_base::job::{CancelOnDrop, JobControl, ProgressReporter, blocking, blocking_future};
 use quorate_base::{clock, host, log_failure};
 use quorate_config::options::DEFAULT_DATA_DIR;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::client::{ClientError, EtcdClient, HealthError, SourceMemberStatus};
 use quorate_plan::snapshot_name::{NamePrefix, ON_DEMAND};
 use quorate_plan::timeout;
-use quorate_recovery::report::ProgressReporter;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::save::SaveError;
 use quorate_snapshot::save::request::{LiveSource, SaveRequest};
@@ -61,9 +60,8 @@ pub async fn save_and_upload(
         // local snapshot.
         s3.target()?;
     }
-    let (saving, begun) = (progress.clone(), clock::monotonic());
-    let SavedSnapshotFile { manifest, path } =
-        save_snapshot(service, command, move |done, all| saving(SAVING_STEP, done, all)).await?;
+    let begun = clock::monotonic();
+    let SavedSnapshotFile { manifest, path } = save_snapshot(service, command, Some(progress.clone())).await?;
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     if !s3.is_on {
         return Ok(SaveSnapshotResponse { manifest, path, upload: None, remote_only: false, took_ms });
@@ -92,7 +90,7 @@ pub async fn save_and_upload(
 pub async fn save_and_queue(
     service: &Arc<SnapshotService>,
     command: SaveCommand,
-    progress: impl FnMut(u64, u64) + Send + 'static,
+    progress: Option<ProgressReporter>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let SavedSnapshotFile { manifest, path } = save_snapshot(service, command, progress).await?;
     if service.settings.borrow().s3.is_on {
@@ -110,15 +108,15 @@ pub async fn save_and_queue(
 pub async fn save_snapshot(
     service: &Arc<SnapshotService>,
     command: SaveCommand,
-    progress: impl FnMut(u64, u64) + Send + 'static,
+    progress: Option<ProgressReporter>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let turn = service.lock.acquire("a snapshot is already being taken", command.wait).await?;
-    let job = JobControl::default();
+    let job = progress.map(|progress| JobControl::default().reporting_to(progress)).unwrap_or_default();
     let unwanted = CancelOnDrop(job.clone());
     let service = service.clone();
     // Use a separate task, so that the save can clean up even if the client disconnects.
     let taken = tokio::spawn(async move {
-        let done = save_exclusive(&service, command, job, progress).await;
+        let done = save_exclusive(&service, command, job).await;
         drop(turn);
         done
     });
@@ -136,7 +134,7 @@ pub(super) async fn save_in_background(
     let job = JobControl::default();
     let is_stopping = *service.context.stopping.borrow();
     let Some(_turn) = service.lock.acquire_in_background(&job).filter(|_| !is_stopping) else { return Ok(None) };
-    match Box::pin(save_exclusive(service, command, job.clone(), |_, _| {})).await {
+    match Box::pin(save_exclusive(service, command, job.clone())).await {
         Err(failure) if job.is_cancelled() && failure.code() != ErrorCode::SnapshotTimeout => Ok(None),
         saved => saved.map(Some),
     }
@@ -153,7 +151,7 @@ pub(super) async fn save_archive_base(
     let Some(_turn) = service.lock.acquire_in_background(&job) else { return Ok(None) };
     let command = SaveCommand::automatic(ARCHIVE_BASE.parse().unwrap_or_default(), ARCHIVE_BASE);
     let command = SaveCommand { dir: Some(dir), packing: Some(Compression::Zstd), ..command };
-    let mut saving = Box::pin(save_to_directory(service, command, &job, |_, _| {}));
+    let mut saving = Box::pin(save_to_directory(service, command, &job));
     let saved = tokio::select! {
         saved = &mut saving => saved,
         () = cancelled => {
@@ -173,7 +171,6 @@ async fn save_exclusive(
     service: &SnapshotService,
     command: SaveCommand,
     job: JobControl,
-    progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<SavedSnapshotFile, AppError> {
     let begun = clock::monotonic();
     let limit = service.settings.borrow().timeout;
@@ -183,7 +180,7 @@ async fn save_exclusive(
         .contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
     let (done, is_late) = {
-        let mut saving = std::pin::pin!(save_to_directory(service, command, &job, progress));
+        let mut saving = std::pin::pin!(save_to_directory(service, command, &job));
         let mut why = None;
         let late = tokio::time::sleep(limit.unwrap_or(Duration::MAX / 4));
         let mut late = std::pin::pin!(late);
@@ -249,7 +246,6 @@ async fn save_to_directory(
     service: &SnapshotService,
     command: SaveCommand,
     job: &JobControl,
-    progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<SavedSnapshotFile, AppError> {
     let place = command.dir.clone().unwrap_or_else(|| dir(service));
     let checked = place.clone();
@@ -262,7 +258,7 @@ async fn save_to_directory(
         }
     };
     tokio::select! {
-        saved = Box::pin(write_snapshot(service, command, job, Box::new(progress))) => saved,
+        saved = Box::pin(write_snapshot(service, command, job)) => saved,
         failure = hangs => failure,
     }
 }
@@ -287,7 +283,6 @@ async fn write_snapshot(
     service: &SnapshotService,
     command: SaveCommand,
     job: &JobControl,
-    progress: Box<dyn FnMut(u64, u64) + Send>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let _saving = service.lock.begin_snapshot();
     // The request can specify another directory with `--dir`.
@@ -319,10 +314,11 @@ async fn write_snapshot(
     };
     let manifest = match external.cloned() {
         Some(external) => {
+            let progress = job.step_reporter(SAVING_STEP);
             let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
             on_own_thread(&request, save).await?
         }
-        None => Box::pin(save_from_child(service, &request, progress)).await?,
+        None => Box::pin(save_from_child(service, &request)).await?,
     };
     service.archive.note_snapshot(&manifest.name);
     if manifest.lacks_quorum() {
@@ -339,11 +335,7 @@ async fn write_snapshot(
     Ok(SavedSnapshotFile { manifest, path })
 }
 
-async fn save_from_child(
-    service: &SnapshotService,
-    request: &SaveRequest,
-    progress: impl FnMut(u64, u64) + Send + 'static,
-) -> Result<Manifest, AppError> {
+async fn save_from_child(service: &SnapshotService, request: &SaveRequest) -> Result<Manifest, AppError> {
     crate::reclaim_readiness::wait_for_compaction(&service.context, &service.lock, &request.job).await;
     let (mut client, facts) = match connect_to_source(service).await {
         Err(ServerSnapshotError::NotReady(_) | ServerSnapshotError::Client(_))
@@ -360,6 +352,7 @@ async fn save_from_child(
             "taking a snapshot although etcd has active alarms"
         );
     }
+    let progress = request.job.step_reporter(SAVING_STEP);
     on_own_thread(request, async move |request| save::save(&request, &mut client, &facts, progress).await).await
 }
 

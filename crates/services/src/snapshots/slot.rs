@@ -70,7 +70,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>, config: &SnapshotConfig,
     let begun = clock::monotonic();
     let attempt = || async {
         tokio::select! {
-            done = save_snapshot(service, command.clone(), |_, _| {}) => Some(done),
+            done = save_snapshot(service, command.clone(), None) => Some(done),
             () = service.context.wait_for_shutdown() => None,
         }
     };

@@ -108,7 +108,8 @@ pub async fn prepare_here(
 ) -> StreamResponse<PrepareResponse> {
     stream::stream_response(state, ON_DISCONNECT, |state, progress| async move {
         let preparing = blocking_future(async move |job| {
-            prepare::prepare(&state.restore, &request, None, &job, stream::progress_callback(progress)).await
+            prepare::prepare(&state.restore, &request, None, &job.reporting_to(stream::progress_callback(progress)))
+                .await
         });
         preparing.await?
     })
@@ -137,7 +138,9 @@ pub async fn export(
 ) -> StreamResponse<()> {
     stream::stream_response(state, ON_DISCONNECT, |state, progress| async move {
         let exporting = blocking_future(async move |job| {
-            undo::export(&state.restore, &operation, &job, stream::progress_callback(progress)).await.map(drop)
+            undo::export(&state.restore, &operation, &job.reporting_to(stream::progress_callback(progress)))
+                .await
+                .map(drop)
         });
         exporting.await?
     })
