@@ -2,7 +2,7 @@
 //!
 //! Start with [`endpoints`], which declares every route with its permission and its types. The server registers its
 //! handlers with those declarations, and [`client`] sends requests with them. [`session`] tracks how the client of a
-//! connection has authenticated.
+//! connection has authenticated. [`inventory`] merges the snapshot listings of several stores.
 //!
 //! The other modules contain the JSON requests and responses, and do no I/O. A failed request returns a
 //! [`quorate_base::error::ErrorReport`].
@@ -28,6 +28,7 @@ pub mod endpoints;
 pub mod external;
 pub mod health_summary;
 pub mod history;
+pub mod inventory;
 pub mod keys;
 pub mod maintenance;
 pub mod members;

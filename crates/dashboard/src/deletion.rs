@@ -12,7 +12,7 @@ use quorate_api::status::ServerStatus;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
 use quorate_plan::command::listed;
 
-use super::catalog::{BUCKET_LABEL, CatalogEntry, SnapshotCopy};
+use super::catalog::{InventoryEntry, SnapshotCopy};
 use super::context::DashboardContext;
 use super::document::{RequestParams, link};
 use super::layout::{self, format_time};
@@ -54,28 +54,28 @@ impl DeletionScope {
         [Self::AllCopies, Self::DamagedCopies].into_iter().find(|scope| scope.button_value() == act)
     }
 
-    fn copies(self, row: &CatalogEntry) -> Vec<&SnapshotCopy> {
+    fn copies(self, row: &InventoryEntry) -> Vec<&SnapshotCopy> {
         match self {
             Self::AllCopies => row.undamaged_copies().chain(row.damaged_copies()).collect(),
             Self::DamagedCopies => row.damaged_copies().collect(),
         }
     }
 
-    fn store_labels(self, row: &CatalogEntry) -> Vec<&str> {
-        self.copies(row).into_iter().map(|copy| copy.place.as_str()).collect()
+    fn store_labels(self, row: &InventoryEntry) -> Vec<&str> {
+        self.copies(row).into_iter().map(SnapshotCopy::place).collect()
     }
 
     /// Checks whether `form` confirms exactly the copies that exist now.
-    pub fn is_confirmed(self, row: &CatalogEntry, form: &RequestParams) -> bool {
+    pub fn is_confirmed(self, row: &InventoryEntry, form: &RequestParams) -> bool {
         let places = self.store_labels(row);
         !places.is_empty() && form.all(CONFIRMED_FIELD) == places
     }
 
     /// Renders the confirmation form. Returns `None` if there is nothing to delete.
-    pub fn confirmation(self, session: &BrowserSession, row: &CatalogEntry, now: u64) -> Option<Markup> {
+    pub fn confirmation(self, session: &BrowserSession, row: &InventoryEntry, now: u64) -> Option<Markup> {
         let copies = Some(self.copies(row)).filter(|copies| !copies.is_empty())?;
         let places = listed(&self.store_labels(row));
-        let usable: Vec<&str> = row.undamaged_copies().map(|copy| copy.place.as_str()).collect();
+        let usable: Vec<&str> = row.undamaged_copies().map(SnapshotCopy::place).collect();
         let (what, loss) = match self {
             Self::AllCopies => {
                 let taken = format_time(row.at, now);
@@ -100,7 +100,7 @@ impl DeletionScope {
                 input type="hidden" name="name" value=(row.name);
                 h2 { "Files that will be deleted" }
                 ul { @for copy in &copies {
-                    li { (copy.place) ": " span.mono { (copy.location) } input type="hidden" name=(CONFIRMED_FIELD) value=(copy.place); }
+                    li { (copy.place()) ": " span.mono { (copy.location) } input type="hidden" name=(CONFIRMED_FIELD) value=(copy.place()); }
                 } }
                 div.actions {
                     button.danger.first name="act" value=(self.button_value()) disabled[session.is_read_only()] { "Delete from " (places) }
@@ -118,15 +118,15 @@ impl DeletionScope {
         self,
         dashboard: &DashboardContext,
         status: &ServerStatus,
-        row: &CatalogEntry,
+        row: &InventoryEntry,
     ) -> Result<String, AppError> {
         let copies = self.copies(row);
         let (in_bucket, on_servers): (Vec<&SnapshotCopy>, Vec<&SnapshotCopy>) =
-            copies.into_iter().partition(|copy| copy.place == BUCKET_LABEL);
+            copies.into_iter().partition(|copy| copy.is_in_s3());
         // Include the bucket's copy in the first request, so that the server checks both copies before it deletes
         // either.
         let mut names: Vec<String> = in_bucket.iter().map(|copy| copy.location.clone()).collect();
-        let mut nodes: Vec<&str> = on_servers.iter().map(|copy| copy.place.as_str()).collect();
+        let mut nodes: Vec<&str> = on_servers.iter().map(|copy| copy.place()).collect();
         if nodes.is_empty() {
             nodes.push(&status.node);
         }

@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 use quorate_plan::authenticity::SignatureState;
 use quorate_snapshot::list_protection::ListedProtection;
 
-use super::catalog::CatalogEntry;
+use super::catalog::InventoryEntry;
 use super::layout::{self, DisplayedProblem};
 
 /// Renders who can decrypt new backups, and the problems with their keys. It is empty if neither encryption nor
@@ -40,7 +40,7 @@ pub fn render_summary(status: &ServerStatus) -> Markup {
 }
 
 /// Renders the words that follow a snapshot's status in the list.
-pub fn render_labels(row: &CatalogEntry) -> Markup {
+pub fn render_labels(row: &InventoryEntry) -> Markup {
     html! {
         @if row.is_encrypted() { br; span.note { "encrypted" @if row.lacks_key() { ", no key here" } } }
         @if let Some(label) = row.protection.as_ref().and_then(ListedProtection::warning_label) {
@@ -50,7 +50,7 @@ pub fn render_labels(row: &CatalogEntry) -> Markup {
 }
 
 /// Renders the entries about encryption and the signature in a snapshot's details.
-pub fn render_facts(row: &CatalogEntry) -> Markup {
+pub fn render_facts(row: &InventoryEntry) -> Markup {
     let keys = row.manifest.iter().flat_map(|manifest| &manifest.encryption).flat_map(|found| &found.keys);
     html! {
         @if row.is_encrypted() { dt { "Encrypted" } dd { "yes" @for key in keys { div { "for " (key) } } } }

@@ -116,8 +116,8 @@ pub async fn call<R: Serialize, T: DeserializeOwned + Send>(
     if status.servers.len() < 2 || !(failure.code() == ErrorCode::SnapshotNotFound || suggests_damage(&failure)) {
         return Err(failure);
     }
-    let rows = catalog::collect(dashboard, status).await.map(|found| found.rows).unwrap_or_default();
-    let Some(row) = rows.iter().find(|row| row.name == from.source) else { return Err(failure) };
+    let found = catalog::collect(dashboard, status).await.unwrap_or_default();
+    let Some(row) = found.named(&from.source) else { return Err(failure) };
     Ok(server_with_copy(dashboard, status, row).await?.stream(endpoint, request, STALL_TIMEOUT, |_, _, _| {}).await?)
 }
 

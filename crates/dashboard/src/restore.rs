@@ -23,7 +23,7 @@ use quorate_plan::archive::moment::{Moment, is_moment};
 use quorate_plan::restore_vote::RestoreDecision;
 
 use super::actions::{ActionKind, ActionOutcome, DashboardAction, PlanInputs, RestorePoint, RestoreSubject};
-use super::catalog::{self, BUCKET_LABEL, CatalogEntry};
+use super::catalog::{self, InventoryEntry};
 use super::context::DashboardContext;
 use super::document::{RequestParams, link};
 use super::layout::{self, NavTab, PageLayout};
@@ -198,8 +198,7 @@ async fn find_restore_source(
     match subject {
         RestoreSubject::Snapshot(name) => {
             let found = catalog::collect(dashboard, status).await?;
-            let row = found.rows.iter().find(|row| row.name == *name);
-            let row = row.ok_or_else(|| RestoreActionError::NoSnapshot(name.clone()))?;
+            let row = found.named(name).ok_or_else(|| RestoreActionError::NoSnapshot(name.clone()))?;
             let request = RestoreRequest { snapshot: snapshot_reference(row), ..RestoreRequest::default() };
             let point = RestorePoint { revision: row.comparable_revision(status), undone: None };
             Ok(RestoreSource { coordinator: dashboard.target.clone(), request, point })
@@ -224,9 +223,9 @@ async fn find_restore_source(
 
 /// Returns the value that identifies the snapshot in a restore request. The servers search their own directories for a
 /// name, so a snapshot that is only in the bucket needs its URL.
-fn snapshot_reference(row: &CatalogEntry) -> String {
-    let is_on_a_server = row.undamaged_copies().any(|copy| copy.place != BUCKET_LABEL);
-    match row.copies.iter().find(|copy| copy.place == BUCKET_LABEL) {
+fn snapshot_reference(row: &InventoryEntry) -> String {
+    let is_on_a_server = row.undamaged_copies().any(|copy| !copy.is_in_s3());
+    match row.copies.iter().find(|copy| copy.is_in_s3()) {
         Some(there) if !is_on_a_server => there.location.clone(),
         _ => row.name.clone(),
     }

@@ -26,7 +26,7 @@ use quorate_snapshot::status::SnapshotStatus;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::catalog::{self, BUCKET_LABEL, CatalogEntry, CatalogWithStatus};
+use super::catalog::{self, BUCKET_LABEL, CatalogWithStatus, InventoryEntry, SnapshotCopy};
 use super::context::DashboardContext;
 use super::deletion::{CONFIRM_PARAMETER, DeletionScope};
 use super::document::{RequestParams, link, link_with_all};
@@ -73,8 +73,8 @@ async fn render_page(
     };
     let now = clock::unix_seconds(clock::now());
     let name = asked.get("name").unwrap_or_default();
-    let (others, row): (Vec<CatalogEntry>, Vec<CatalogEntry>) =
-        found.rows.into_iter().partition(|row| row.name != name);
+    let (others, row): (Vec<InventoryEntry>, Vec<InventoryEntry>) =
+        found.rows.into_iter().filter(|row| !row.is_namesake).partition(|row| row.name != name);
     if let (Some(row), Some(_)) = (row.first(), asked.get("look")) {
         let request =
             ContentsRequest { name: name.to_owned(), with: asked.get("with").map(str::to_owned), top: MAX_PREFIXES };
@@ -104,12 +104,12 @@ async fn render_page(
 pub async fn server_with_copy(
     dashboard: &DashboardContext,
     status: &ServerStatus,
-    row: &CatalogEntry,
+    row: &InventoryEntry,
 ) -> Result<ControlTarget, AppError> {
-    let places: Vec<&String> =
-        row.undamaged_copies().map(|copy| &copy.place).filter(|place| *place != BUCKET_LABEL).collect();
+    let places: Vec<&str> =
+        row.undamaged_copies().map(SnapshotCopy::place).filter(|place| *place != BUCKET_LABEL).collect();
     match places.first() {
-        Some(node) if !places.contains(&&status.node) => dashboard.target_for_node(node).await,
+        Some(node) if !places.contains(&status.node.as_str()) => dashboard.target_for_node(node).await,
         _ => Ok(dashboard.target.clone()),
     }
 }
@@ -117,7 +117,7 @@ pub async fn server_with_copy(
 async fn call_server_with_copy<R: Serialize, T: DeserializeOwned + Send>(
     dashboard: &DashboardContext,
     status: &ServerStatus,
-    row: &CatalogEntry,
+    row: &InventoryEntry,
     endpoint: Stream<R, T>,
     request: &R,
 ) -> Result<T, AppError> {
@@ -126,7 +126,7 @@ async fn call_server_with_copy<R: Serialize, T: DeserializeOwned + Send>(
 }
 
 /// Returns the CSS class and the heading, which states whether the snapshot can be restored.
-fn heading(row: &CatalogEntry) -> (&'static str, &'static str) {
+fn heading(row: &InventoryEntry) -> (&'static str, &'static str) {
     match row.status.known() {
         Some(SnapshotStatus::Good) if row.lacks_key() => {
             ("", "This snapshot is intact, but the server has no key that opens it.")
@@ -151,8 +151,8 @@ fn heading(row: &CatalogEntry) -> (&'static str, &'static str) {
 fn render_details(
     session: &BrowserSession,
     status: &ServerStatus,
-    row: &CatalogEntry,
-    others: &[CatalogEntry],
+    row: &InventoryEntry,
+    others: &[InventoryEntry],
     now: u64,
     more: &PageExtras,
 ) -> Markup {
@@ -173,7 +173,7 @@ fn render_details(
                     None => "",
                 }
             }
-            @for copy in row.damaged_copies() { p { span.is.broken { "The copy on " (copy.place) " is " (copy.status) " and cannot be restored." } } }
+            @for copy in row.damaged_copies() { p { span.is.broken { "The copy on " (copy.place()) " is " (copy.status) " and cannot be restored." } } }
             @if let Some(why) = row.protection.as_ref().and_then(|found| found.ignored.as_ref()) {
                 p { "It is only restored by its full name, because " (why) "." }
             }
@@ -222,8 +222,8 @@ fn restore_command(status: &ServerStatus, name: &str) -> String {
 /// both files have to be read.
 fn render_contents(
     session: &BrowserSession,
-    row: &CatalogEntry,
-    others: &[CatalogEntry],
+    row: &InventoryEntry,
+    others: &[InventoryEntry],
     now: u64,
     contents: Option<&ContentsResponse>,
 ) -> Markup {
@@ -282,9 +282,11 @@ pub async fn download(
     let name = asked.get("name").unwrap_or_default();
     let found = async {
         let CatalogWithStatus { status, catalog: found } = catalog::collect_with_status(&dashboard).await?;
-        let Some(row) = found.rows.into_iter().find(|row| row.name == name) else { return Ok(None) };
-        let server = server_with_copy(&dashboard, &status, &row).await?;
-        Ok::<_, AppError>(Some(server.file(endpoints::SNAPSHOT_FILE, &SnapshotFileRequest { name: row.name }).await?))
+        let Some(row) = found.named(name) else { return Ok(None) };
+        let server = server_with_copy(&dashboard, &status, row).await?;
+        Ok::<_, AppError>(Some(
+            server.file(endpoints::SNAPSHOT_FILE, &SnapshotFileRequest { name: name.into() }).await?,
+        ))
     };
     let refused = match Box::pin(found).await {
         Ok(Some(file)) => {
@@ -299,7 +301,7 @@ pub async fn download(
     render_page(&dashboard, &session, &asked, PageExtras { refused, contents: None }).await
 }
 
-fn render_verification(row: &CatalogEntry, now: u64) -> Markup {
+fn render_verification(row: &InventoryEntry, now: u64) -> Markup {
     let manifest = row.manifest.as_ref();
     let found = manifest.and_then(|manifest| manifest.verification.as_ref());
     html! {
@@ -318,7 +320,7 @@ fn render_verification(row: &CatalogEntry, now: u64) -> Markup {
     }
 }
 
-fn render_facts(row: &CatalogEntry) -> Markup {
+fn render_facts(row: &InventoryEntry) -> Markup {
     let manifest = row.manifest.clone().unwrap_or_default();
     let labels = manifest.labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ");
     let packed = if manifest.compression.is_empty() {
@@ -329,7 +331,7 @@ fn render_facts(row: &CatalogEntry) -> Markup {
     html! {
         dl.pairs {
             dt { "Location" }
-            dd { @for copy in &row.copies { div { span.mono { (copy.location) } " on " (copy.place) } } }
+            dd { @for copy in &row.copies { div { span.mono { (copy.location) } " on " (copy.place()) } } }
             dt { "Held" } dd { (if row.held { "yes" } else { "no" }) }
             @if !manifest.reason.is_empty() { dt { "Reason" } dd { (manifest.reason) } }
             @if !labels.is_empty() { dt { "Labels" } dd { (labels) } }
@@ -368,7 +370,7 @@ async fn apply_change(
     let (name, act) = (form.get("name").unwrap_or_default(), form.get("act").unwrap_or_default());
     let page = link("snapshot", "name", name);
     let CatalogWithStatus { status, catalog: found } = catalog::collect_with_status(dashboard).await?;
-    let Some(row) = found.rows.iter().find(|row| row.name == name) else { return Ok(page) };
+    let Some(row) = found.named(name) else { return Ok(page) };
     if let Some(scope) = DeletionScope::from_button_value(act) {
         if !scope.is_confirmed(row, form) {
             return Ok(format!("{page}&{CONFIRM_PARAMETER}={}", scope.button_value()));

@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
 use quorate_api::endpoints;
+use quorate_api::inventory::{DAMAGED_SEVERITY, severity};
 use quorate_api::snapshots::{SaveAllRequest, SaveSnapshotRequest, SaveSnapshotResponse, ServerSaveResult};
 use quorate_api::status::ServerStatus;
 use quorate_base::clock;
@@ -21,7 +22,7 @@ use quorate_snapshot::status::SnapshotStatus;
 
 use super::actions::{ActionKind, ActionOutcome, DashboardAction};
 use super::backups::{self, UploadSummary};
-use super::catalog::{self, BUCKET_LABEL, CatalogEntry, CatalogWithStatus, DAMAGED_SEVERITY, severity};
+use super::catalog::{self, BUCKET_LABEL, CatalogWithStatus, InventoryEntry, SnapshotCopy};
 use super::context::DashboardContext;
 use super::document::{RequestParams, link};
 use super::layout::{self, NavTab, PageLayout, breakable, format_duration, format_time, with_thousands_separators};
@@ -43,17 +44,17 @@ fn status_class(status: &OpenEnum<SnapshotStatus>) -> &'static str {
 }
 
 /// Filters and sorts the rows according to the query parameters.
-fn filter_and_sort<'r>(rows: &'r [CatalogEntry], asked: &RequestParams) -> Vec<&'r CatalogEntry> {
-    let is_wanted = |row: &&CatalogEntry| {
+fn filter_and_sort<'r>(rows: &'r [InventoryEntry], asked: &RequestParams) -> Vec<&'r InventoryEntry> {
+    let is_wanted = |row: &&InventoryEntry| {
         asked.get("name").is_none_or(|part| row.name.contains(part))
             && asked.get("server").is_none_or(|node| row.node == node)
-            && asked.get("where").is_none_or(|place| row.copies.iter().any(|copy| copy.place == place))
+            && asked.get("where").is_none_or(|place| row.copies.iter().any(|copy| copy.place() == place))
             && asked.get("status").is_none_or(|status| row.status.as_str() == status)
             && (asked.get("held").is_none() || row.held)
     };
-    let mut found: Vec<&CatalogEntry> = rows.iter().filter(is_wanted).collect();
+    let mut found: Vec<&InventoryEntry> = rows.iter().filter(is_wanted).collect();
     let (field, is_descending) = sort_order(asked);
-    let by: fn(&CatalogEntry, &CatalogEntry) -> Ordering = match field {
+    let by: fn(&InventoryEntry, &InventoryEntry) -> Ordering = match field {
         "name" => |one, other| one.name.cmp(&other.name),
         "size" => |one, other| one.size.cmp(&other.size),
         "revision" => |one, other| one.revision.cmp(&other.revision),
@@ -74,7 +75,7 @@ fn sort_order(asked: &RequestParams) -> (&str, bool) {
 }
 
 /// Returns the CSS class, the heading and a hint, which summarize whether the snapshots can be restored.
-fn heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
+fn heading_with_hint(rows: &[InventoryEntry]) -> (&'static str, String, String) {
     let of = |status: SnapshotStatus| rows.iter().filter(|row| row.status == status).count();
     let all = format!("{} snapshots", with_thousands_separators(rows.len() as u64));
     let is_are = |count: usize| if count == 1 { "is" } else { "are" };
@@ -143,12 +144,12 @@ fn heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
 }
 
 /// Like `heading_with_hint`, but does not count the snapshots of other clusters, which are no backups of this cluster.
-fn own_heading_with_hint(rows: &[CatalogEntry]) -> (&'static str, String, String) {
+fn own_heading_with_hint(rows: &[InventoryEntry]) -> (&'static str, String, String) {
     let foreign = rows.iter().filter(|row| row.is_foreign).count();
     if foreign == 0 {
         return heading_with_hint(rows);
     }
-    let own: Vec<CatalogEntry> = rows.iter().filter(|row| !row.is_foreign).cloned().collect();
+    let own: Vec<InventoryEntry> = rows.iter().filter(|row| !row.is_foreign).cloned().collect();
     let (class, title, hint) = heading_with_hint(&own);
     let hint = format!("This does not count {} from another cluster. {hint}", layout::spell_count(foreign, "snapshot"));
     (class, title, hint.trim_end().to_owned())
@@ -222,10 +223,9 @@ async fn render_page(
 }
 
 /// Shows the progress or the result of the last save. Snapshots that are no longer among `rows` are left out.
-fn render_last_save(action: &DashboardAction, rows: &[CatalogEntry]) -> Markup {
+fn render_last_save(action: &DashboardAction, rows: &[InventoryEntry]) -> Markup {
     let listed = |name: &str| rows.iter().find(|row| row.name == name);
-    let is_uploaded =
-        |name: &str| listed(name).is_some_and(|row| row.copies.iter().any(|copy| copy.place == BUCKET_LABEL));
+    let is_uploaded = |name: &str| listed(name).is_some_and(|row| row.copies.iter().any(SnapshotCopy::is_in_s3));
     match &action.end {
         None => action.render_progress("Snapshot"),
         Some(Ok(ActionOutcome::Saved(saved))) if listed(&saved.manifest.name).is_none() => Markup::default(),
@@ -292,7 +292,7 @@ fn save_form(session: &BrowserSession, status: &ServerStatus) -> Markup {
     }
 }
 
-fn render_filter_form(rows: &[CatalogEntry], asked: &RequestParams) -> Markup {
+fn render_filter_form(rows: &[InventoryEntry], asked: &RequestParams) -> Markup {
     let options = |name: &str, none: &str, values: BTreeSet<&str>| {
         let chosen = asked.get(name);
         html! { select name=(name) {
@@ -301,7 +301,7 @@ fn render_filter_form(rows: &[CatalogEntry], asked: &RequestParams) -> Markup {
         } }
     };
     let nodes = rows.iter().map(|row| row.node.as_str()).filter(|node| !node.is_empty()).collect();
-    let places = rows.iter().flat_map(|row| row.copies.iter().map(|copy| copy.place.as_str())).collect();
+    let places = rows.iter().flat_map(|row| row.copies.iter().map(SnapshotCopy::place)).collect();
     let statuses = rows.iter().map(|row| row.status.as_str()).collect();
     html! {
         form.filter role="search" action="snapshots" {
@@ -326,7 +326,7 @@ fn render_column_header(asked: &RequestParams, (field, name, class): (&str, &str
     html! { th scope="col" class=[(!class.is_empty()).then_some(class)] aria-sort=[is_sorted.then_some(direction)] { a href=(to) { (name) } } }
 }
 
-fn render_table(rows: &[&CatalogEntry], asked: &RequestParams, now: u64) -> Markup {
+fn render_table(rows: &[&InventoryEntry], asked: &RequestParams, now: u64) -> Markup {
     if rows.is_empty() {
         return html! { p { "No snapshots found." } };
     }
@@ -357,13 +357,20 @@ fn render_table(rows: &[&CatalogEntry], asked: &RequestParams, now: u64) -> Mark
     }
 }
 
-fn render_row(row: &CatalogEntry, now: u64) -> Markup {
-    let mut places: Vec<&str> = row.copies.iter().map(|copy| copy.place.as_str()).collect();
+fn render_row(row: &InventoryEntry, now: u64) -> Markup {
+    let mut places: Vec<&str> = row.copies.iter().map(SnapshotCopy::place).collect();
     places.sort_by_key(|place| (*place == BUCKET_LABEL, *place));
     let is_restorable = severity(&row.status) < DAMAGED_SEVERITY;
     html! {
         tr {
-            th.name.mono scope="row" { a href=(link("snapshot", "name", &row.name)) { (breakable(&row.name)) } @if row.is_foreign { br; span.note { "from another cluster" } } }
+            th.name.mono scope="row" {
+                // Every link would lead to the other snapshot, because pages and servers select a snapshot by its name.
+                @if row.is_namesake {
+                    (breakable(&row.name)) br;
+                    span.note { "Another snapshot has this name. On the command line, use " (breakable(&row.copies[0].location)) }
+                } @else { a href=(link("snapshot", "name", &row.name)) { (breakable(&row.name)) } }
+                @if row.is_foreign { br; span.note { "from another cluster" } }
+            }
             td.nowrap.wide { (format_time(row.at, now)) }
             td.n { (format_duration(now.saturating_sub(row.at))) }
             td.n.wide { (format_bytes(row.size)) }
@@ -371,9 +378,9 @@ fn render_row(row: &CatalogEntry, now: u64) -> Markup {
             td.n.wide { (row.keys.map_or_else(|| "–".into(), with_thousands_separators)) }
             td.wide { (row.node) }
             td.nowrap.wide { (places.join(", ")) }
-            td { (status_badge(&row.status)) (encryption::render_labels(row)) @for copy in row.damaged_copies() { br; (copy.place) " " (status_badge(&copy.status)) } }
+            td { (status_badge(&row.status)) (encryption::render_labels(row)) @for copy in row.damaged_copies() { br; (copy.place()) " " (status_badge(&copy.status)) } }
             td.wide { @if row.held { "held" } }
-            td.n { @if is_restorable { a href=(link("restore", "name", &row.name)) { "Restore" } } @else { a href=(link("snapshot", "name", &row.name)) { "See why" } } }
+            td.n { @if row.is_namesake { "–" } @else if is_restorable { a href=(link("restore", "name", &row.name)) { "Restore" } } @else { a href=(link("snapshot", "name", &row.name)) { "See why" } } }
         }
     }
 }
@@ -421,7 +428,16 @@ mod tests {
     use quorate_snapshot::manifest::Manifest;
 
     use super::*;
-    use crate::catalog::group_by_name;
+
+    /// Groups the snapshots in the given stores, and sorts them newest first.
+    fn rows_of(found: impl IntoIterator<Item = (String, SnapshotEntry)>) -> Vec<InventoryEntry> {
+        let mut rows = quorate_api::inventory::group(found.into_iter().map(|(place, entry)| {
+            let location = if place == BUCKET_LABEL { "s3://backups/x" } else { "file:///x" }.to_owned();
+            SnapshotCopy::new(SnapshotEntry { location, ..entry }, Some(&place))
+        }));
+        rows.sort_by_key(|row| std::cmp::Reverse(row.at));
+        rows
+    }
 
     fn snapshot(name: &str, created: u64, status: &str) -> SnapshotEntry {
         let manifest = Manifest { node: "n1".into(), sha256: "aa".into(), revision: 7, keys: 3, ..Manifest::default() };
@@ -443,8 +459,9 @@ mod tests {
             (BUCKET_LABEL.to_owned(), snapshot("a", 1, "good")),
             ("n1".to_owned(), snapshot("c", 0, "corrupt")),
         ];
-        let rows = group_by_name(found);
-        let damaged = |row: &CatalogEntry| row.damaged_copies().map(|copy| copy.place.clone()).collect::<Vec<_>>();
+        let rows = rows_of(found);
+        let damaged =
+            |row: &InventoryEntry| row.damaged_copies().map(|copy| copy.place().to_owned()).collect::<Vec<_>>();
         let seen: Vec<_> =
             rows.iter().map(|row| (&*row.name, row.copies.len(), row.status.as_str(), damaged(row))).collect();
         let expected = [("b", 1, "good", vec![]), ("a", 2, "good", vec!["n1".to_owned()]), ("c", 1, "corrupt", vec![])];
@@ -460,6 +477,17 @@ mod tests {
     }
 
     #[test]
+    fn namesake_has_its_own_row_without_links_to_the_other_snapshot() {
+        let mut newer = snapshot("a", 2, "good");
+        newer.manifest.as_mut().unwrap().sha256 = "bb".into();
+        let rows = rows_of([("n1".to_owned(), snapshot("a", 1, "good")), (BUCKET_LABEL.to_owned(), newer)]);
+        let has_links: Vec<bool> = rows.iter().map(|row| render_row(row, 3).into_string().contains("href")).collect();
+        assert_eq!(has_links, [false, true]);
+        let found = catalog::SnapshotCatalog { rows, ..catalog::SnapshotCatalog::default() };
+        assert_eq!(found.named("a").unwrap().copies[0].place(), "n1");
+    }
+
+    #[test]
     fn the_address_says_which_rows_and_in_which_order() {
         let all = (0..10_000).map(|number| {
             (
@@ -467,7 +495,7 @@ mod tests {
                 snapshot(&format!("s-{number}"), number, if number % 2 == 0 { "good" } else { "unverified" }),
             )
         });
-        let rows = group_by_name(all);
+        let rows = rows_of(all);
         let names = |query: &str| -> Vec<String> {
             let asked = RequestParams::parse(query.as_bytes());
             filter_and_sort(&rows, &asked).iter().take(2).map(|row| row.name.clone()).collect()
@@ -487,11 +515,11 @@ mod tests {
 
     #[test]
     fn snapshot_of_another_cluster_is_marked_and_not_counted() {
-        let mut rows = group_by_name(["a", "b"].map(|name| ("n1".to_owned(), snapshot(name, 1, "good"))));
+        let mut rows = rows_of(["a", "b"].map(|name| ("n1".to_owned(), snapshot(name, 1, "good"))));
         rows[0].is_foreign = true;
         let (_, title, hint) = own_heading_with_hint(&rows);
         assert!(title.starts_with("The only snapshot") && hint.contains("one snapshot"), "{title} {hint}");
-        let is_marked = |row: &CatalogEntry| render_row(row, 2).into_string().contains("another cluster");
+        let is_marked = |row: &InventoryEntry| render_row(row, 2).into_string().contains("another cluster");
         assert!(is_marked(&rows[0]) && !is_marked(&rows[1]));
     }
 }

@@ -1,11 +1,11 @@
 //! Merges the snapshots of the other servers into the output of `ls --all-nodes`.
 
 use quorate_api::client::other_servers::ServerResponse;
+use quorate_api::inventory::SnapshotCopy;
 use quorate_api::snapshots::LocalSnapshots;
 use quorate_base::error::{diagnostic, verbatim};
 use quorate_base::text::escape_control;
 
-use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::output;
 
 /// Some servers did not return their snapshot lists.
@@ -22,16 +22,14 @@ diagnostic!(ListIncomplete => ListIncomplete(verbatim("see the errors above, or 
 /// # Errors
 /// Fails if any server did not return its list.
 pub(super) fn merge(
-    items: &mut Vec<SnapshotItem>,
+    items: &mut Vec<SnapshotCopy>,
     answers: Vec<ServerResponse<LocalSnapshots>>,
 ) -> Result<(), ListIncomplete> {
     let mut nodes = Vec::new();
     for ServerResponse { node, answer } in answers {
         let node = escape_control(&node);
         match answer {
-            Ok(LocalSnapshots { node, dir, items: listed }) => {
-                items.extend(listed.into_iter().map(|listed| SnapshotItem::from_other_server(listed, &node, &dir)));
-            }
+            Ok(listed) => items.extend(SnapshotCopy::on_other_server(listed)),
             Err(failure) => {
                 let report = failure.to_report();
                 let causes = report.because.iter().map(|why| format!(": {why}")).collect::<String>();

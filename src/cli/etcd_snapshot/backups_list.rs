@@ -1,6 +1,7 @@
 //! Prints what `quorate backups` shows: for each history, its newest state, the periods that the archive can restore,
 //! and its snapshots.
 
+use quorate_api::inventory::{self, InventoryEntry, SnapshotCopy};
 use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_base::text::{escape_control, format_ago};
@@ -15,6 +16,7 @@ use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::catalog::safe_point::RETRIEVAL_NOTE;
+use quorate_snapshot::manage::stores::FoundSnapshot;
 use serde::Serialize;
 
 use crate::cli::output::{self, OutputFormat, labelled_row};
@@ -89,17 +91,25 @@ impl PointItem {
     }
 }
 
+/// Returns the intact snapshots that are listed with `history`, newest first.
+fn snapshots(catalog: &Catalog, history: &History) -> Vec<SnapshotItem> {
+    let copies = catalog
+        .listing_of(history)
+        .into_iter()
+        .map(|(listed, location)| SnapshotCopy::new(FoundSnapshot { listed: listed.clone(), location }.into(), None));
+    let item = |entry: InventoryEntry| SnapshotItem {
+        is_local: entry.copies.iter().any(|copy| !copy.is_in_s3()),
+        is_in_bucket: entry.copies.iter().any(SnapshotCopy::is_in_s3),
+        point: PointItem {
+            name: entry.name,
+            revision: entry.manifest.map_or(0, |manifest| manifest.revision),
+            time: entry.at.saturating_mul(1000),
+        },
+    };
+    inventory::group(copies).into_iter().map(item).collect()
+}
+
 fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> HistoryItem {
-    let mut snapshots: Vec<SnapshotItem> = Vec::new();
-    for found in catalog.snapshots_of(history) {
-        if snapshots.last().is_none_or(|last| last.point.name != found.name) {
-            let point = PointItem { name: found.name.clone(), revision: found.revision, time: found.created_ms };
-            snapshots.push(SnapshotItem { point, is_local: false, is_in_bucket: false });
-        }
-        if let Some(item) = snapshots.last_mut() {
-            *if found.is_local { &mut item.is_local } else { &mut item.is_in_bucket } = true;
-        }
-    }
     let window = |window: &ArchiveWindow| WindowItem {
         timeline: window.timeline.clone(),
         first_revision: window.first_revision,
@@ -119,7 +129,7 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
         shortfall: catalog.newest(history).and_then(|one| catalog.graph.shortfall(&catalog.facts, history, &one.point)),
         newest_in_bucket: catalog.newest_in_bucket(history).as_ref().map(PointItem::of),
         windows,
-        snapshots,
+        snapshots: snapshots(catalog, history),
     }
 }
 
@@ -217,6 +227,7 @@ pub(super) fn print(
     // A running server selects its own timeline even if a copy has claimed to replace it.
     let own = catalog.choice.chosen().filter(|own| !histories.contains(own) && catalog.newest(own).is_some());
     histories.extend(own.cloned());
+    histories.retain(|history| !catalog.is_unserved_leftover(history));
     histories.sort_by_key(|history| {
         std::cmp::Reverse((is_selected(catalog, history), catalog.graph.summary(&history.head).last_ms))
     });

@@ -3,18 +3,17 @@
 use clap::ValueEnum;
 use quorate_api::client::{ControlTarget, other_servers};
 use quorate_api::endpoints;
+use quorate_api::inventory::{self, SnapshotCopy};
 use quorate_api::snapshots::{ListSnapshotsRequest, ListSnapshotsResponse, SnapshotEntry};
 use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::text::escape_control;
 use quorate_config::RawOptions;
-use quorate_snapshot::list_protection::ListedProtection;
 use quorate_snapshot::manage::stores;
 use quorate_snapshot::manage::stores::StoreListing;
 use serde::Serialize;
 
 use crate::cli::etcd_snapshot::context::{RemoteUsageError, SnapshotContext, StoreSelection};
-use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::etcd_snapshot::ls_table::SortBy;
 use crate::cli::etcd_snapshot::{all_nodes, browse, context, ls_table};
 use crate::cli::output;
@@ -87,7 +86,7 @@ diagnostic!(NotForKeys => Usage("omit either the option or the snapshot name"));
 /// The JSON output. It is serialized directly instead of through `json!`, because there may be thousands of items.
 #[derive(Serialize)]
 struct Items<'a> {
-    items: &'a [SnapshotItem],
+    items: &'a [SnapshotCopy],
 }
 
 fn output_format(args: &LsArgs) -> OutputFormat {
@@ -106,9 +105,7 @@ pub(super) fn run(context: &SnapshotContext, args: &LsArgs) -> Result<AppExitCod
         return browse::list(context, snapshot, args.which, &args.prefix, args.rev, output_format(args));
     }
     let StoreListing { items, places, failed } = block_on(stores::list(&context.stores, args.which.local))?;
-    let protection = ListedProtection::of_all(items.iter().map(|found| &found.listed));
-    let items = items.into_iter().map(|found| SnapshotItem::from_found(found, &context.stores.dir));
-    let items = items.zip(protection).map(|(item, protection)| item.with_protection(protection)).collect();
+    let items = inventory::list_entries(items, &context.stores.dir, true);
     let here = ControlTarget::Local(context.stores.data.clone());
     print_listing(items, &places, failed, args, &here, &context.stores.owner.node)
 }
@@ -125,11 +122,6 @@ pub(super) fn run_on_server(
     let body = ListSnapshotsRequest { brief: true, local: args.which.local, s3: context::cli_overrides(given) };
     let ListSnapshotsResponse { node, items, places, failure, .. } =
         query_server(target, endpoints::LIST_SNAPSHOTS, &body)?;
-    let of_answer = |listed: SnapshotEntry| {
-        let location = listed.location.clone();
-        SnapshotItem::from_response(listed, location)
-    };
-    let items = items.into_iter().map(of_answer).collect();
     let places: Vec<String> = places.iter().map(|place| escape_control(place)).collect();
     print_listing(items, &places, failure.map(AppError::from), args, target, &node)
 }
@@ -140,16 +132,16 @@ pub(super) fn run_on_server(
 /// `places` names the stores that were searched, for the message about an empty list. `failed` is the error from a
 /// store that could not be listed, and is returned after the other snapshots have been printed.
 fn print_listing(
-    mut items: Vec<SnapshotItem>,
+    entries: Vec<SnapshotEntry>,
     places: &[String],
     mut failed: Option<AppError>,
     args: &LsArgs,
     target: &ControlTarget,
     node: &str,
 ) -> Result<AppExitCode, AppError> {
+    let server = args.all_nodes.then_some(node);
+    let mut items: Vec<SnapshotCopy> = entries.into_iter().map(|entry| SnapshotCopy::new(entry, server)).collect();
     if args.all_nodes {
-        let here = items.iter_mut().filter(|item| !item.is_in_s3());
-        here.for_each(|item| item.server = Some(node.to_owned()));
         let answers = block_on(other_servers::snapshots(target, other_servers::COMMAND_TIMEOUT))??;
         if let Err(incomplete) = all_nodes::merge(&mut items, answers) {
             failed.get_or_insert(incomplete.into());
@@ -177,7 +169,7 @@ fn print_listing(
     }
 }
 
-fn render_table(items: &[SnapshotItem], args: &LsArgs) -> String {
+fn render_table(items: &[SnapshotCopy], args: &LsArgs) -> String {
     let (columns, now) = (output::terminal_width(), clock::unix_seconds(clock::now()));
     match args.output {
         ListFormat::Name => ls_table::render_names(items),

@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::ValueEnum;
+use quorate_api::inventory::{SnapshotCopy, group};
 use quorate_base::text::{escape_control, format_ago, format_bytes, short_age};
 use quorate_plan::authenticity::SignatureState;
 use quorate_snapshot::external::NO_QUORUM_LABEL;
 use quorate_snapshot::status::SnapshotStatus;
 
-use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::output;
 use crate::cli::output::{TableColumn, table};
 
@@ -26,7 +26,7 @@ pub(super) enum SortBy {
 }
 
 /// Sorts the items in the order that `--sort-by` selects.
-pub(super) fn sort(items: &mut [SnapshotItem], by: SortBy) {
+pub(super) fn sort(items: &mut [SnapshotCopy], by: SortBy) {
     match by {
         SortBy::Age => items.sort_by_key(|item| std::cmp::Reverse(item.taken_at)),
         SortBy::Name => items.sort_by(|left, right| left.name.cmp(&right.name)),
@@ -34,48 +34,13 @@ pub(super) fn sort(items: &mut [SnapshotItem], by: SortBy) {
     }
 }
 
-/// A snapshot with its copies in one or more stores.
-struct Row<'i> {
-    items: Vec<&'i SnapshotItem>,
-}
-
-/// Groups copies of the same snapshot, in the order of their first occurrence.
-fn group_copies(items: &[SnapshotItem]) -> Vec<Row<'_>> {
-    let mut rows: Vec<Row<'_>> = Vec::new();
-    let mut places = std::collections::HashMap::<&str, Vec<usize>>::new();
-    for item in items {
-        let same = places.entry(&item.name).or_default();
-        let is_same = |index: &&usize| rows[**index].items.iter().all(|known| is_copy(known, item));
-        if let Some(index) = same.iter().find(is_same) {
-            rows[*index].items.push(item);
-        } else {
-            same.push(rows.len());
-            rows.push(Row { items: vec![item] });
-        }
-    }
-    rows
-}
-
-/// Checks whether two items with the same name appear to be copies of the same snapshot in different stores.
-fn is_copy(one: &SnapshotItem, other: &SnapshotItem) -> bool {
-    let is_same = match (&one.sha256, &other.sha256) {
-        (Some(one), Some(other)) => one == other,
-        _ => one.size == other.size || one.status != SnapshotStatus::Good || other.status != SnapshotStatus::Good,
-    };
-    is_same && store_label(one) != store_label(other)
-}
-
 /// Returns the label of the item's store: `s3`, `local` for this server, or the name of a server.
-fn store_label(item: &SnapshotItem) -> String {
-    match &item.server {
-        _ if item.is_in_s3() => "s3".into(),
-        Some(server) => escape_control(server),
-        None => "local".into(),
-    }
+fn store_label(item: &SnapshotCopy) -> String {
+    if item.is_in_s3() { "s3".into() } else { escape_control(item.place()) }
 }
 
 /// Checks whether the snapshots were taken by more than one node.
-fn has_several_nodes(items: &[SnapshotItem]) -> bool {
+fn has_several_nodes(items: &[SnapshotCopy]) -> bool {
     let mut nodes = items.iter().filter_map(|item| item.node.as_deref());
     let first = nodes.next();
     nodes.any(|node| Some(node) != first)
@@ -89,78 +54,72 @@ fn with_node_cell<T>(mut cells: Vec<T>, node: Option<T>) -> Vec<T> {
     cells
 }
 
-fn node_cell(item: &SnapshotItem) -> String {
+fn node_cell(item: &SnapshotCopy) -> String {
     item.node.as_deref().map_or_else(|| "-".to_owned(), escape_control)
 }
 
-impl<'i> Row<'i> {
-    fn first(&self) -> &'i SnapshotItem {
-        self.items[0]
+/// Returns a single status if all copies of a snapshot agree, and otherwise the status of each copy.
+fn status_cell(copies: &[SnapshotCopy]) -> String {
+    let mut words = words_for_copies(copies, status_word);
+    if copies.iter().any(|item| item.encrypted) {
+        words.push("encrypted".into());
     }
+    words.extend(words_for_copies(copies, |item| Some(item.protection.as_ref()?.warning_label()?.to_owned())));
+    if copies.iter().any(|item| item.held) {
+        words.push("held".into());
+    }
+    if copies.iter().any(|item| item.labels.contains_key(NO_QUORUM_LABEL)) {
+        words.push(NO_QUORUM_LABEL.into());
+    }
+    words.join(", ")
+}
 
-    fn store_labels(&self) -> String {
-        self.items.iter().map(|item| store_label(item)).collect::<Vec<_>>().join(", ")
+/// Returns the word that all copies share, or else the word of each copy after the label of its store.
+fn words_for_copies(copies: &[SnapshotCopy], word: fn(&SnapshotCopy) -> Option<String>) -> Vec<String> {
+    let first = copies.first().and_then(word);
+    if copies.iter().all(|item| word(item) == first) {
+        return first.into_iter().collect();
     }
-
-    /// Returns a single status if all copies agree, and otherwise the status of each copy.
-    fn status(&self) -> String {
-        let first = status_word(self.first());
-        let mut words: Vec<String> = if self.items.iter().all(|item| status_word(item) == first) {
-            first.into_iter().collect()
-        } else {
-            self.items.iter().filter_map(|item| Some(format!("{} {}", store_label(item), status_word(item)?))).collect()
-        };
-        if self.items.iter().any(|item| item.encrypted) {
-            words.push("encrypted".into());
-        }
-        if self.items.iter().all(|item| item.signature_label == self.first().signature_label) {
-            words.extend(self.first().signature_label.map(str::to_owned));
-        } else {
-            let labelled = |item: &&SnapshotItem| Some(format!("{} {}", store_label(item), item.signature_label?));
-            words.extend(self.items.iter().filter_map(labelled));
-        }
-        if self.items.iter().any(|item| item.held) {
-            words.push("held".into());
-        }
-        if self.items.iter().any(|item| item.labels.contains_key(NO_QUORUM_LABEL)) {
-            words.push(NO_QUORUM_LABEL.into());
-        }
-        words.join(", ")
-    }
+    copies.iter().filter_map(|item| Some(format!("{} {}", store_label(item), word(item)?))).collect()
 }
 
 /// Returns the status to show for one copy. A copy with an invalid signature is never called good, because that status
 /// comes from the manifest that failed the check.
-fn status_word(item: &SnapshotItem) -> Option<String> {
+fn status_word(item: &SnapshotCopy) -> Option<String> {
     let is_forged = item.signature == Some(SignatureState::Invalid.word());
     (!is_forged || item.status.known() != Some(SnapshotStatus::Good)).then(|| item.status.to_string())
 }
 
 /// Formats the list with one name per line.
-pub(super) fn render_names(items: &[SnapshotItem]) -> String {
-    group_copies(items).iter().map(|row| format!("{}\n", escape_control(&row.first().name))).collect()
+pub(super) fn render_names(items: &[SnapshotCopy]) -> String {
+    group(items.to_vec()).iter().map(|row| format!("{}\n", escape_control(&row.name))).collect()
 }
 
-fn age_cell(item: &SnapshotItem, now: u64) -> String {
+fn age_cell(item: &SnapshotCopy, now: u64) -> String {
     now.checked_sub(item.taken_at).map_or_else(|| "future".into(), short_age)
 }
 
 /// Formats the default table, with one row per snapshot. The NODE column appears only if there are several nodes. Names
 /// are never truncated, because users copy them into other commands. As in `df`, a name that does not fit gets its own
 /// line above its row.
-pub(super) fn render_short(items: &[SnapshotItem], with_head: bool, columns: Option<usize>, now: u64) -> String {
+pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Option<usize>, now: u64) -> String {
     let head =
         [TableColumn::left("NAME"), TableColumn::right("SIZE"), TableColumn::left("AGE"), TableColumn::left("STATUS")];
     let has_nodes = has_several_nodes(items);
     let mut head = with_node_cell(head.to_vec(), has_nodes.then_some(TableColumn::left("NODE")));
     head.push(TableColumn::left("WHERE"));
-    let rows: Vec<Vec<String>> = group_copies(items)
+    let rows: Vec<Vec<String>> = group(items.to_vec())
         .iter()
         .map(|row| {
-            let item = row.first();
-            let cells = vec![escape_control(&item.name), format_bytes(item.size), age_cell(item, now), row.status()];
+            let item = &row.copies[0];
+            let cells = vec![
+                escape_control(&item.name),
+                format_bytes(item.size),
+                age_cell(item, now),
+                status_cell(&row.copies),
+            ];
             let mut cells = with_node_cell(cells, has_nodes.then(|| node_cell(item)));
-            cells.push(row.store_labels());
+            cells.push(row.copies.iter().map(store_label).collect::<Vec<_>>().join(", "));
             cells
         })
         .collect();
@@ -191,7 +150,7 @@ pub(super) fn render_short(items: &[SnapshotItem], with_head: bool, columns: Opt
 ///
 /// Unlike other tables, this table has mixed-case headings. It starts with `Name Location Size Created`, like the
 /// output of `rke2 etcd-snapshot ls`, so that scripts written for RKE2 can find those columns.
-pub(super) fn render_wide(items: &[SnapshotItem], with_head: bool, columns: Option<usize>, now: u64) -> String {
+pub(super) fn render_wide(items: &[SnapshotCopy], with_head: bool, columns: Option<usize>, now: u64) -> String {
     let head = [
         TableColumn::left("Name"),
         TableColumn::left("Location"),
@@ -218,7 +177,7 @@ pub(super) fn render_wide(items: &[SnapshotItem], with_head: bool, columns: Opti
                 item.revision.map_or_else(unknown, |revision| revision.to_string()),
                 item.keys.map_or_else(unknown, |keys| keys.to_string()),
                 item.etcd_version.as_deref().map_or_else(unknown, escape_control),
-                Row { items: vec![item] }.status(),
+                status_cell(std::slice::from_ref(item)),
             ];
             with_node_cell(cells, has_nodes.then(|| node_cell(item)))
         })
@@ -228,22 +187,22 @@ pub(super) fn render_wide(items: &[SnapshotItem], with_head: bool, columns: Opti
 }
 
 /// Returns the creation time as local time, or in UTC if `is_local` is false.
-fn created_cell(item: &SnapshotItem, is_local: bool) -> String {
+fn created_cell(item: &SnapshotCopy, is_local: bool) -> String {
     if is_local { output::local_time(UNIX_EPOCH + Duration::from_secs(item.taken_at)) } else { item.created.clone() }
 }
 
 /// Formats each snapshot as a block of lines.
-fn render_blocks(items: &[SnapshotItem], columns: usize, now: u64) -> String {
+fn render_blocks(items: &[SnapshotCopy], columns: usize, now: u64) -> String {
     const INDENT: usize = 12;
     let has_nodes = has_several_nodes(items);
     let mut text = String::new();
-    for row in group_copies(items) {
-        let item = row.first();
+    for row in group(items.to_vec()) {
+        let item = &row.copies[0];
         let _ = writeln!(text, "{}", escape_control(&item.name));
         let mut line = |name: &str, value: &str| {
             let _ = writeln!(text, "  {name:<10}{}", output::wrap_text(value, INDENT, columns));
         };
-        for (index, item) in row.items.iter().enumerate() {
+        for (index, item) in row.copies.iter().enumerate() {
             // Omit the name, which is printed above.
             let place = item.location.strip_suffix(item.name.as_str()).unwrap_or(&item.location);
             let location = output::truncate_middle(&escape_control(place), columns.saturating_sub(INDENT));
@@ -261,7 +220,7 @@ fn render_blocks(items: &[SnapshotItem], columns: usize, now: u64) -> String {
         if !facts.is_empty() {
             line("contents", &facts.join(", "));
         }
-        line("status", &row.status());
+        line("status", &status_cell(&row.copies));
     }
     text
 }
@@ -270,13 +229,14 @@ fn render_blocks(items: &[SnapshotItem], columns: usize, now: u64) -> String {
 mod tests {
     use quorate_snapshot::list::ListedSnapshot;
     use quorate_snapshot::list_protection::ListedProtection;
+    use quorate_snapshot::manage::stores::FoundSnapshot;
     use quorate_snapshot::manifest::Manifest;
 
     use super::*;
 
     const NOW: u64 = 1_795_296_318;
 
-    fn item(name: &str, location: &str, status: SnapshotStatus, sha256: &str) -> SnapshotItem {
+    fn item(name: &str, location: &str, status: SnapshotStatus, sha256: &str) -> SnapshotCopy {
         let manifest = Manifest {
             name: name.into(),
             sha256: sha256.into(),
@@ -293,7 +253,7 @@ mod tests {
             status,
             manifest: Some(manifest),
         };
-        SnapshotItem::from_listed(listed, &format!("{location}/{name}"))
+        SnapshotCopy::new(FoundSnapshot { listed, location: format!("{location}/{name}") }.into(), None)
     }
 
     const DIR: &str = "file:///var/lib/quorate/server/db/snapshots";
@@ -302,10 +262,14 @@ mod tests {
     #[test]
     fn a_copy_with_an_invalid_signature_is_not_called_good() {
         let protection = ListedProtection { signature: SignatureState::Invalid, ignored: None, has_key: true };
-        let forged = || item("a", BUCKET, SnapshotStatus::Good, "aa").with_protection(Some(protection.clone()));
-        assert_eq!(group_copies(&[forged()])[0].status(), "invalid signature");
+        let forged = || SnapshotCopy {
+            signature: Some(protection.signature.word()),
+            protection: Some(protection.clone()),
+            ..item("a", BUCKET, SnapshotStatus::Good, "aa")
+        };
+        assert_eq!(status_cell(&[forged()]), "invalid signature");
         let both = [item("a", DIR, SnapshotStatus::Good, "aa"), forged()];
-        assert_eq!(group_copies(&both)[0].status(), "local good, s3 invalid signature");
+        assert_eq!(status_cell(&both), "local good, s3 invalid signature");
     }
 
     #[test]
@@ -344,7 +308,7 @@ mod tests {
 
     #[test]
     fn the_node_is_a_column_if_there_are_several() {
-        let of = |node: &str, location: &str, server: Option<&str>| SnapshotItem {
+        let of = |node: &str, location: &str, server: Option<&str>| SnapshotCopy {
             node: Some(node.into()),
             server: server.map(str::to_owned),
             ..item(&format!("s-{node}-1795296118"), location, SnapshotStatus::Good, "aa")
@@ -402,7 +366,7 @@ mod tests {
     #[test]
     fn the_order_can_be_chosen() {
         let with =
-            |name: &str, taken_at, size| SnapshotItem { size, taken_at, ..item(name, DIR, SnapshotStatus::Good, "") };
+            |name: &str, taken_at, size| SnapshotCopy { size, taken_at, ..item(name, DIR, SnapshotStatus::Good, "") };
         let mut items = [with("b", 1, 10), with("a", 3, 5), with("c", 2, 20)];
         for (by, expected) in [(SortBy::Age, "acb"), (SortBy::Name, "abc"), (SortBy::Size, "cba")] {
             sort(&mut items, by);

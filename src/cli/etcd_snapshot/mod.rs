@@ -12,7 +12,6 @@ pub(super) mod context;
 pub(super) mod copy_back;
 mod delete;
 mod export;
-mod item;
 mod keys;
 mod ls;
 mod ls_table;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
+use quorate_api::inventory::SnapshotCopy;
 use quorate_api::snapshots::{SAVING_STEP, SaveSnapshotRequest, SaveSnapshotResponse};
 use quorate_base::compression::Compression;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
@@ -21,7 +22,6 @@ use quorate_snapshot::external::ONE_SHOT_NODE;
 use quorate_snapshot::protection::keyring;
 
 use crate::cli::etcd_snapshot::context;
-use crate::cli::etcd_snapshot::item::SnapshotItem;
 use crate::cli::etcd_snapshot::one_shot::{OneShotBackup, OneShotOutcome};
 use crate::cli::etcd_snapshot::prune::BadName;
 use crate::cli::etcd_snapshot::retention_args::RetentionArgs;
@@ -208,14 +208,14 @@ fn print_saved(
 ) -> Result<AppExitCode, AppError> {
     let SaveSnapshotResponse { manifest, path, upload, remote_only, took_ms } = saved;
     let encrypted = manifest.encryption.as_ref().map(|keys| format!(", encrypted for {keys}")).unwrap_or_default();
-    let here = SnapshotItem::from_manifest(manifest.clone(), format!("file://{}", path.display()));
+    let here = SnapshotCopy::from_manifest(manifest.clone(), format!("file://{}", path.display()));
     let there = upload
         .as_ref()
         .and_then(|upload| upload.as_ref().ok())
-        .map(|url| SnapshotItem::from_manifest(manifest, url.clone()));
+        .map(|url| SnapshotCopy::from_manifest(manifest, url.clone()));
     let uploaded_to = there.as_ref().map(|there| there.location.clone());
     let shown = there.as_ref().filter(|_| remote_only).unwrap_or(&here).clone();
-    let item = SnapshotItem { uploaded_to, ..shown };
+    let item = SnapshotCopy { uploaded_to, ..shown };
     if !output::print_structured(&item, args.output)? {
         let name = if is_elsewhere { path.display().to_string() } else { item.name.clone() };
         let uploaded = match &item.uploaded_to {

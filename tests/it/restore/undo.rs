@@ -65,6 +65,11 @@ fn only_the_newest_old_data_are_kept_and_none_goes_before_its_successor_is_healt
     node.start_ready();
     eventually("the oldest to go", || (node.retire().len() == 2).then_some(()));
     node.wait_event("old-data-removed", &[]);
+    eventually("the snapshots of the data that never served to be listed with the rest", || {
+        let listed = crate::recovery::json(&node.quorate(&["backups", "-o", "json"]));
+        let [only] = listed["histories"].as_array()?.as_slice() else { return None };
+        (only["snapshots"].to_string().matches("pre-restore-").count() == 2).then_some(())
+    });
     let status = node.status_json();
     let old = status["old_data"].as_array().unwrap();
     assert_eq!(old.len(), 2);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::extract::{Extension, State};
 use quorate_api::archive::FlushArchiveResponse;
 use quorate_api::endpoint::FileReply;
+use quorate_api::inventory::list_entries;
 use quorate_api::session::RemoteSession;
 use quorate_api::snapshots::{
     ContentsRequest, ContentsResponse, DeleteSnapshotsRequest, DeleteSnapshotsResponse, HoldSnapshotsRequest,
@@ -26,9 +27,7 @@ use quorate_snapshot::manage::{delete, stores};
 use serde::Serialize;
 
 use crate::http::route::{Reply, StreamResponse};
-use crate::http::routes::snapshots::{
-    SnapshotRequestError, find_other_clusters, parse_base_name, reject_remote_paths, to_list_entries,
-};
+use crate::http::routes::snapshots::{SnapshotRequestError, find_other_clusters, parse_base_name, reject_remote_paths};
 use crate::http::routes::stream;
 use crate::http::routes::stream::{JsonBody, OnDisconnect};
 
@@ -70,7 +69,7 @@ pub async fn list(
         let StoreListing { items, places, failed } = stores::list(&stores, request.local).await;
         let node = stores.owner.node.clone();
         let data = state.context.data.clone();
-        let stored = move || (find_other_clusters(&data, &items), to_list_entries(items, &stores.dir, request.brief));
+        let stored = move || (find_other_clusters(&data, &items), list_entries(items, &stores.dir, request.brief));
         let (other_clusters, items) = blocking(stored).await?;
         Ok(ListSnapshotsResponse {
             node,

@@ -5,13 +5,14 @@
 //! saved is still uploaded.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::extract::{Extension, RawQuery, State};
 use axum::http::header::CONTENT_TYPE;
 use quorate_api::client::other_servers::ServerResponse;
 use quorate_api::client::{ControlTarget, other_servers, save_all};
+use quorate_api::inventory::list_entries;
 use quorate_api::session::RemoteSession;
 use quorate_api::settings::S3Options;
 use quorate_api::snapshots::{
@@ -30,9 +31,7 @@ use quorate_services::snapshots::save::SaveCommand;
 use quorate_services::snapshots::{save, service};
 use quorate_services::state::ServerState;
 use quorate_snapshot::list::ListedSnapshot;
-use quorate_snapshot::list_protection::ListedProtection;
 use quorate_snapshot::manage::stores::FoundSnapshot;
-use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::keyring;
 use quorate_snapshot::protection::new_backup::ProtectionError;
 use quorate_snapshot::store::SnapshotStore as _;
@@ -99,7 +98,7 @@ async fn list_directory(dir: PathBuf, is_brief: bool) -> Result<Vec<SnapshotEntr
     let store = LocalStore(dir.clone());
     let found = |listed: ListedSnapshot| FoundSnapshot { location: store.location(&listed.name), listed };
     let all: Vec<FoundSnapshot> = store.list().await?.into_iter().map(found).collect();
-    Ok(blocking(move || to_list_entries(all, &dir, is_brief)).await?)
+    Ok(blocking(move || list_entries(all, &dir, is_brief)).await?)
 }
 
 /// Returns the IDs of the clusters that have snapshots in `all`, but share no history with the server in `data`. The
@@ -117,31 +116,6 @@ pub(super) fn find_other_clusters(data: &DataDir, all: &[FoundSnapshot]) -> Vec<
         ids.map(String::as_str).filter(|id| !id.is_empty()).collect()
     });
     unrelated_clusters(own, families.collect()).into_iter().map(str::to_owned).collect()
-}
-
-/// Converts the snapshots in `dir` or in S3 into the entries of a list response.
-pub(super) fn to_list_entries(all: Vec<FoundSnapshot>, dir: &Path, is_brief: bool) -> Vec<SnapshotEntry> {
-    let protection = ListedProtection::of_all(all.iter().map(|found| &found.listed));
-    let entry = |(found, protection)| SnapshotEntry { protection, ..to_list_entry(found, dir, is_brief) };
-    all.into_iter().zip(protection).map(entry).collect()
-}
-
-fn to_list_entry(found: FoundSnapshot, dir: &Path, is_brief: bool) -> SnapshotEntry {
-    let FoundSnapshot { listed, location } = found;
-    SnapshotEntry {
-        size: listed.size,
-        created: listed.created,
-        status: listed.status.into(),
-        revision: if location.starts_with("s3://") { None } else { listed.revision(dir) },
-        // Omit the lineage, and in a brief list also the seal, because lists do not show them and they can be long.
-        manifest: listed.manifest.map(|manifest| {
-            let seal = manifest.seal.filter(|_| !is_brief);
-            Manifest { lineage: Vec::new(), seal, ..manifest }
-        }),
-        name: listed.name,
-        location,
-        protection: None,
-    }
 }
 
 /// Rejects a request from a remote client that names a path on this server. The token gives access to etcd, but not to
