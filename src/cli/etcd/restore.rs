@@ -10,6 +10,7 @@ use quorate_base::error::{Advice, AppError, AppExitCode, ErrorCode};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::command::CliInvocation;
+use quorate_plan::restore::AUTH_DISABLED_REMINDER;
 
 use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{
@@ -159,7 +160,11 @@ fn restore(
     for note in &plan.notes {
         output::print_stderr(&format!("note: {}\n", escape_control(note)));
     }
-    wait_and_report(target, args, awaited, &format!("restored {source}"))
+    let exit = wait_and_report(target, args, awaited, &format!("restored {source}"))?;
+    if plan.disables_auth {
+        output::print_stderr(&output::format_advice(AUTH_DISABLED_REMINDER, 0));
+    }
+    Ok(exit)
 }
 
 /// Shows the losses and warnings, and prompts for confirmation. Does nothing if `is_confirmed` is set or there is no

@@ -8,6 +8,7 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{LocalData, RestoreMethod, ServerActivity};
+use quorate_plan::restore::{AUTH_DISABLED_REMINDER, DISABLES_AUTH_NOTE};
 use quorate_recovery::backup_plan;
 use quorate_recovery::offline::decision::RequestedData;
 use quorate_snapshot::archive::describe::zoned_second;
@@ -264,10 +265,28 @@ impl RestoreSummary {
         let notes: String = notes.collect();
         if !output::print_structured(self, format)? {
             output::print_stderr(&notes);
-            output::print_stdout(
-                &advice.iter().map(|paragraph| output::format_advice(paragraph, 0)).collect::<String>(),
-            )?;
+            output::print_stdout(&closing_text(&self.notes, advice))?;
         }
         Ok(())
+    }
+}
+
+/// Formats the closing paragraphs. The warning about authentication is repeated, because `--yes` skips over the plan.
+fn closing_text(notes: &[String], advice: &[String]) -> String {
+    let reminder = notes.iter().any(|note| note == DISABLES_AUTH_NOTE).then_some(AUTH_DISABLED_REMINDER);
+    advice.iter().map(String::as_str).chain(reminder).map(|paragraph| output::format_advice(paragraph, 0)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closing_text_repeats_only_the_warning_about_authentication() {
+        let reminder = output::format_advice(AUTH_DISABLED_REMINDER, 0);
+        for (note, is_repeated) in [(DISABLES_AUTH_NOTE, true), ("the revision will be bumped", false)] {
+            let text = closing_text(&[note.to_owned()], &["Restored 3 keys.".to_owned()]);
+            assert_eq!(text.ends_with(&reminder), is_repeated, "{text}");
+        }
     }
 }

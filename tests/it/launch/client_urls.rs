@@ -290,9 +290,10 @@ fn restore_notes_a_change_of_authentication(mut node: Node) {
     let without_auth = save(&node);
     enable_auth(&node, "/app/");
     let with_auth = save(&node);
-    for flag in ["--dry-run", "--yes"] {
-        has_note(node.quorate(&["etcd", "snapshot-restore", "--name", &without_auth, flag]), disables);
-    }
+    has_note(node.quorate(&["etcd", "snapshot-restore", "--name", &without_auth, "--dry-run"]), disables);
+    let restored = node.quorate(&["etcd", "snapshot-restore", "--name", &without_auth, "--yes"]);
+    assert!(restored.err.contains("Authentication is disabled"), "the closing lines repeat it: {}", restored.err);
+    has_note(restored, disables);
     node.wait_ready();
     has_note(node.quorate(&["etcd", "snapshot-restore", "--name", &with_auth, "--dry-run"]), enables);
     enable_auth(&node, "/app/");

@@ -98,6 +98,10 @@ pub const DISABLES_AUTH_NOTE: &str = "authentication is enabled now, but is disa
     restore, every client has full access, including anyone who can reach a URL in client-urls-open, and the URLs in \
     client-urls-password are not served";
 
+/// The closing line of a restore whose plan had [`DISABLES_AUTH_NOTE`].
+pub const AUTH_DISABLED_REMINDER: &str =
+    "Authentication is disabled in the restored data, so every client has full access until you enable it again.";
+
 /// The state of etcd's authentication before and after a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthChange {
