@@ -286,15 +286,6 @@ impl StartFacts {
     }
 }
 
-/// Decides whether a founder may help to bootstrap an empty cluster. [`plan`] cannot decide that, because the founder
-/// may turn out to join a cluster that is still running.
-///
-/// # Errors
-/// Returns the refusal that a single server would get.
-pub fn check_founder(observed: &StartFacts) -> Result<(), StartRefusal> {
-    plan(&observed.without_founders()).map(drop)
-}
-
 /// Decides how the server starts.
 ///
 /// # Errors
@@ -534,6 +525,7 @@ mod tests {
         let founder = StartFacts { joins: true, is_founder: true, ..observed(None, DataState::Absent) };
         let beside = StartFacts { newest: Some(newest), ..founder.clone() };
         assert_eq!(plan(&beside).unwrap().decision, StartDecision::Found, "it may still join");
+        let check_founder = |facts: &StartFacts| plan(&facts.without_founders());
         assert!(matches!(check_founder(&beside), Err(StartRefusal::SnapshotsExist { .. })));
         assert!(check_founder(&StartFacts { has_served: true, ..founder.clone() }).is_err());
         assert!(check_founder(&founder).is_ok() && check_founder(&StartFacts { new_cluster: true, ..beside }).is_ok());

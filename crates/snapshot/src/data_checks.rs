@@ -4,7 +4,8 @@
 use std::ops::ControlFlow;
 
 use quorate_base::datadir::{DataDir, Datastore};
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport};
+use quorate_base::durable::DirError;
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, causes};
 use quorate_base::version::EtcdVersion;
 use quorate_boltdb::database::{BoltDatabase, LengthCheck};
 use quorate_boltdb::page::{ReadAt, ReadError};
@@ -17,7 +18,7 @@ use quorate_plan::membership::ListedMember;
 use quorate_plan::start::DataState;
 
 use crate::inspect::meta_bucket::MetaBucket;
-use crate::pinned_database::PinnedDatabase;
+use crate::pinned_database::{PinnedDatabase, PinnedDatabaseError};
 use crate::verify::VerifyError;
 use crate::{browse, inspect};
 
@@ -76,21 +77,51 @@ pub fn offline_data_state(data: &DataDir) -> Result<DataState, DataUnreadable> {
     })
 }
 
-/// Reads the whole database of a stopped server and the end of its WAL, and returns the damage. This blocks.
+/// Why the data of a stopped server cannot be read.
+enum DataFault {
+    Wal(DirError),
+    DatabaseNotOpened(PinnedDatabaseError),
+    Database(ReadError),
+}
+
+/// Reads the end of the WAL and the whole database.
+fn read_all(data: &DataDir) -> Result<(), DataFault> {
+    log_end(data).map_err(DataFault::Wal)?;
+    let held = PinnedDatabase::open_offline(data).map_err(DataFault::DatabaseNotOpened)?;
+    let inspected = inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(()));
+    inspected.map(drop).map_err(DataFault::Database)
+}
+
+/// Reads the whole database of a stopped server and the end of its WAL, and returns why that fails. This blocks.
 ///
 /// # Errors
 /// If the disk is full or a file is in use, which says nothing about the data.
 pub fn find_fault(data: &DataDir) -> Result<Option<ErrorReport>, AppError> {
-    let read_all = || {
-        let held = PinnedDatabase::open_offline(data)?;
-        let inspected = inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(()));
-        inspected.map_err(|error| VerifyError::of(error, &data.etcd_bolt(), None))?;
-        Ok::<_, AppError>(log_end(data)?)
+    let failure: AppError = match read_all(data) {
+        Ok(()) => return Ok(None),
+        Err(DataFault::Wal(error)) => error.into(),
+        Err(DataFault::DatabaseNotOpened(error)) => error.into(),
+        Err(DataFault::Database(error)) => VerifyError::of(error, &data.etcd_bolt(), None).into(),
     };
-    match read_all() {
-        Err(failure) if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse => Err(failure),
-        read => Ok(read.err().map(|failure| failure.to_report())),
+    if failure.code() == ErrorCode::NoSpace || failure.exit() == AppExitCode::InUse {
+        return Err(failure);
     }
+    Ok(Some(failure.to_report()))
+}
+
+/// Describes damage for which a server may replace its data automatically. Unlike with [`find_fault`], a database that
+/// cannot be opened does not count, because the cause may be outside the file. This blocks.
+#[must_use]
+pub fn find_damage(data: &DataDir) -> Option<String> {
+    match read_all(data).err()? {
+        DataFault::Wal(error) => Some(format!("etcd's write-ahead log is damaged ({})", last_cause(&error))),
+        DataFault::DatabaseNotOpened(_) => None,
+        DataFault::Database(error) => Some(format!("etcd's database is damaged ({})", last_cause(&error))),
+    }
+}
+
+fn last_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    causes(error).last().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Checks whether the WAL ends before the last entry that the database has applied, which means that its newest part is

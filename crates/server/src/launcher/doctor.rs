@@ -116,9 +116,11 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
 }
 
 fn diagnostic_row(check: &'static str, error: &impl Diagnostic) -> CheckRow {
-    let because: Vec<String> = quorate_base::error::causes(error).map(ToString::to_string).collect();
-    let what = if because.is_empty() { error.to_string() } else { format!("{error}: {}", because.join(": ")) };
-    CheckRow::bad(check, what, ErrorReport::of(error).next)
+    report_row(check, ErrorReport::of(error))
+}
+
+fn report_row(check: &'static str, report: ErrorReport) -> CheckRow {
+    CheckRow::bad(check, report.message_with_causes(), report.next)
 }
 
 fn check_stopped_server(data: &DataDir, starting: Option<&StartupStatus>) -> CheckRow {
@@ -185,10 +187,7 @@ async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&Serve
     match preflight::check_data(config, data).await {
         Ok(None) => CheckRow::ok("data", format!("etcd data is in {}", data.etcd().display())),
         Ok(Some(StartNotice { what, next })) => CheckRow::note("data", what, next.unwrap_or_else(|| service("start"))),
-        Err(failure) => {
-            let report = failure.to_report();
-            CheckRow::bad("data", report.message_with_causes(), report.next)
-        }
+        Err(failure) => report_row("data", failure.to_report()),
     }
 }
 

@@ -26,10 +26,10 @@ use quorate_services::members::leader;
 use quorate_services::snapshots::archive;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::state::ServerState;
+use quorate_snapshot::data_checks::find_damage;
 use tokio::task::JoinSet;
 
 use crate::launcher::cleanup::clean_up;
-use crate::launcher::damage_check::find_damage;
 use crate::launcher::reload::ReloadedConfig;
 use crate::launcher::start::removed;
 use crate::launcher::start::removed::RemovedFromCluster;

@@ -17,7 +17,6 @@
 
 mod assemble;
 mod cleanup;
-mod damage_check;
 pub mod doctor;
 mod doctor_encryption;
 mod doctor_external;

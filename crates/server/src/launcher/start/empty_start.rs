@@ -25,14 +25,6 @@ pub(crate) enum StartStep<T> {
     RestoreFirst(String),
 }
 
-/// The data with which a new cluster starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::launcher) enum NewClusterSource {
-    Empty,
-    /// The backup with this name.
-    Backup(String),
-}
-
 /// Checks whether the decision has to wait for the bucket, because it may have the only backups or the newest backup. A
 /// bucket that does not exist has none, but its name may be mistyped, so `restore-if-new` never relies on that.
 pub(super) fn is_undecided(config: &Config, known: &KnownSnapshots) -> bool {
@@ -44,12 +36,14 @@ pub(super) fn is_undecided(config: &Config, known: &KnownSnapshots) -> bool {
 
 /// Returns the backup that `restore-if-new` selects, if only backups keep this server from creating a cluster. An
 /// interrupted first start is completed without a restore, because the other founders may already have joined it.
-pub(in crate::launcher) fn source(config: &Config, facts: &StartFacts) -> NewClusterSource {
+pub(super) fn backup_to_restore(config: &Config, facts: &StartFacts) -> Option<String> {
     let without_backups = start::plan(&StartFacts { newest: None, ..facts.clone() });
     let creates = without_backups.is_ok_and(|plan| plan.decision == StartDecision::NewCluster);
-    let wanted = config.restore_if_new.as_ref().filter(|_| creates && facts.cluster.is_none() && !facts.new_cluster);
-    let backup = wanted.and_then(|wanted| wanted.to_restore(facts.newest.as_ref(), config.cluster_init).ok()?);
-    backup.map_or(NewClusterSource::Empty, |name| NewClusterSource::Backup(name.to_owned()))
+    if !creates || facts.cluster.is_some() || facts.new_cluster {
+        return None;
+    }
+    let backup = config.restore_if_new.as_ref()?.to_restore(facts.newest.as_ref(), config.cluster_init).ok()??;
+    Some(backup.to_owned())
 }
 
 /// Searches again until the bucket responds, and returns the result. `known` is the result of the first search.
@@ -76,24 +70,4 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
         known = known_backups::newest(config, data).await;
     }
     known
-}
-
-/// Decides whether a founder may help to bootstrap a cluster, and with which data. Waits for the bucket if necessary.
-pub(super) async fn check_founder(
-    config: &Config,
-    data: &DataDir,
-    facts: &StartFacts,
-) -> Result<NewClusterSource, ErrorReport> {
-    if config.new_cluster {
-        return Ok(NewClusterSource::Empty);
-    }
-    super::snapshot_dir::require(config).await.map_err(|failure| failure.to_report())?;
-    let known = known_backups::newest(config, data).await;
-    let known = if facts.cluster.is_none() { wait_for_bucket(config, data, known).await } else { known };
-    let facts = StartFacts { newest: known.newest.clone(), ..facts.clone() };
-    let source = source(config, &facts.without_founders());
-    if source == NewClusterSource::Empty {
-        start::check_founder(&facts).map_err(|refusal| known.explain(&refusal, config))?;
-    }
-    Ok(source)
 }

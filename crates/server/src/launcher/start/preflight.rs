@@ -4,7 +4,7 @@
 //! [`check_data`], which predicts the result of those repairs, and then makes the same decision.
 
 use quorate_base::datadir::{DataDir, lock};
-use quorate_base::error::{AppError, diagnostic};
+use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::random::random_hex;
 use quorate_config::Config;
@@ -19,7 +19,7 @@ use quorate_recovery::known_backups::{self, KnownSnapshots};
 use quorate_recovery::offline::is_restore_unfinished;
 use quorate_snapshot::data_checks;
 
-use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
+use crate::launcher::start::empty_start::StartStep;
 use crate::launcher::start::host_checks::HostCheckError;
 use crate::launcher::start::{clone_detection, empty_start, removed};
 
@@ -88,9 +88,9 @@ pub(super) fn decide(
     config: &Config,
     facts: &mut StartFacts,
     known: &KnownSnapshots,
-) -> Result<StartStep<StartPlan>, AppError> {
+) -> Result<StartStep<StartPlan>, ErrorReport> {
     facts.newest.clone_from(&known.newest);
-    if let NewClusterSource::Backup(backup) = empty_start::source(config, facts) {
+    if let Some(backup) = empty_start::backup_to_restore(config, facts) {
         return Ok(StartStep::RestoreFirst(backup));
     }
     Ok(StartStep::Ready(start::plan(facts).map_err(|refusal| known.explain(&refusal, config))?))
@@ -160,7 +160,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
             Err(refusal) => {
                 let what =
                     "no data, but the cluster has existed before; this server will only start if another server has it";
-                notice(what, refusal.to_report().next)
+                notice(what, refusal.next)
             }
         },
         StartDecision::Join if record.was_healthy() => {

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use quorate_base::datadir::{DataDir, Datastore};
-use quorate_base::error::{AppError, system_error};
+use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_base::random::cluster_token;
 use quorate_base::secret::Secret;
@@ -20,16 +20,16 @@ use quorate_plan::start::{DataState, StartDecision, StartFacts, StartPlan};
 use quorate_recovery::ca_recovery::JoinError;
 use quorate_recovery::data_lock::log_fixes;
 use quorate_recovery::shared_database::FirstStart;
-use quorate_recovery::{shared_database, survey};
+use quorate_recovery::{known_backups, shared_database, survey};
 use quorate_services::cluster::founders::FounderService;
 use quorate_snapshot::catalog::served;
 
 use crate::http::remote::ServerTls;
-use crate::launcher::start::empty_start::{NewClusterSource, StartStep};
+use crate::launcher::start::empty_start::StartStep;
 use crate::launcher::start::founders::FoundingOutcome;
 use crate::launcher::start::join::Joiner;
 use crate::launcher::start::remote_listener::{OpenedPort, RemoteListener, RemotePort};
-use crate::launcher::start::{empty_start, founders, join, token_file};
+use crate::launcher::start::{empty_start, founders, join, preflight, snapshot_dir, token_file};
 
 /// The identity that etcd will start with, and the credentials that this server presents to other servers.
 pub(crate) struct ResolvedStart {
@@ -163,10 +163,10 @@ impl StartContext<'_> {
                     remote.serve_founders(&founders);
                 }
                 match Box::pin(self.agree_with_founders(&founders, &given, &instance)).await? {
-                    Some(NewClusterSource::Empty) => {
+                    Some(StartStep::Ready(())) => {
                         return self.bootstrap_as_founder(token, remote).await.map(StartStep::Ready);
                     }
-                    Some(NewClusterSource::Backup(backup)) => return Ok(StartStep::RestoreFirst(backup)),
+                    Some(StartStep::RestoreFirst(backup)) => return Ok(StartStep::RestoreFirst(backup)),
                     None => {}
                 }
             } else if let Some(remote) = remote.as_ref().filter(|_| returns) {
@@ -187,22 +187,41 @@ impl StartContext<'_> {
         }))
     }
 
-    /// Returns the data with which this server bootstraps the cluster, or `None` if it joins another founder.
+    /// Decides whether this founder may bootstrap the cluster, with the rules for a single server. The start plan could
+    /// not apply them, because the founder might have joined a running cluster. Waits for the bucket if necessary.
+    async fn check_founder(&self) -> Result<StartStep<()>, ErrorReport> {
+        let Self { config, data, facts, .. } = *self;
+        if config.new_cluster {
+            return Ok(StartStep::Ready(()));
+        }
+        snapshot_dir::require(config).await.map_err(|failure| failure.to_report())?;
+        let mut known = known_backups::newest(config, data).await;
+        if facts.cluster.is_none() {
+            known = empty_start::wait_for_bucket(config, data, known).await;
+        }
+        Ok(match preflight::decide(config, &mut facts.without_founders(), &known)? {
+            StartStep::Ready(_) => StartStep::Ready(()),
+            StartStep::RestoreFirst(backup) => StartStep::RestoreFirst(backup),
+        })
+    }
+
+    /// Returns how this server bootstraps the cluster, or `None` if it joins another founder.
     async fn agree_with_founders(
         &self,
         founders: &Arc<FounderService>,
         token: &Secret,
         instance: &str,
-    ) -> Result<Option<NewClusterSource>, AppError> {
-        let check = Box::pin(empty_start::check_founder(self.config, self.data, self.facts));
+    ) -> Result<Option<StartStep<()>>, AppError> {
+        let check = Box::pin(self.check_founder());
         // Repeat the check, because the founders may have agreed on a restore that has failed since.
         if founders.state().grant.is_some_and(|grant| grant.has_begun) {
             return Ok(Some(check.await?));
         }
         let source = OnceLock::new();
-        let restores = async { check.await.map(|found| *source.get_or_init(|| found) != NewClusterSource::Empty) };
+        let restores =
+            async { check.await.map(|found| matches!(source.get_or_init(|| found), StartStep::RestoreFirst(_))) };
         let outcome = founders::negotiate(self.config, founders, token, instance, restores).await?;
-        Ok(source.into_inner().filter(|_| matches!(outcome, FoundingOutcome::Begin)))
+        Ok(if matches!(outcome, FoundingOutcome::Begin) { source.into_inner() } else { None })
     }
 
     /// Bootstraps the cluster, after the founders have granted this server the right to do so.
