@@ -275,3 +275,77 @@ async fn check_data(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use quorate_api::client::socket;
+    use quorate_base::durable::{self, PRIVATE_DIR_MODE, PRIVATE_FILE_MODE};
+    use quorate_base::host::HostFacts;
+    use quorate_boltdb::membership::InitialMembership;
+    use quorate_boltdb::wal;
+    use quorate_config::{OptionOrigin, RawOptions, options};
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    const DATABASE: &[u8] = include_bytes!("../../../../fuzz/corpus/bolt/etcd-3.5");
+
+    fn write(path: &Path, bytes: &[u8]) {
+        durable::create_dir_all(path.parent().unwrap(), PRIVATE_DIR_MODE).unwrap();
+        durable::write_file(path, bytes, PRIVATE_FILE_MODE).unwrap();
+    }
+
+    fn config_in(dir: &Path) -> Config {
+        let (file, origin) = (dir.join("config.yaml"), OptionOrigin::CommandLine("data-dir".into()));
+        write(&file, b"node-name: n1\n");
+        let mut given = RawOptions { config: Some((file, origin.clone())), ..RawOptions::default() };
+        given.set(&options::DATA_DIR, vec![dir.join("data").display().to_string()], origin);
+        quorate_config::load_for_command(&given, &HostFacts::observe()).tentative.unwrap()
+    }
+
+    /// Regression test. While etcd was restarting on a WAL with a bad checksum, `restore` planned a reset.
+    #[tokio::test]
+    async fn damage_is_found_on_a_stopped_and_on_a_crashing_server() {
+        let members = InitialMembership::new(&[("n1".into(), vec!["https://n1:2380".into()])], "token").unwrap();
+        let log = wal::new_log(members.members[0].id, &members);
+        let mut bad_log = log.clone();
+        bad_log[log.windows(8).position(|bytes| bytes == b"peerURLs").unwrap()] ^= 1;
+        let zeros = vec![0; DATABASE.len()];
+        for (what, log, database, expected, may_replace) in [
+            ("intact", &log, DATABASE, LocalData::Intact, false),
+            ("a bad checksum in the WAL", &bad_log, DATABASE, LocalData::Damaged, true),
+            ("a database that cannot be opened", &log, &zeros, LocalData::Damaged, false),
+            ("both", &bad_log, &zeros, LocalData::Damaged, true),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let config = config_in(dir.path());
+            let data = config.data();
+            write(&data.etcd_member().join("wal").join(wal::FIRST_SEGMENT_NAME), log);
+            write(&data.etcd_bolt(), database);
+            for activity in [ServerActivity::Stopped, ServerActivity::WithoutQuorum] {
+                let situation = RestoreSituation { activity, data: LocalData::Intact, ..RestoreSituation::default() };
+                let mut found = RecoveryAssessment { situation, ..RecoveryAssessment::default() };
+                check_data(&config, &data, activity != ServerActivity::Stopped, &mut found).await.unwrap();
+                assert_eq!(found.situation.data, expected, "{what}, {activity:?}: {:?}", found.fault);
+            }
+            assert_eq!(data_checks::find_damage(&data).is_some(), may_replace, "{what}");
+        }
+    }
+
+    /// Regression test. The assessment's thread outlived an exiting server's runtime, and panicked at its next timer.
+    #[tokio::test]
+    async fn assessment_stops_when_its_caller_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (config, request) = (config_in(dir.path()), AssessRequest::default());
+        durable::create_dir_all(&config.data().server(), PRIVATE_DIR_MODE).unwrap();
+        let silent_server = socket::bind(&config.data()).unwrap();
+        let (mut connection, _) = tokio::select! {
+            found = assess(&config, &request) => panic!("the server has not responded: {:?}", found.err()),
+            accepted = silent_server.accept() => accepted.unwrap(),
+        };
+        let closed = tokio::time::timeout(STATUS_TIMEOUT / 2, connection.read_to_end(&mut Vec::new())).await;
+        assert!(closed.is_ok(), "the assessment is still waiting for the status");
+    }
+}
