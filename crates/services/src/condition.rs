@@ -10,13 +10,15 @@ use chrono::{DateTime, Local};
 use quorate_base::error::{ErrorCode, verbatim};
 use quorate_base::{clock, faults, host};
 use quorate_config::encryption::EncryptionMode;
+use quorate_config::server_url::ServerUrl;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::log_line;
 use quorate_plan::cluster_health;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::disk_space::disk_in_last_words;
 use quorate_plan::health::{
-    AbsentServers, CRASH_LOOP_WINDOW, EncryptionMismatch, FailingClientCert, HealthAssessment, ServerFacts, assess,
+    AbsentServers, CRASH_LOOP_WINDOW, ConfiguredServer, EncryptionMismatch, FailingClientCert, HealthAssessment,
+    ServerFacts, ServerMatch, assess,
 };
 use quorate_snapshot::manifest::Manifest;
 
@@ -42,21 +44,24 @@ pub fn assess_now(state: &ServerState) -> HealthAssessment {
 }
 
 fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
-    if context.epoch < 2 || context.external.is_some() || !context.binary.datastore.is_etcd() {
+    if context.external.is_some() || !context.binary.datastore.is_etcd() {
         return None;
     }
     let (config, members) = (&context.config, context.facts().ok()?.member_list);
-    let others = || config.servers.iter().filter(|url| !config.is_own(url));
-    // A DNS name may be this server's, or a load balancer's, so it does not prove that the list omits this server.
-    let configured = config.servers.len().max(1 + others().filter(|url| url.address().is_some()).count());
-    let mut is_complete = context.has_seen_all_servers.lock();
-    *is_complete |= members.len() >= configured;
-    if *is_complete {
-        return None;
-    }
     let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
-    let unmatched_urls = others().filter(|url| !present.contains(url)).map(ToString::to_string).collect();
-    Some(AbsentServers { members: members.len(), configured, unmatched_urls })
+    let describe = |url: &ServerUrl| {
+        let matches = match url {
+            own if config.is_own(own) => ServerMatch::ThisServer,
+            other if present.contains(other) => ServerMatch::OtherMember,
+            _ => ServerMatch::Unknown,
+        };
+        ConfiguredServer { url: url.to_string(), is_address: url.address().is_some(), matches }
+    };
+    let servers: Vec<_> = config.servers.iter().map(describe).collect();
+    let absent = AbsentServers::find(context.epoch, members.len(), &servers);
+    let mut is_complete = context.has_seen_all_servers.lock();
+    *is_complete |= absent.is_none();
+    if *is_complete { None } else { absent }
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.

@@ -14,6 +14,7 @@ use crate::cluster_health::ObservedServer;
 use crate::command::CliInvocation;
 use crate::disk_space::DiskContents;
 use crate::external::problems::ExternalFacts;
+use crate::health::absent_servers::AbsentServers;
 use crate::rejoin::DivergedCluster;
 use crate::space::obstacle::ReclaimObstacle;
 
@@ -89,15 +90,6 @@ pub struct FailingClientCert {
     pub next: Option<String>,
     /// The days until the program's current certificate expires, or `None` if it has no certificate.
     pub days_left: Option<u64>,
-}
-
-/// The configured servers that have not rejoined since a recovery.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AbsentServers {
-    pub members: usize,
-    pub configured: usize,
-    /// The entries of `server` that match no member. They may include DNS names of members.
-    pub unmatched_urls: Vec<String>,
 }
 
 /// A restore drill that has failed.

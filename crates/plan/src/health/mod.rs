@@ -34,6 +34,7 @@
 //! | `root-not-set-up` | [`assess`] | `services::root_user` |
 //! | `operation-undecided` | `undecided_restore_problem` | `services::restore_all` |
 
+mod absent_servers;
 mod archive;
 mod at_risk;
 mod backup_keys;
@@ -49,8 +50,9 @@ use std::time::Duration;
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, ErrorCode, ServiceVerb, in_one_line};
 use quorate_base::text::short_age;
 
+pub use self::absent_servers::{AbsentServers, ConfiguredServer, ServerMatch};
 pub use self::facts::{
-    AbsentServers, ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
+    ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
     QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, is_near_quota,
 };
 pub use self::heartbeat::heartbeat_blocker;
@@ -130,7 +132,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
         ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, actions: Vec::new(), ..found },
         _ => found,
     }));
-    if let Some(absent) = seen.absent_servers.as_ref().map(absent_servers_problem) {
+    if let Some(absent) = seen.absent_servers.as_ref().map(AbsentServers::problem) {
         problems.retain(|found| !found.is_same(&absent));
         problems.push(absent);
     }
@@ -150,20 +152,6 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);
     let knows_files = ![&seen.storage.database, &seen.storage.log].contains(&&FilePresence::Unknown);
     HealthAssessment { condition, problems, knows_files }
-}
-
-/// Reports a recovery that is unfinished, because configured servers have not rejoined.
-fn absent_servers_problem(absent: &AbsentServers) -> HealthProblem {
-    let AbsentServers { members, configured, unmatched_urls } = absent;
-    let mut message =
-        format!("since its recovery, the cluster has only {members} of its {configured} configured servers");
-    if members + unmatched_urls.len() == *configured {
-        message = format!("{message}, and is waiting for {}", unmatched_urls.join(", "));
-    }
-    let code = if *members < 3 { ErrorCode::NoFailureTolerated } else { ErrorCode::MemberUnreachable };
-    let next = "start the missing servers or their replacements, which then join by themselves. To run with fewer \
-                servers, remove them from `server`, and restart this server";
-    problem(HealthCondition::Degraded, code, message, next)
 }
 
 /// Reports a cluster-wide restore that cannot be decided until more servers respond.
