@@ -15,7 +15,7 @@ pub struct MetricsHistory {
     pub node: String,
     /// The database quota in bytes, or 0 if there is no limit.
     pub quota: u64,
-    /// The samples, oldest first.
+    /// The samples, oldest first. If etcd is serving, the last sample has the current values.
     pub samples: Vec<HistorySample>,
 }
 

@@ -1,7 +1,6 @@
-//! Decides whether backups are working, for every page that shows a headline about them.
+//! Lists what is wrong with the backups, for the Snapshots and Schedule pages.
 //!
-//! A single failure on any server is enough to keep a page from being green, even if `quorate status` does not report
-//! it as a problem yet.
+//! These pages show a single failure on any server, even if it does not affect the health of that server yet.
 
 use maud::{Markup, html};
 use quorate_api::status::{ServerStatus, SnapshotsStatus};

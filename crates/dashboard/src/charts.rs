@@ -1,8 +1,8 @@
 //! Renders the charts of up to seven days: snapshots against their schedule, database size against the quota, fsync
 //! latency and round-trip times.
 //!
-//! The data comes from all servers and the bucket, so it is loaded in the background, at most every five minutes.
-//! Pages add the current values to the cached data instead of waiting.
+//! The schedule chart needs a listing of the bucket, so it is loaded in the background, at most every five minutes. The
+//! other charts are rendered for each request, so that they end at the current values.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{Local, TimeZone as _};
+use futures_util::future::join_all;
 use maud::{Markup, html};
-use quorate_api::client::{ControlTarget, other_servers};
 use quorate_api::endpoints;
 use quorate_api::history::{HistorySample, MetricsHistory, SAMPLE_INTERVAL_SECS};
 use quorate_api::settings::BackupSettings;
-use quorate_api::status::{ServerStatus, ServerView};
+use quorate_api::status::ServerStatus;
 use quorate_base::clock;
 use quorate_base::text::format_bytes;
 use quorate_config::options;
@@ -23,12 +23,12 @@ use quorate_plan::health::QUOTA_WARNING_PERCENT;
 use quorate_plan::schedule::Schedule;
 use quorate_plan::snapshot_name::ON_DEMAND;
 
-use super::catalog::{self, BUCKET_LABEL, CatalogEntry};
-use super::context::{DashboardContext, LoadedCharts};
+use super::catalog::{self, BUCKET_LABEL, InventoryEntry};
+use super::context::{AnsweringServer, DashboardContext};
 use super::layout::{format_time, parse_time, with_thousands_separators};
 use super::settings_form;
 
-/// How long a page waits for the charts if none have been rendered yet.
+/// How long a page waits for the schedule chart if it has not been rendered yet.
 const FIRST_RENDER_TIMEOUT: Duration = Duration::from_millis(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const DAY: u64 = 86_400;
@@ -40,24 +40,13 @@ const GRACE_SECONDS: u64 = 1800;
 /// The fsync latency in milliseconds above which the disk is too slow (etcd's FAQ, "What does the warning … mean").
 const SLOW_FSYNC_MS: f64 = 10.0;
 
-/// Renders the charts from cached data, and starts to load new data if that is stale.
-pub async fn cached_charts(dashboard: &Arc<DashboardContext>, status: &ServerStatus) -> Markup {
-    let mut seen = dashboard.charts.loaded.subscribe();
-    if dashboard.charts.claim_refresh() {
-        let (dashboard, status) = (Arc::clone(dashboard), status.clone());
-        tokio::spawn(async move {
-            dashboard.charts.loaded.send_replace(Some(Box::pin(load(&dashboard, &status)).await));
-        });
-    }
-    let _ = tokio::time::timeout(FIRST_RENDER_TIMEOUT, seen.wait_for(Option::is_some)).await;
-    let Some(LoadedCharts { schedule, mut histories }) = seen.borrow().clone() else {
-        return html! { section id="schedule" { p.note { "Loading charts…" } } div.cols.near id="pictures" {} };
-    };
-    let now = clock::unix_seconds(clock::now());
-    for history in &mut histories {
-        history.samples.extend(current_sample(&status.servers, &history.node, now));
-    }
-    let period = Period::covering(sample_times(&histories), now);
+/// Renders the charts for the `servers` that respond.
+pub async fn render(dashboard: &Arc<DashboardContext>, status: &ServerStatus, servers: &[AnsweringServer]) -> Markup {
+    let answers = join_all(servers.iter().map(|server| server.target.get(endpoints::HISTORY, REQUEST_TIMEOUT))).await;
+    let mut histories: Vec<MetricsHistory> = answers.into_iter().flatten().collect();
+    histories.sort_by(|one, other| one.node.cmp(&other.node));
+    let period = Period::covering(sample_times(&histories), clock::unix_seconds(clock::now()));
+    let schedule = cached_schedule_chart(dashboard, status, &histories).await;
     html! {
         section id="schedule" { (schedule) }
         div.cols.near id="pictures" {
@@ -68,40 +57,42 @@ pub async fn cached_charts(dashboard: &Arc<DashboardContext>, status: &ServerSta
     }
 }
 
-/// Returns the current size of the database on `node`, with the round-trip times from the dashboard's own server.
-fn current_sample(servers: &[ServerView], node: &str, at: u64) -> Option<HistorySample> {
-    let db_size = servers.iter().find(|server| server.node == node)?.db_size?.unsigned_abs();
-    let round_trips = servers.iter().filter_map(|server| Some((server.node.clone(), server.round_trip_ms?))).collect();
-    Some(HistorySample { at, db_size, fsync_ms: None, round_trips })
+/// Returns the cached schedule chart, and starts to load a new chart if that is stale.
+async fn cached_schedule_chart(
+    dashboard: &Arc<DashboardContext>,
+    status: &ServerStatus,
+    histories: &[MetricsHistory],
+) -> Markup {
+    let mut seen = dashboard.charts.loaded.subscribe();
+    if dashboard.charts.claim_refresh() {
+        let (dashboard, status, histories) = (Arc::clone(dashboard), status.clone(), histories.to_vec());
+        tokio::spawn(async move {
+            let chart = Box::pin(load_schedule_chart(&dashboard, &status, &histories)).await;
+            dashboard.charts.loaded.send_replace(Some(chart));
+        });
+    }
+    let _ = tokio::time::timeout(FIRST_RENDER_TIMEOUT, seen.wait_for(Option::is_some)).await;
+    seen.borrow().clone().unwrap_or_else(|| html! { p.note { "Loading the scheduled snapshots…" } })
 }
 
 fn sample_times(histories: &[MetricsHistory]) -> impl Iterator<Item = u64> {
     histories.iter().flat_map(|history| &history.samples).map(|sample| sample.at)
 }
 
-async fn load(dashboard: &DashboardContext, status: &ServerStatus) -> LoadedCharts {
-    let (found, settings, histories) = tokio::join!(
-        catalog::collect(dashboard, status),
-        dashboard.target.get(endpoints::SETTINGS, REQUEST_TIMEOUT),
-        fetch_histories(&dashboard.target)
-    );
+async fn load_schedule_chart(
+    dashboard: &DashboardContext,
+    status: &ServerStatus,
+    histories: &[MetricsHistory],
+) -> Markup {
+    let (found, settings) =
+        tokio::join!(catalog::collect(dashboard, status), dashboard.target.get(endpoints::SETTINGS, REQUEST_TIMEOUT));
     let rows = found.map(|found| found.rows).unwrap_or_default();
     let next = status.snapshots.next.as_deref().and_then(parse_time);
     let now = clock::unix_seconds(clock::now());
     let slots = rows.iter().map(|row| row.at.saturating_sub(GRACE_SECONDS));
-    let period = Period::covering(sample_times(&histories).chain(slots), now);
+    let period = Period::covering(sample_times(histories).chain(slots), now);
     let period = Period { end: next.unwrap_or(now).clamp(now, now + DAY), ..period };
-    let schedule = settings.map(|settings| schedule_chart(&period, &settings, &rows, &histories, next));
-    LoadedCharts { schedule: schedule.unwrap_or_default(), histories }
-}
-
-/// Fetches the history of every server that responds, sorted by node name.
-async fn fetch_histories(target: &ControlTarget) -> Vec<MetricsHistory> {
-    let others = other_servers::get(target, endpoints::HISTORY, REQUEST_TIMEOUT).await.unwrap_or_default();
-    let mut all: Vec<MetricsHistory> = others.into_iter().filter_map(|other| other.answer.ok()).collect();
-    all.extend(target.get(endpoints::HISTORY, REQUEST_TIMEOUT).await);
-    all.sort_by(|one, other| one.node.cmp(&other.node));
-    all
+    settings.map(|settings| schedule_chart(&period, &settings, &rows, histories, next)).unwrap_or_default()
 }
 
 /// The time axis of a chart, in Unix seconds.
@@ -192,7 +183,7 @@ fn scheduled_times(schedule: &Schedule, period: &Period) -> Vec<u64> {
 fn schedule_chart(
     period: &Period,
     settings: &BackupSettings,
-    rows: &[CatalogEntry],
+    rows: &[InventoryEntry],
     servers: &[MetricsHistory],
     next: Option<u64>,
 ) -> Markup {
@@ -206,9 +197,10 @@ fn schedule_chart(
     let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
     let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
     // A snapshot that an operator took says nothing about the schedule.
-    let is_on_demand = |row: &CatalogEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == ON_DEMAND);
+    let is_on_demand =
+        |row: &InventoryEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == ON_DEMAND);
     let lane = |place: &str| {
-        let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place == place));
+        let kept = rows.iter().filter(|row| row.copies.iter().any(|copy| copy.place() == place));
         let mut kept: Vec<u64> = kept.filter(|row| !is_on_demand(row)).map(|row| row.at).collect();
         kept.sort_unstable();
         ScheduleRow::match_slots(&due, &kept, period.now)
@@ -304,7 +296,7 @@ fn render_plot(
     value: impl Fn(&HistorySample) -> Option<f64>,
 ) -> Markup {
     let (path, last) = line_path(period, samples, scale.top, value);
-    // Samples are taken every twenty minutes, so the last value is shown with its time.
+    // The last value is shown with its time, because a server that is not serving has no current value.
     let words = last.map_or_else(
         || "no data".to_owned(),
         |(at, last)| format!("{} at {}", (scale.label)(last), format_time(at, period.now)),
@@ -455,9 +447,8 @@ mod tests {
 
     #[test]
     fn chart_fits_its_samples_and_ends_at_the_current_value() {
-        let servers = [ServerView { node: "a".into(), db_size: Some(100), ..ServerView::default() }];
         let first = HistorySample { at: NOW - 780, ..HistorySample::default() };
-        let samples = [first, current_sample(&servers, "a", NOW).unwrap()];
+        let samples = [first, HistorySample { at: NOW, db_size: 100, ..HistorySample::default() }];
         let period = Period::covering(samples.iter().map(|sample| sample.at), NOW);
         let size = |sample: &HistorySample| u32::try_from(sample.db_size).ok().map(f64::from);
         assert_eq!(line_path(&period, &samples, 100.0, size), ("M0.0 32.0h0L700.0 0.0".into(), Some((NOW, 100.0))));

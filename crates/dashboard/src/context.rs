@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use quorate_api::client::other_servers::display_name;
 use quorate_api::client::{ControlError, ControlTarget, other_servers};
 use quorate_api::endpoints;
-use quorate_api::history::MetricsHistory;
 use quorate_api::status::{Reachability, ServerStatus, ServerView};
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
@@ -24,7 +23,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a page waits for the status of another server.
 const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long rendered charts are reused.
+/// How long the overview waits for a new poll of the other servers. An unreachable server takes longer than this.
+const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the rendered schedule chart is reused.
 const CHARTS_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Debug, thiserror::Error)]
@@ -50,18 +52,12 @@ pub struct AnsweringServer {
     pub status: ServerStatus,
 }
 
-/// The parts of the charts that need requests to the other servers and the bucket.
-#[derive(Clone, Debug)]
-pub struct LoadedCharts {
-    pub schedule: maud::Markup,
-    pub histories: Vec<MetricsHistory>,
-}
-
-/// The charts, which all sessions share. They are refreshed periodically while a page is open.
+/// The schedule chart, which all sessions share, because it needs a listing of the bucket. It is refreshed periodically
+/// while a page is open.
 #[derive(Debug)]
 pub struct ChartCache {
-    /// The latest charts, or `None` until they have been loaded for the first time.
-    pub loaded: watch::Sender<Option<LoadedCharts>>,
+    /// The latest chart, or `None` until it has been loaded for the first time.
+    pub loaded: watch::Sender<Option<maud::Markup>>,
     /// When the last rendering started.
     begun: Mutex<Option<Instant>>,
 }
@@ -73,7 +69,7 @@ impl Default for ChartCache {
 }
 
 impl ChartCache {
-    /// Checks whether the charts are stale. It returns true for only one caller, which must then render new charts.
+    /// Checks whether the chart is stale. It returns true for only one caller, which must then render a new chart.
     pub fn claim_refresh(&self) -> bool {
         let mut begun = self.begun.lock();
         let are_due = begun.is_none_or(|begun| begun.elapsed() >= CHARTS_TTL);
@@ -124,5 +120,15 @@ impl DashboardContext {
     /// seconds.
     pub async fn status(&self) -> Result<ServerStatus, ControlError> {
         self.target.get(endpoints::STATUS, STATUS_TIMEOUT).await
+    }
+
+    /// Returns the status after a new poll of the other servers, as `quorate status` does. If the poll is slow, it
+    /// returns the cached status, and the next request gets the result of the poll.
+    pub async fn fresh_status(&self) -> Result<ServerStatus, ControlError> {
+        let cached = self.status().await?;
+        if cached.external.is_some() || cached.servers.len() < 2 {
+            return Ok(cached);
+        }
+        Ok(self.target.get(endpoints::FRESH_STATUS, FRESH_STATUS_TIMEOUT).await.unwrap_or(cached))
     }
 }

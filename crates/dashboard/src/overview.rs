@@ -23,7 +23,7 @@ use super::layout::{
     parse_time, spell_count, spell_number, with_thousands_separators,
 };
 use super::sessions::BrowserSession;
-use super::{backups, charts, incidents, undo};
+use super::{charts, incidents, undo};
 
 /// The refresh interval in seconds: first without issues, then with issues.
 const REFRESH_SECONDS: [u32; 2] = [10, 5];
@@ -33,21 +33,20 @@ pub async fn page(
     State(dashboard): State<Arc<DashboardContext>>,
     Extension(session): Extension<BrowserSession>,
 ) -> Response {
-    let status = match dashboard.status().await {
+    let status = match dashboard.fresh_status().await {
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Overview, &error),
     };
     let now = clock::unix_seconds(clock::now());
     let answering = dashboard.answering_servers(&status).await;
-    let backup_issues = backups::issues(&answering);
-    let (title, summary) = render_summary(&status, &backup_issues, !session.is_read_only(), now);
-    let has_issues = !(status.healthy && status.warnings.is_empty() && backup_issues.is_empty());
+    let (title, summary) = render_summary(&status, !session.is_read_only(), now);
+    let has_issues = !(status.healthy && status.warnings.is_empty());
     let contents = html! {
         (summary)
         (undo::render_section(&answering, now).await)
         (render_server_table(&status))
         (incidents::render_section(&status.incidents, now))
-        (charts::cached_charts(&dashboard, &status).await)
+        (charts::render(&dashboard, &status, &answering).await)
     };
     let frame = PageLayout {
         title: &title,
@@ -60,21 +59,11 @@ pub async fn page(
 
 /// Renders the verdict, the problems and the key figures, and returns them with the page's title.
 #[must_use]
-pub fn render_summary(
-    status: &ServerStatus,
-    backup_issues: &[DisplayedProblem],
-    may_restore: bool,
-    now: u64,
-) -> (String, Markup) {
+pub fn render_summary(status: &ServerStatus, may_restore: bool, now: u64) -> (String, Markup) {
     let health = HealthSummary::of(status);
     let mut issues: Vec<DisplayedProblem> = health.causes.iter().map(DisplayedProblem::from).collect();
-    for issue in backup_issues {
-        if !issues.contains(issue) {
-            issues.push(issue.clone());
-        }
-    }
+    let (class, title) = (condition_class(health.condition), heading(status, issues.first()));
     issues.extend(status.warnings.iter().map(DisplayedProblem::from));
-    let (class, title) = heading(status, &issues, health.has_backup());
     let summary = html! {
         section.answer.(class) id="answer" aria-live="polite" {
             (layout::page_heading(class, &title))
@@ -101,16 +90,13 @@ pub async fn not_found(
     (StatusCode::NOT_FOUND, layout::page(&frame, dashboard.status().await.ok().as_ref(), &contents)).into_response()
 }
 
-/// Returns the CSS class and the sentence for the page's heading.
-fn heading(status: &ServerStatus, issues: &[DisplayedProblem], has_backup: bool) -> (&'static str, String) {
+/// Returns the sentence for the page's heading. `worst` is the most severe problem.
+fn heading(status: &ServerStatus, worst: Option<&DisplayedProblem>) -> String {
     let size = status.size;
-    match (status.condition(), issues.first()) {
-        (_, Some(worst)) => (worst.class, layout::headline(&worst.message)),
-        (HealthCondition::Healthy, None) if !has_backup => {
-            ("attention", "Clients are being served, but there is no backup yet.".to_owned())
-        }
+    match (status.condition(), worst) {
+        (_, Some(worst)) => layout::headline(&worst.message),
         (HealthCondition::Healthy, None) if status.external.is_some() => {
-            ("good", format!("Healthy: {} is backing up an external etcd.", status.node))
+            format!("Healthy: {} is backing up an external etcd.", status.node)
         }
         (HealthCondition::Healthy, None) if size.voters > 1 => {
             let tolerance = match status.failures_tolerated {
@@ -119,12 +105,10 @@ fn heading(status: &ServerStatus, issues: &[DisplayedProblem], has_backup: bool)
                 more => format!("can lose {}", spell_number(more)),
             };
             let (up, all) = (size.reachable, size.voters);
-            ("good", format!("Healthy: {up} of {all} servers are up. The cluster {tolerance}."))
+            format!("Healthy: {up} of {all} servers are up. The cluster {tolerance}.")
         }
-        (HealthCondition::Healthy, None) => ("good", format!("Healthy: {} is up.", status.node)),
-        (condition, None) => {
-            (condition_class(condition), layout::headline(status.reason.as_deref().unwrap_or("something is wrong")))
-        }
+        (HealthCondition::Healthy, None) => format!("Healthy: {} is up.", status.node),
+        (_, None) => layout::headline(status.reason.as_deref().unwrap_or("something is wrong")),
     }
 }
 
@@ -145,7 +129,7 @@ fn render_key_figures(status: &ServerStatus, health: &HealthSummary, now: u64) -
                     dd { @if status.size.voters > 1 { "of " (spell_count(status.size.voters, "server")) } @else { "single server" } }
                 }
                 @if let Some(risk) = &status.at_risk { (risk_key_figure(risk)) }
-                (backups_key_figure(health, now))
+                (backups_key_figure(status, health, now))
                 (database_key_figure(status, health))
                 @if let Some(first) = days {
                     div {
@@ -172,7 +156,7 @@ fn risk_key_figure(risk: &DataAtRisk) -> Markup {
     }
 }
 
-fn backups_key_figure(health: &HealthSummary, now: u64) -> Markup {
+fn backups_key_figure(status: &ServerStatus, health: &HealthSummary, now: u64) -> Markup {
     let taken = health.snapshot.iter().chain(&health.upload).filter_map(|last| parse_time(&last.created)).max();
     let taken = taken.map(|at| format_ago(at, now));
     html! {
@@ -184,6 +168,7 @@ fn backups_key_figure(health: &HealthSummary, now: u64) -> Markup {
             } @else {
                 dd { a href="snapshots" { (taken.as_deref().unwrap_or("none yet")) } }
             }
+            @if status.snapshots.failures > 0 { dd { span.is.attention { "the last snapshot failed" } } }
         }
     }
 }

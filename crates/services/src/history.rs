@@ -36,47 +36,48 @@ pub struct HistoryService {
     context: Arc<ServerContext>,
     view: Arc<ViewService>,
     samples: Mutex<VecDeque<HistorySample>>,
+    /// etcd's fsync histogram at the time of the last stored sample.
+    fsyncs: Mutex<LatencyHistogram>,
 }
 
 impl HistoryService {
     #[must_use]
     pub fn new(context: Arc<ServerContext>, view: Arc<ViewService>) -> Self {
-        Self { context, view, samples: Mutex::default() }
+        Self { context, view, samples: Mutex::default(), fsyncs: Mutex::default() }
     }
 
     fn path(&self) -> PathBuf {
         self.context.data.cache().join("history.json")
     }
 
-    /// Returns all samples, oldest first, with the node name and the quota.
-    #[must_use]
-    pub fn to_response(&self) -> MetricsHistory {
+    /// Returns the stored samples, oldest first, followed by the current values if etcd is serving.
+    pub async fn to_response(&self) -> MetricsHistory {
+        let current = self.take_sample().await.map(|(sample, _)| sample);
         MetricsHistory {
             node: self.context.config.node_name.clone(),
             quota: self.context.quota(),
-            samples: self.samples.lock().iter().cloned().collect(),
+            samples: self.samples.lock().iter().cloned().chain(current).collect(),
         }
     }
 
-    /// Takes a sample, or returns `None` if etcd is not serving. `before` is the fsync histogram from the previous
-    /// sample, and is updated.
-    async fn take_sample(&self, before: &mut LatencyHistogram) -> Option<HistorySample> {
+    /// Returns the current values and etcd's fsync histogram, or `None` if etcd is not serving.
+    async fn take_sample(&self) -> Option<(HistorySample, LatencyHistogram)> {
         let facts = self.context.facts().ok()?;
         let fsyncs = self.context.metrics.fsync_histogram(MAX_SAMPLE_AGE).await;
-        let fsync_ms = fsyncs.since(before).quantile_99().filter(|seconds| seconds.is_finite());
-        *before = fsyncs;
+        let fsync_ms = fsyncs.since(&self.fsyncs.lock()).quantile_99().filter(|seconds| seconds.is_finite());
         let view = self.view.latest();
         let round_trips: BTreeMap<String, f64> = view
             .iter()
             .flat_map(|view| &view.servers)
             .filter_map(|server| Some((server.node().to_owned(), server.round_trip?.as_secs_f64() * 1000.0)))
             .collect();
-        Some(HistorySample {
+        let sample = HistorySample {
             at: clock::unix_seconds(clock::now()),
             db_size: u64::try_from(facts.db_size).unwrap_or(0),
             fsync_ms: fsync_ms.map(|seconds| seconds * 1000.0),
             round_trips,
-        })
+        };
+        Some((sample, fsyncs))
     }
 
     fn add(&self, sample: HistorySample) -> HistoryFile {
@@ -100,11 +101,11 @@ pub async fn run(service: Arc<HistoryService>) {
         *service.samples.lock() = samples;
     }
     let interval = faults::tunable("QUORATE_TEST_SAMPLE_MS", Duration::from_secs(SAMPLE_INTERVAL_SECS));
-    let mut fsyncs = LatencyHistogram::default();
     let mut health = service.context.health.clone();
     let _ = health.wait_for(|health| health.facts().is_ok()).await;
     loop {
-        if let Some(sample) = service.take_sample(&mut fsyncs).await {
+        if let Some((sample, fsyncs)) = service.take_sample().await {
+            *service.fsyncs.lock() = fsyncs;
             cache_file::write(service.path(), &service.add(sample)).await;
         }
         service.context.scheduler.sleep(interval).await;

@@ -1,13 +1,17 @@
-//! Gives the same facts to `status`, `doctor`, the dashboard and the heartbeat, and compares their verdicts.
+//! Gives the same facts to `status`, `doctor`, the dashboard, the metrics and the heartbeat, and compares their
+//! verdicts.
 
 use quorate_api::status::{GoodSnapshot, ServerStatus, ServerView};
+use quorate_base::error::ErrorCode;
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::check_row::CheckResult;
 use quorate_plan::client_access::{ClientAccess, ClientRefusal};
 use quorate_plan::cluster_health::LauncherReachability;
+use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::fixtures::servers;
 use quorate_plan::health::{AbsentServers, ArchiveDelay, ServerFacts, assess, heartbeat_blocker};
+use quorate_server::http::render_metrics;
 use quorate_server::launcher::doctor::health_rows;
 use serde_json::json;
 
@@ -30,14 +34,16 @@ fn status_of(facts: &ServerFacts) -> ServerStatus {
             "revision": 2, "db_size": 1, "db_in_use": 1, "db_quota": 1000, "alarms": [],
         },
         "archive": { "timeline": timeline, "local": { "windows": [window] } },
-        "certificates": [], "disk": {},
+        "certificates": [], "disk": {}, "at_risk": facts.at_risk,
     });
-    serde_json::from_value(status).unwrap()
+    let mut status: ServerStatus = serde_json::from_value(status).unwrap();
+    (status.snapshots.failures, status.snapshots.last_failure) = (facts.snapshot_failures, Some("no space".into()));
+    status
 }
 
 /// Returns the output of `status`, `doctor` and the overview, in lowercase and without line breaks.
 fn outputs(status: &ServerStatus) -> [String; 3] {
-    let overview = quorate_dashboard::render_summary(status, &[], true, 0).1.into_string();
+    let overview = quorate_dashboard::render_summary(status, true, 0).1.into_string();
     [table::render(status, 80, false), format!("{:?}", health_rows(status)), overview]
         .map(|text| text.to_lowercase().split_whitespace().collect::<Vec<_>>().join(" "))
 }
@@ -58,8 +64,10 @@ fn recovered(facts: &mut ServerFacts, text: &str, configured: usize) {
 fn every_presenter_gives_the_same_verdict() {
     type Case = (fn(&mut ServerFacts), usize, &'static str, bool);
     let unserved = |o: &mut ServerFacts| o.unserved_client_urls = vec![(ClientAccess::Open, ClientRefusal::WeakToken)];
-    let cases: [Case; 11] = [
+    let cases: [Case; 13] = [
         (|_| (), 0, "clients can write", true),
+        (|o| o.snapshot_failures = 1, 0, "clients can write", true),
+        (|o| o.snapshot_failures = 3, 1, "the last 3 snapshots failed", false),
         (|o| without_servers(o, "VxV"), 1, "clients can still write", true),
         (|o| without_servers(o, "xvv"), 1, "clients cannot write", false),
         (|o| recovered(o, "V", 3), 1, "only 1 of its 3", true),
@@ -83,9 +91,31 @@ fn every_presenter_gives_the_same_verdict() {
         assert_eq!(rows.iter().filter(|row| row.check == "health").count(), causes, "{rows:?}");
         assert_eq!(rows.iter().all(|row| row.result == CheckResult::Ok), causes == 0, "{rows:?}");
         assert_eq!(overview.contains("answer good"), causes == 0, "{overview}");
+        assert_eq!(overview.contains("last snapshot failed"), facts.snapshot_failures > 0, "{overview}");
+        let metrics = render_metrics(&status, |_| ()).unwrap();
+        let is_set = |name: &str| metrics.lines().any(|line| line.starts_with(&format!("quorate_{name} 1")));
+        for (condition, label, class) in
+            [("healthy", "healthy", "good"), ("degraded", "degraded", "attention"), ("unhealthy", "not", "broken")]
+        {
+            let is_current = is_set(&format!("health{{condition=\"{condition}\"}}"));
+            assert_eq!(console::strip_ansi_codes(table).starts_with(&format!("health {label}")), is_current, "{table}");
+            assert_eq!(overview.contains(&format!("answer {class}")), is_current, "{overview}");
+            assert_eq!(rows[0].what.starts_with(condition), is_current, "{rows:?}");
+        }
+        assert_eq!(is_set("etcd_healthy"), verdict != "clients cannot write", "{metrics}");
+        assert_eq!(is_set("at_risk_overdue"), table.contains("backups-at-risk"), "{metrics}");
         assert_eq!(heartbeat_blocker(&status.problems).is_none(), sends_heartbeat, "{table}");
         assert_eq!(status.why_not_ready().is_some(), table.contains("no-quorum"), "{table}");
     }
+}
+
+#[test]
+fn warnings_and_missing_backups_do_not_change_the_verdict() {
+    let warning = SecurityWarning { code: ErrorCode::SettingOverridden, message: "no effect".into(), next: "-".into() };
+    let status = ServerStatus { archive: None, warnings: vec![warning], ..status_of(&ServerFacts::default()) };
+    let [table, _, overview] = outputs(&status);
+    assert!(table.contains("healthy") && table.contains("no effect"), "{table}");
+    assert!(["answer good", "no effect", "none yet"].iter().all(|text| overview.contains(text)), "{overview}");
 }
 
 #[test]

@@ -16,6 +16,8 @@ pub mod rights;
 pub mod route;
 mod routes;
 
+pub use self::routes::metrics::render_metrics;
+
 use std::collections::VecDeque;
 use std::net::TcpListener as StdTcpListener;
 use std::sync::Arc;

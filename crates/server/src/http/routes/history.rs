@@ -11,5 +11,5 @@ use crate::http::routes::stream;
 
 /// `GET /v1/history`: returns the samples of the last seven days.
 pub async fn show(State(state): State<Arc<ServerState>>) -> JsonResponse<MetricsHistory> {
-    stream::respond(Ok(state.history.to_response()))
+    stream::respond(Ok(state.history.to_response().await))
 }

@@ -1,5 +1,6 @@
 //! Serves `/metrics` in OpenMetrics format for Prometheus. The metrics are documented in `docs/reference/metrics.md`.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,8 +12,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_api::archive::ArchiveStoreStatus;
+use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
 use quorate_api::endpoint::TextReply;
+use quorate_api::health_summary::HealthSummary;
+use quorate_api::status::ServerStatus;
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 use quorate_etcd::child::handle::ChildState;
@@ -24,7 +27,6 @@ use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_services::etcd_health::EtcdHealth;
 use quorate_services::snapshots::archive::users;
-use quorate_services::snapshots::bucket_watch::figure::at_risk;
 use quorate_services::state::ServerState;
 use quorate_services::{condition, etcd_metrics};
 
@@ -41,63 +43,73 @@ pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply>
     users::observe(&server.snapshots, false).await;
     let s3 = server.snapshots.settings.borrow().s3.clone();
     let sample = server.disk_sampler.sample(&server.context, None, s3).await;
-    let mut text = String::new();
-    match encode(&mut text, &build_registry(&server, wal_fsync, &sample.drills)) {
-        Ok(()) => Reply::new(([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)),
+    let status = status::build_status(&server, &sample, condition::assess_now(&server));
+    match render_metrics(&status, |registry| register_measurements(registry, &server, wal_fsync, &sample.drills)) {
+        Ok(text) => Reply::new(([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)),
         Err(error) => Reply::new((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
     }
 }
 
-fn build_registry(server: &ServerState, wal_fsync: Option<f64>, drills_done: &DrillRecord) -> Registry {
+/// Encodes the metrics that present `status`, after the metrics that `register_others` adds.
+pub fn render_metrics(
+    status: &ServerStatus,
+    register_others: impl FnOnce(&mut Registry),
+) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("quorate");
-    register_build_info(&mut registry, server);
-
-    match &server.context.external {
-        Some(external) => {
-            let help = "1 if the external etcd has recently come back with older data";
-            let went_back = f64::from(u8::from(external.record().rollback.is_some()));
-            register_gauge(&mut registry, "external_etcd_went_back", help, None, went_back);
-        }
-        None => register_child_metrics(&mut registry, server),
-    }
-    let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
-    let help = "1 if the backups have writes that the cluster lacks, and nobody chose to discard them";
-    register_gauge(&mut registry, "etcd_went_back", help, None, f64::from(u8::from(went_back)));
-    register_counter(
-        &mut registry,
-        "log_lines_dropped",
-        "Number of log lines dropped because standard error was blocked",
-        backlog::dropped_lines(),
-    );
-    let health = server.context.health.borrow().clone();
-    let condition = condition::assess_now(server).condition;
-    register_member_metrics(&mut registry, &health, condition != HealthCondition::Unhealthy);
+    register_others(&mut registry);
+    let condition = HealthSummary::of(status).condition;
     let conditions = Family::<Labels, Gauge>::default();
     for each in HealthCondition::ALL {
         conditions.get_or_create(&[("condition", each.word().to_owned())]).set(i64::from(each == condition));
     }
     registry.register("health", "1 for the server's current condition", conditions);
-    cluster_status::register_metrics(&mut registry, server);
-    register_disk_metrics(&mut registry, &server.storage.borrow());
-    if let Some(seconds) = wal_fsync {
-        let help = "p99 fsync latency of the write-ahead log since etcd started";
-        register_gauge(&mut registry, "etcd_wal_fsync_p99", help, Some(Unit::Seconds), seconds);
-    }
-    register_space_metrics(&mut registry, server);
-    register_snapshot_metrics(&mut registry, server);
-    register_archive_metrics(&mut registry, server);
-    register_risk_metrics(&mut registry, &at_risk(&server.snapshots, &server.view));
-    register_drill_metrics(&mut registry, drills_done, server.snapshots.history().failed_drill.is_some());
+    let help = "1 if the server is healthy or degraded, so that it can serve clients and store their writes";
+    let is_healthy = condition != HealthCondition::Unhealthy;
+    register_gauge(&mut registry, "etcd_healthy", help, None, f64::from(u8::from(is_healthy)));
+    status.archive.iter().for_each(|archive| register_archive_metrics(&mut registry, archive));
+    status.at_risk.iter().for_each(|risk| register_risk_metrics(&mut registry, risk));
     let days = Family::<Labels, Gauge>::default();
-    for certificate in status::certificate_validities(server) {
-        days.get_or_create(&[("name", certificate.name)]).set(i64::try_from(certificate.days_left).unwrap_or(i64::MAX));
+    for certificate in &status.certificates {
+        let left = i64::try_from(certificate.days_left).unwrap_or(i64::MAX);
+        days.get_or_create(&[("name", certificate.name.clone())]).set(left);
     }
     registry.register("certificate_days_left", "Number of whole days until the certificate expires", days);
+    let mut text = String::new();
+    encode(&mut text, &registry)?;
+    Ok(text)
+}
+
+/// Registers the metrics that come directly from the server's services.
+fn register_measurements(registry: &mut Registry, server: &ServerState, wal_fsync: Option<f64>, drills: &DrillRecord) {
+    register_build_info(registry, server);
+    match &server.context.external {
+        Some(external) => {
+            let help = "1 if the external etcd has recently come back with older data";
+            let went_back = f64::from(u8::from(external.record().rollback.is_some()));
+            register_gauge(registry, "external_etcd_went_back", help, None, went_back);
+        }
+        None => register_child_metrics(registry, server),
+    }
+    let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
+    let help = "1 if the backups have writes that the cluster lacks, and nobody chose to discard them";
+    register_gauge(registry, "etcd_went_back", help, None, f64::from(u8::from(went_back)));
+    let help = "Number of log lines dropped because standard error was blocked";
+    register_counter(registry, "log_lines_dropped", help, backlog::dropped_lines());
+    let health = server.context.health.borrow().clone();
+    register_member_metrics(registry, &health);
+    cluster_status::register_metrics(registry, server);
+    register_disk_metrics(registry, &server.storage.borrow());
+    if let Some(seconds) = wal_fsync {
+        let help = "p99 fsync latency of the write-ahead log since etcd started";
+        register_gauge(registry, "etcd_wal_fsync_p99", help, Some(Unit::Seconds), seconds);
+    }
+    register_space_metrics(registry, server);
+    register_snapshot_metrics(registry, server);
+    register_drill_metrics(registry, drills, server.snapshots.history().failed_drill.is_some());
     let refused = Gauge::<i64>::default();
     refused.set(i64::try_from(log_line::refused_clients().len()).unwrap_or(i64::MAX));
     let help = "Number of client addresses that etcd rejected in the last 10 minutes because of an expired certificate";
     registry.register("refused_clients", help, refused);
-    registry
 }
 
 #[allow(clippy::cast_precision_loss, reason = "sizes and durations are far below 2^53")]
@@ -147,9 +159,7 @@ fn register_build_info(registry: &mut Registry, server: &ServerState) {
     );
 }
 
-fn register_member_metrics(registry: &mut Registry, health: &EtcdHealth, is_healthy: bool) {
-    let help = "1 if the server is healthy or degraded, so that it can serve clients and store their writes";
-    register_gauge(registry, "etcd_healthy", help, None, f64::from(u8::from(is_healthy)));
+fn register_member_metrics(registry: &mut Registry, health: &EtcdHealth) {
     let has_leader = matches!(health, EtcdHealth::Healthy(facts) if facts.leader_id != "0");
     register_gauge(registry, "etcd_has_leader", "1 if the cluster has a leader", None, f64::from(u8::from(has_leader)));
     let alarms = Family::<Labels, Gauge>::default();
@@ -266,8 +276,7 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
     number("etcd_snapshot_last_good_revision", "Revision of the latest good snapshot", None, revision);
 }
 
-fn register_archive_metrics(registry: &mut Registry, server: &ServerState) {
-    let Some(archive) = server.snapshots.archive.status(&server.snapshots.settings.borrow()) else { return };
+fn register_archive_metrics(registry: &mut Registry, archive: &ArchiveStatus) {
     let mut register =
         |name: &str, help: &str, unit: Option<Unit>, read: &dyn Fn(&ArchiveStoreStatus) -> Option<u64>| {
             let family = Family::<Labels, Gauge>::default();

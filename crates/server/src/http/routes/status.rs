@@ -114,7 +114,8 @@ async fn sample_disk(state: &ServerState) -> Arc<DiskSample> {
     state.disk_sampler.sample(&state.context, snapshots, s3).await
 }
 
-fn build_status(
+/// Builds the status from the cached state of the services, without the list of servers.
+pub(super) fn build_status(
     state: &ServerState,
     sample: &DiskSample,
     HealthAssessment { condition, problems, .. }: HealthAssessment,
@@ -338,7 +339,7 @@ fn uploads_status(state: &ServerState, sample: &DiskSample) -> Option<UploadsSta
 }
 
 /// Returns the expiry of this server's certificates, and of the client certificates that it renews or has exported.
-pub(super) fn certificate_validities(state: &ServerState) -> Vec<CertificateValidity> {
+fn certificate_validities(state: &ServerState) -> Vec<CertificateValidity> {
     if let Some(external) = &state.context.external {
         let of_client = |expiry| CertificateValidity {
             name: "datastore-certfile".to_owned(),
