@@ -134,27 +134,28 @@ impl DataAtRisk {
     /// Describes the loss, without its evidence.
     #[must_use]
     pub fn loss(&self) -> String {
-        let age = self.seconds.map(short_age);
-        let writes = age.map(|age| match self.writes {
-            None => format!("the writes of the last {age}"),
-            Some(1) => format!("1 write of the last {age}"),
-            Some(count) => format!("{count} writes of the last {age}"),
+        let writes = self.writes.zip(self.seconds.map(short_age)).map(|(count, age)| match count {
+            1 => format!("1 write of the last {age}"),
+            _ => format!("{count} writes of the last {age}"),
         });
         let users = (self.users == Some(true)).then(|| "changes to users and roles".to_owned());
         match self.extent {
+            // The age is that of the previous timeline's backup, so it would overstate the loss.
+            RiskExtent::Changes if self.writes.is_none() => "the restored data".to_owned(),
             RiskExtent::Changes => writes.into_iter().chain(users).collect::<Vec<_>>().join(", and "),
             RiskExtent::Nothing if self.users.is_none() => "no writes".to_owned(),
             extent => extent.word().to_owned(),
         }
     }
 
-    /// Returns why everything is at risk, or why the loss is unknown.
+    /// Returns why everything or the restored data is at risk, or why the loss is unknown.
     #[must_use]
     pub fn cause(&self) -> Option<&str> {
         match self.extent {
             RiskExtent::Everything if self.uploads == BucketUploads::Nothing => Some("no backups are sent to S3"),
             RiskExtent::Everything if !self.is_overdue => Some("the current data has not been uploaded yet"),
             RiskExtent::Everything => Some("the bucket has no backup of this cluster's data"),
+            RiskExtent::Changes if self.writes.is_none() => Some("it has not been uploaded yet"),
             _ => self.reason.as_deref(),
         }
     }
@@ -237,6 +238,13 @@ mod tests {
     fn the_summary_has_the_count_the_age_and_the_evidence() {
         let facts = RiskFacts { now_ms: ms(5) + 7000, ..facts(5, 417) };
         assert_eq!(DataAtRisk::assess(&facts).to_string(), "412 writes of the last 7s (bucket checked 20s ago)");
+    }
+
+    #[test]
+    fn restored_data_is_not_reported_as_old_writes() {
+        let check = Ok(BucketCheck { timeline: timeline().next(), ..check(1, 5) });
+        let text = DataAtRisk::assess(&RiskFacts { check, ..facts(5, 9) }).to_string();
+        assert_eq!(text, "the restored data, because it has not been uploaded yet (bucket checked 20s ago)");
     }
 
     proptest! {
