@@ -283,7 +283,7 @@ const HARMLESS_WARNINGS: [HarmlessWarning; 22] = [
         "rejecting member add request; local member has not been connected to majority peers, reconfigure breaks active quorum",
         None,
     ),
-    ("rejecting learner promote request: learner is not ready", None),
+    ("rejecting promote learner: learner is not ready", None),
     // etcd rejected a membership change, such as one of two concurrent joins. The requester already received that
     // error, but etcd logs it again whenever a restart replays this part of the WAL (`applyConfChange` in etcd's
     // server/etcdserver/server.go).
@@ -379,6 +379,7 @@ mod tests {
                 true,
             ),
             (r#"{"level":"warn","msg":"stopping secure grpc server due to error","error":"no certificate"}"#, false),
+            (r#"{"level":"error","msg":"rejecting promote learner: learner is not ready"}"#, true),
             (
                 r#"{"level":"error","msg":"Validation on configuration change failed","shouldApplyV3":false,"error":"membership: too many learner members in cluster"}"#,
                 true,
