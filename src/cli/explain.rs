@@ -147,7 +147,7 @@ pub(super) fn run(args: &ExplainArgs) -> Result<AppExitCode, AppError> {
     if !output::print_structured(&explained, args.output)? {
         let mut text = format!("{code} (exit code {})\n", explained.exit_code);
         text += &section("What happened", explained.cause);
-        text += &section("What to do", explained.remedy);
+        text += &section("What to do", &quorate_base::error::for_this_host(explained.remedy));
         text.extend(explained.event.map(|event| section("As a log event", event.meaning)));
         output::print_stdout(&text)?;
     }

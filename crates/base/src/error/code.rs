@@ -304,7 +304,7 @@ codes! {
     OsError "os-error" Failed
         "A basic operating system call failed, such as creating a thread, installing a signal handler or generating \
         random numbers.",
-        "Check `dmesg`, and check the service's resource limits with `systemctl show quorate-server`.";
+        "Check `dmesg`, and check the resource limits. Under systemd, `systemctl show quorate-server` lists them.";
     InternalError "internal-error" Failed
         "A worker thread exited unexpectedly, or an internal check has failed. This is a bug in quorate.",
         "Try again, and report the bug with the log attached.";

@@ -55,9 +55,10 @@ pub fn for_this_host(step: &str) -> String {
 fn for_container(step: &str, runtime: ContainerRuntime) -> String {
     let own = |verb: ServiceVerb| verb.command(Some(runtime), None);
     let replace = |step: String, verb: ServiceVerb| step.replace(&verb.command(None, None), &own(verb));
-    let step = ServiceVerb::ALL
-        .into_iter()
-        .fold(step.replace("systemctl enable --now quorate", "systemctl start quorate"), replace);
+    let step = step
+        .replace("systemctl enable --now quorate", "systemctl start quorate")
+        .replace("systemctl disable quorate", "systemctl stop quorate");
+    let step = ServiceVerb::ALL.into_iter().fold(step, replace);
     step.replace("journalctl -u quorate-server", &own(ServiceVerb::Log))
 }
 
@@ -66,6 +67,7 @@ mod tests {
     use ContainerRuntime::{Docker, Kubernetes, Podman};
 
     use super::*;
+    use crate::error::ErrorCode;
 
     #[test]
     fn each_runtime_has_its_own_commands() {
@@ -84,5 +86,24 @@ mod tests {
     fn systemd_commands_in_other_hints_are_replaced() {
         assert_eq!(for_container("see: journalctl -u quorate-server -e", Kubernetes), "see: kubectl logs POD");
         assert_eq!(for_container("stop k3s: systemctl stop k3s", Docker), "stop k3s: systemctl stop k3s");
+    }
+
+    #[test]
+    fn hints_and_remedies_do_not_name_systemd_in_a_container() {
+        let hints = [
+            "This server will join node2 when you start it: systemctl start quorate-server",
+            "stop it first (systemctl stop quorate-server), or use another --data-dir",
+            "quorate server --cluster-reset && systemctl start quorate-server. Then start the other servers",
+            "systemctl reload quorate-server",
+            "systemctl enable --now quorate-server",
+            "systemctl disable quorate-server",
+        ];
+        // No runtime has an equivalent of `systemctl show`, so that remedy says that it only applies to systemd.
+        let codes = ErrorCode::ALL.iter().filter(|code| **code != ErrorCode::OsError);
+        for hint in hints.into_iter().chain(codes.map(|code| code.remedy())) {
+            for text in [Docker, Podman, Kubernetes].map(|runtime| for_container(hint, runtime)) {
+                assert!(!text.contains("systemctl") && !text.contains("journalctl -u"), "{text}");
+            }
+        }
     }
 }
