@@ -4,18 +4,16 @@ use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_base::error::{AppError, AppExitCode, with_given_flags};
-use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
-use quorate_plan::archive::deletions::Deletion;
 use quorate_plan::archive::index::ArchiveWindow;
-use quorate_plan::archive::moment::{ArchivePosition, Moment, to_utc, unix_time_hint};
+use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
+use quorate_recovery::copy_back::search::period::{SearchPeriod, exact_limits, period_warnings};
+use quorate_recovery::copy_back::search::request::selection_arguments;
 use quorate_snapshot::archive::changes::{ChangeFilter, ChangeKind, ChangeList, ChangedKeys, RevisionChanges};
 use quorate_snapshot::archive::describe::zoned_time;
-use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::namespace_search::namespace_named_by;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
-use quorate_snapshot::display::escape_key;
 use serde_json::{Value, json};
 
 use crate::cli::etcd_snapshot::change_gaps;
@@ -76,7 +74,7 @@ impl ChangesArgs {
             limit: self.limit as usize,
             ..ChangeFilter::default()
         };
-        self.period.apply(&mut filter)?;
+        self.period.period().apply(&mut filter)?;
         Ok(filter)
     }
 }
@@ -93,59 +91,9 @@ pub(super) struct PeriodFlags {
 }
 
 impl PeriodFlags {
-    pub(super) const fn is_given(&self) -> bool {
-        self.since.is_some() || self.until.is_some()
+    pub(super) fn period(&self) -> SearchPeriod<'_> {
+        SearchPeriod { since: self.since.as_deref(), until: self.until.as_deref() }
     }
-
-    pub(super) const fn has_start(&self) -> bool {
-        self.since.is_some()
-    }
-
-    pub(super) fn starts_at_revision(&self) -> bool {
-        let since = self.since.as_deref().map(local_moment::parse);
-        matches!(since, Some(Ok(Moment { position: ArchivePosition::Revision(_), .. })))
-    }
-
-    pub(super) fn apply(&self, filter: &mut ChangeFilter) -> Result<(), AppError> {
-        let parse = |text: &Option<String>| text.as_deref().map(local_moment::parse).transpose();
-        for (moment, is_start) in [(parse(&self.since)?, true), (parse(&self.until)?, false)] {
-            let Some(Moment { position, timeline }) = moment else { continue };
-            filter.timeline = filter.timeline.take().or(timeline);
-            match (position, is_start) {
-                (ArchivePosition::Time(ms), true) => filter.times = ms..=*filter.times.end(),
-                (ArchivePosition::Time(ms), false) => filter.times = *filter.times.start()..=ms,
-                (ArchivePosition::Revision(at), true) => filter.revisions = at..=*filter.revisions.end(),
-                (ArchivePosition::Revision(at), false) => filter.revisions = *filter.revisions.start()..=at,
-                (ArchivePosition::Latest, true) => filter.limit = 1,
-                (ArchivePosition::Latest, false) => {}
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns warnings about limits that cannot mean what the operator has intended.
-pub(super) async fn period_warnings(reader: &mut ArchiveReader, filter: &ChangeFilter) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if filter.times.start() >= filter.times.end() || filter.revisions.is_empty() {
-        warnings
-            .push("the period is empty, because --since is not before --until. A day alone means its start".to_owned());
-    }
-    let unlimited = ChangeFilter::default().revisions;
-    let limits = [
-        ("--since", filter.revisions.start(), unlimited.start()),
-        ("--until", filter.revisions.end(), unlimited.end()),
-    ];
-    let Ok(history) = reader.select(filter.timeline.as_ref(), SHOWN) else { return warnings };
-    for (flag, &revision, _) in limits.into_iter().filter(|(_, given, unlimited)| given != unlimited) {
-        if reader.timelines_with(&history, revision).await.is_ok_and(|timelines| timelines.is_empty()) {
-            warnings.push(format!(
-                "{flag} {revision} was read as a revision, which is not in the archive{}",
-                unix_time_hint(revision).map(|hint| format!(". {hint}")).unwrap_or_default()
-            ));
-        }
-    }
-    warnings
 }
 
 pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppExitCode, AppError> {
@@ -243,21 +191,6 @@ fn change_item(one: &RevisionChanges) -> Value {
     item
 }
 
-/// Returns the arguments of `quorate undelete` that select keys, quoted for a shell. They must come last.
-pub(super) fn selection_arguments(prefix: &[u8], namespace: Option<&str>) -> String {
-    match (namespace, prefix) {
-        (Some(name), _) => format!("--namespace={}", quote(name)),
-        (None, []) => "--all".to_owned(),
-        (None, [b'-', ..]) => format!("-- {}", quote(&escape_key(prefix))),
-        (None, _) => quote(&escape_key(prefix)),
-    }
-}
-
-/// Returns the flags that select exactly `deletion`, each with a leading space.
-pub(super) fn exact_limits(timeline: &Timeline, deletion: &Deletion) -> String {
-    format!(" --since={} --until={}:{timeline}", deletion.first_revision, deletion.last_revision)
-}
-
 /// Returns the command that previews undoing the newest deletion, if the keys can still be restored.
 async fn undo_command(
     context: &SnapshotContext,
@@ -288,12 +221,16 @@ async fn undo_command(
     let keys = selection_arguments(prefix, found.namespace.as_deref().or(filter.namespace.as_deref()));
     // A script that runs the command without `--dry-run` has no terminal to answer on.
     let yes = if format == OutputFormat::Table { "" } else { " --yes" };
-    let command = format!(
-        "{}{}{}{yes}",
-        with_given_flags("quorate undelete"),
-        context.store_flags,
+    // A revision in --since would count as the operator's choice to include any routine deletions.
+    let is_chosen = deletion.first_revision == deletion.last_revision
+        || filter.revisions.start() != ChangeFilter::default().revisions.start();
+    let limits = if is_chosen {
         exact_limits(&timeline, &deletion)
-    );
+    } else {
+        let since = if filter.has_start() { format!(" --since={}", rfc3339(deletion.first_ms)) } else { String::new() };
+        format!("{since} --until={}:{timeline}", deletion.last_revision)
+    };
+    let command = format!("{}{}{limits}{yes}", with_given_flags("quorate undelete"), context.store_flags);
     Some(if keys.starts_with("-- ") {
         format!("{command} --dry-run {keys}")
     } else {

@@ -1,10 +1,8 @@
 //! The command line of `quorate revert`.
 
-use quorate_base::shell::quote;
-use quorate_recovery::copy_back::selection::KeySelection;
-use quorate_snapshot::display::escape_key;
+use quorate_recovery::copy_back::search::target::RevertOptions;
 
-use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyMatch, KeyScope};
+use crate::cli::etcd_snapshot::copy_back::history::{HistoryFlags, KeyScope};
 use crate::cli::key_argument::KeyArgument;
 
 /// Return overwritten keys to their earlier values while the cluster runs
@@ -45,21 +43,14 @@ pub(in crate::cli) struct RevertArgs {
 }
 
 impl RevertArgs {
-    pub(super) fn selection(&self, matching: KeyMatch) -> KeySelection {
-        let excepted = self.except.iter().map(|key| key.bytes().to_vec()).collect();
-        KeySelection { is_exact: matching == KeyMatch::Key, excepted, ..self.scope.selection() }
+    pub(super) fn options(&self) -> RevertOptions<'_> {
+        RevertOptions {
+            to: self.to.as_deref(),
+            until: self.until.as_deref(),
+            is_exact: self.exact,
+            may_be_key: self.scope.may_be_key(),
+            delete_created: self.delete_created,
+            except: self.except.iter().map(KeyArgument::bytes).collect(),
+        }
     }
-
-    /// Returns the flags that repeat this revert between other moments, each with a leading space.
-    pub(super) fn flags_between(&self, to: &str, until: Option<&str>) -> String {
-        let until = until.map(|until| format!(" --until={}", quote(until))).unwrap_or_default();
-        let deletes = if self.delete_created { " --delete-created" } else { "" };
-        let except = except_flags(self.except.iter().map(KeyArgument::bytes));
-        format!(" --to={}{until}{deletes}{except}", quote(to))
-    }
-}
-
-/// Returns the flags that leave `keys` out of a revert, each with a leading space.
-pub(super) fn except_flags<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
-    keys.flat_map(|key| [" --except=".to_owned(), quote(&escape_key(key))]).collect()
 }

@@ -3,23 +3,20 @@
 
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
-use quorate_base::text::format_ago;
+use quorate_base::text::{format_ago, plural};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::revert::RepairPolicy;
-use quorate_recovery::copy_back::deletion_check;
-use quorate_recovery::copy_back::plan::RepairPlan;
-use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::browse::{self, ValueDetail};
+use quorate_snapshot::browse_error::browse_error;
+use quorate_snapshot::file::SnapshotFile;
 
-use super::plan::UndeletePlan;
-use crate::cli::etcd_snapshot::browse::browse_error;
-use crate::cli::etcd_snapshot::context::StoreSelection;
-use crate::cli::etcd_snapshot::copy_back::history::HistoryCommand;
-use crate::cli::etcd_snapshot::copy_back::transfer;
-use crate::cli::output::plural;
-use crate::cli::request::block_on;
+use super::deletion::{UndeletePlan, leased_note};
+use super::request::RepairRequest;
+use crate::copy_back::deletion_check;
+use crate::copy_back::plan::RepairPlan;
+use crate::copy_back::writer::KeyWriter;
 
 /// How many snapshots are examined at most. Each of them may need a download.
 const MAX_SNAPSHOTS: usize = 10;
@@ -37,8 +34,8 @@ diagnostic! { NoMissingKeys {
 }}
 
 /// Returns the snapshots of the current history, newest first.
-fn candidates(command: &HistoryCommand<'_>) -> Result<Vec<SnapshotFacts>, AppError> {
-    let catalog = block_on(command.context.locator(StoreSelection::default()).catalog())??;
+pub async fn candidates(request: &RepairRequest<'_>) -> Result<Vec<SnapshotFacts>, AppError> {
+    let catalog = request.frontend.open_stores().catalog().await?;
     catalog.require_all_stores()?;
     let Some(history) = catalog.choice.chosen() else { return Ok(Vec::new()) };
     let mut snapshots = catalog.snapshots_of(history);
@@ -50,15 +47,20 @@ fn candidates(command: &HistoryCommand<'_>) -> Result<Vec<SnapshotFacts>, AppErr
     Ok(snapshots.into_iter().take(MAX_SNAPSHOTS).cloned().collect())
 }
 
-pub(super) fn find(command: &HistoryCommand<'_>, writer: &mut KeyWriter<'_>) -> Result<UndeletePlan, AppError> {
-    let (snapshots, selection) = (candidates(command)?, command.scope.selection());
-    for snapshot in &snapshots {
-        // The open file outlives a temporary copy.
-        let (source, file) = transfer::open_verified(command.context, &snapshot.name)?;
+/// Plans with the first of `snapshots` that has a missing key. `open` verifies a snapshot, and returns its location.
+pub fn plan(
+    request: &RepairRequest<'_>,
+    snapshots: &[SnapshotFacts],
+    open: impl Fn(&str) -> Result<(String, SnapshotFile), AppError>,
+    writer: &mut KeyWriter<'_>,
+) -> Result<UndeletePlan, AppError> {
+    let selection = request.scope.selection();
+    for snapshot in snapshots {
+        let (source, file) = open(&snapshot.name)?;
         let keys = browse::list_matching(&file, |key| selection.contains(key), None, ValueDetail::Length);
         let keys = keys.map_err(browse_error(&file.path))?;
         let mut notes = deletion_check::check(&file, &file, &keys, writer, &selection, None)
-            .map_err(|failure| command.with_guard_advice(failure, &snapshot.name, &selection))?;
+            .map_err(|failure| request.with_guard_advice(failure, &snapshot.name, &selection))?;
         let mut wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
         let note = match wanted.keys.is_empty() {
             false => "there is no archive of changes, so any writes after that snapshot are missing",
@@ -74,13 +76,14 @@ pub(super) fn find(command: &HistoryCommand<'_>, writer: &mut KeyWriter<'_>) -> 
         // Most of the existing keys were never deleted.
         wanted.existing.clear();
         notes.push(note.to_owned());
-        let (source, values, limits, others) = (source.shown, Box::new(file), String::new(), Vec::new());
+        notes.extend(leased_note(request, &wanted, &snapshot.name));
+        let (values, limits, others) = (Box::new(file), String::new(), Vec::new());
         return Ok(UndeletePlan { deletion: None, limits, others, heading, source, values, wanted, notes });
     }
     Err(NoMissingKeys {
         searched: snapshots.len(),
-        keys: command.scope.describe(),
-        advice: command.spelling_advice(""),
+        keys: request.scope.describe(),
+        advice: request.spelling_advice(""),
     }
     .into())
 }

@@ -4,15 +4,11 @@ use std::collections::BTreeMap;
 
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
-use quorate_base::text::format_ago;
+use quorate_base::text::{format_ago, plural};
 use quorate_plan::archive::deletions::{Deletion, DeletionShape, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::revert::RepairPolicy;
-use quorate_recovery::copy_back::deletion_check;
-use quorate_recovery::copy_back::plan::RepairPlan;
-use quorate_recovery::copy_back::selection::KeySelection;
-use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{DeletedKeys, FoundChange, SearchGoal};
@@ -20,17 +16,50 @@ use quorate_snapshot::archive::describe::{zoned_second, zoned_time};
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::browse::{self, ValueDetail, ValueSource};
+use quorate_snapshot::browse_error::browse_error;
+use quorate_snapshot::display::shortened_key;
 use quorate_snapshot::kubernetes;
 
-use super::args::UndeleteArgs;
-use super::plan::{DeletionItem, UndeletePlan};
-use crate::cli::etcd_snapshot::browse::browse_error;
-use crate::cli::etcd_snapshot::changes::{exact_limits, period_warnings};
-use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, OpenArchive};
-use crate::cli::key_argument::shortened_key;
-use crate::cli::output::{self, plural};
-use crate::cli::progress::ProgressDisplay;
-use crate::cli::request::block_on;
+use super::period::{SearchPeriod, exact_limits, period_warnings};
+use super::request::{ArchiveGapError, OpenArchive, RepairRequest};
+use crate::copy_back::deletion_check;
+use crate::copy_back::plan::RepairPlan;
+use crate::copy_back::selection::KeySelection;
+use crate::copy_back::writer::KeyWriter;
+
+/// Which deletions to undo.
+#[derive(Clone, Copy, Debug)]
+pub struct UndeleteOptions<'a> {
+    pub period: SearchPeriod<'a>,
+    pub all_deletions: bool,
+    /// True if the keys are written although nobody has seen the plan.
+    pub is_unattended: bool,
+}
+
+/// A deletion in the archive.
+pub struct FoundDeletion {
+    pub timeline: Timeline,
+    pub deletion: Deletion,
+    /// True if the deletion was recorded late, so that it was made before its time.
+    pub is_late: bool,
+}
+
+/// The deleted keys, sorted by what has to be done with them.
+pub struct UndeletePlan {
+    /// `None` if the keys come from a snapshot, because there is no archive.
+    pub deletion: Option<FoundDeletion>,
+    /// The flags that select exactly this deletion, each with a leading space.
+    pub limits: String,
+    /// The other deletions that are not included.
+    pub others: Vec<Deletion>,
+    /// Describes when the keys were deleted, or which snapshot has them.
+    pub heading: String,
+    /// Names the data from before the deletion.
+    pub source: String,
+    pub values: Box<dyn ValueSource>,
+    pub wanted: RepairPlan,
+    pub notes: Vec<String>,
+}
 
 #[derive(Debug, thiserror::Error)]
 enum UndeleteRefusal {
@@ -57,7 +86,7 @@ diagnostic! { UndeleteRefusal {
 }}
 
 /// What the search of the archive has found.
-struct ArchivedDeletion {
+pub struct ArchivedDeletion {
     found: DeletedKeys,
     deletion: Deletion,
     /// The timeline of the deletion's last revision.
@@ -71,36 +100,36 @@ struct ArchivedDeletion {
 
 /// Returns the error for a search without a result. `start` is where the archive has ended the search.
 async fn nothing_found(
-    command: &HistoryCommand<'_>,
+    request: &RepairRequest<'_>,
     reader: &mut ArchiveReader,
     filter: &ChangeFilter,
     found: &DeletedKeys,
 ) -> AppError {
     let start = found.gaps.last().filter(|gap| gap.kind == GapKind::Start);
     let referral = match start {
-        Some(gap) => command.referral(gap, filter).await,
+        Some(gap) => request.referral(gap, filter).await,
         None => None,
     };
     if let Some((gap, advice)) = start.zip(referral) {
-        return HistoryError::Gap { gap: Box::new(gap.clone()), advice }.into();
+        return ArchiveGapError { gap: Box::new(gap.clone()), advice }.into();
     }
     let is_limited = filter.has_start() || has_end(filter);
-    let keys = format!("{}{}", command.scope.describe(), if is_limited { " in that period" } else { "" });
+    let keys = format!("{}{}", request.scope.describe(), if is_limited { " in that period" } else { "" });
     if let Some((key, change)) = &found.last_update {
-        let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), command.revert_command(change));
+        let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), request.revert_command(change));
         return UndeleteRefusal::Overwritten { keys, key, time, revert }.into();
     }
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
     let newest = reader.changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
     let discarded = newest.and_then(|list| list.revisions.into_iter().find(|change| change.is_discarded));
     let earlier = discarded.map(|change| change.point.timeline).or(earlier).map(|timeline| {
-        let search = command.command(&format!(" --until=latest:{timeline} --dry-run"));
+        let search = request.command(&format!(" --until=latest:{timeline} --dry-run"));
         format!(
             ". To search the data from before the last reset or restore, which may have been discarded, run: {search}"
         )
     });
     let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
-    UndeleteRefusal::NoDeletion { keys, since, advice: command.spelling_advice("") + &earlier.unwrap_or_default() }
+    UndeleteRefusal::NoDeletion { keys, since, advice: request.spelling_advice("") + &earlier.unwrap_or_default() }
         .into()
 }
 
@@ -148,40 +177,40 @@ fn has_end(filter: &ChangeFilter) -> bool {
     *filter.times.end() < u64::MAX || filter.revisions.end() != ChangeFilter::default().revisions.end()
 }
 
-async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<ArchivedDeletion, AppError> {
-    let mut filter = ChangeFilter { only_deletions: true, ..command.scope.filter() };
-    args.period.apply(&mut filter)?;
-    let OpenArchive { reader, options, .. } = &mut command.open().await?;
-    if args.period.is_given() {
+/// Searches the archive. Pass the result to [`plan`].
+pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -> Result<ArchivedDeletion, AppError> {
+    let mut filter = ChangeFilter { only_deletions: true, ..request.scope.filter() };
+    options.period.apply(&mut filter)?;
+    let OpenArchive { reader, options: replay, .. } = &mut request.open().await?;
+    if options.period.is_given() {
         for warning in period_warnings(reader, &filter).await {
-            output::print_stderr(&format!("quorate: warning: {warning}\n"));
+            request.frontend.warn(&warning);
         }
     }
-    let mut bar = ProgressDisplay::new("reading the archive");
-    let goal = if args.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
-    let progress = &mut |done, all| bar.set(done, all);
-    let found = Box::pin(reader.search_history(command.query(&filter), goal, Some(options), progress)).await?;
+    let goal = if options.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
+    let progress = &mut request.frontend.show_progress("reading the archive");
+    let found = Box::pin(reader.search_history(request.query(&filter), goal, Some(replay), progress)).await?;
     // The start of the archive only hides something if a deletion or the period reaches it.
     let is_relevant =
         |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
     let gaps: Vec<HistoryGap> = found.gaps.iter().filter(is_relevant).cloned().collect();
-    let mut notes = command.check_gaps(reader, &gaps, &filter).await?;
+    let mut notes = request.check_gaps(reader, &gaps, &filter).await?;
     let timeline_of = |revision| found.timeline_of(revision).cloned();
     let selected =
         found.selected.and_then(|one| Some((one, timeline_of(one.last_revision)?, timeline_of(one.first_revision)?)));
     let Some((deletion, timeline, first_timeline)) = selected else {
-        return Err(nothing_found(command, reader, &filter, &found).await);
+        return Err(nothing_found(request, reader, &filter, &found).await);
     };
     match found.lost {
         0 => {}
-        lost if command.flags.accept_gap => {
+        lost if request.accepts_gaps => {
             notes.push(format!("the values of {} are lost", plural(lost, "deleted key")));
         }
         lost => return Err(UndeleteRefusal::NoValues(lost).into()),
     }
     let before = ArchivePoint { timeline: first_timeline, revision: deletion.first_revision - 1 };
     let state = match found.namespace.as_ref().or(filter.namespace.as_ref()) {
-        Some(_) => Some(Box::pin(reader.open_state(&before, &before.to_string(), options, progress)).await?),
+        Some(_) => Some(Box::pin(reader.open_state(&before, &before.to_string(), replay, progress)).await?),
         None => None,
     };
     notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion).await);
@@ -190,14 +219,18 @@ async fn search(command: &HistoryCommand<'_>, args: &UndeleteArgs) -> Result<Arc
 }
 
 /// Returns the notes about what else has happened to the selected keys.
-fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &ArchivedDeletion) -> Vec<String> {
+fn related_notes(
+    request: &RepairRequest<'_>,
+    options: UndeleteOptions<'_>,
+    archived: &ArchivedDeletion,
+) -> Vec<String> {
     let ArchivedDeletion { found, deletion, timeline, .. } = archived;
     let mut notes = Vec::new();
     if found.has_later_expiries {
         notes.push("later deletions were passed over, because all of their keys had leases".to_owned());
     }
     if let Some((newest, oldest)) = found.others.first().zip(found.others.last()) {
-        let limits = if command.scope.namespace.is_some() {
+        let limits = if request.scope.namespace.is_some() {
             format!(" --until={}:{timeline}", newest.last_revision)
         } else {
             exact_limits(timeline, &Deletion { first_revision: oldest.first_revision, ..*deletion })
@@ -207,12 +240,12 @@ fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &A
             "this leaves out {} with {} {}, most recently at {}. To list those keys too: {}",
             plural(found.others.len(), "earlier deletion"),
             plural(found.others.iter().map(|other| other.keys).sum::<usize>(), "key"),
-            if args.period.has_start() { "in that period" } else { "in the hour before" },
+            if options.period.has_start() { "in that period" } else { "in the hour before" },
             zoned_time(newest.last_ms),
-            command.command(&format!("{limits} --dry-run"))
+            request.command(&format!("{limits} --dry-run"))
         ));
     }
-    if found.may_have_others && args.period.has_start() {
+    if found.may_have_others && options.period.has_start() {
         notes.push("the archive has a gap in that period, which may hide further deletions".to_owned());
     }
     notes
@@ -220,7 +253,7 @@ fn related_notes(command: &HistoryCommand<'_>, args: &UndeleteArgs, archived: &A
 
 /// If a namespace is selected, counts the other keys that were deleted with it as another deletion, and returns a note.
 fn count_keys_outside_namespace(
-    command: &HistoryCommand<'_>,
+    request: &RepairRequest<'_>,
     found: &mut DeletedKeys,
 ) -> Result<Option<String>, AppError> {
     let Some((name, deletion)) = found.namespace.clone().zip(found.selected) else { return Ok(None) };
@@ -234,13 +267,13 @@ fn count_keys_outside_namespace(
         plural(keys.len(), "key"),
         if keys.len() == 1 { "was" } else { "were" },
         shortened_key(example),
-        command.context.config.invocation.command("undelete")
+        request.config.invocation.command("undelete")
     )))
 }
 
 /// Returns the commands for the likely parts of `deletion`, if routine deletions seem to be mixed into it.
 fn choices_if_mixed(
-    command: &HistoryCommand<'_>,
+    request: &RepairRequest<'_>,
     timeline: &Timeline,
     deletion: &Deletion,
     shape: &DeletionShape,
@@ -254,35 +287,44 @@ fn choices_if_mixed(
     let (limits, largest, mut directories) =
         (exact_limits(timeline, deletion), shape.largest, BTreeMap::<_, usize>::new());
     for key in plan.keys.keys() {
-        let end = key.iter().enumerate().skip(command.scope.prefix().len() + 1).find(|(_, byte)| **byte == b'/');
+        let end = key.iter().enumerate().skip(request.scope.prefix.len() + 1).find(|(_, byte)| **byte == b'/');
         *directories.entry(&key[..end.map_or(key.len(), |(at, _)| at + 1)]).or_default() += 1;
     }
-    let (keys, only) = (plural(largest.keys, "key"), command.command(&exact_limits(timeline, &largest)));
+    let (keys, only) = (plural(largest.keys, "key"), request.command(&exact_limits(timeline, &largest)));
     let mut choices = vec![format!("For only the {keys} deleted at {}, run: {only}", zoned_time(largest.last_ms))];
-    if (2..=MAX_DIRECTORIES).contains(&directories.len()) && command.scope.namespace.is_none() {
+    if (2..=MAX_DIRECTORIES).contains(&directories.len()) && request.scope.namespace.is_none() {
         choices.extend(directories.into_iter().map(|(prefix, count)| {
-            let only = command.command_for("undelete", &format!("{limits} --all-deletions"), prefix);
+            let only = request.command_for("undelete", &format!("{limits} --all-deletions"), prefix);
             format!("For only the {} under {}, run: {only}", plural(count, "key"), shortened_key(prefix))
         }));
     }
-    choices.push(format!("For all of them, run: {}", command.command(&limits)));
+    choices.push(format!("For all of them, run: {}", request.command(&limits)));
     Some(choices)
 }
 
-pub(super) fn find(
-    command: &HistoryCommand<'_>,
-    args: &UndeleteArgs,
+/// Returns a note on how to read the keys that `plan` skips because of their leases. `source` has their values.
+pub(super) fn leased_note(request: &RepairRequest<'_>, plan: &RepairPlan, source: &str) -> Option<String> {
+    Some(format!(
+        "to see the value of a key that had a lease, run: {}",
+        request.get_command(source, plan.leased.first()?)
+    ))
+}
+
+/// Compares the deleted keys with etcd. Fails if routine deletions seem to be mixed in, and nobody can be asked.
+pub fn plan(
+    request: &RepairRequest<'_>,
+    options: UndeleteOptions<'_>,
+    archived: ArchivedDeletion,
     writer: &mut KeyWriter<'_>,
 ) -> Result<UndeletePlan, AppError> {
-    let archived = block_on(search(command, args))??;
-    let related = related_notes(command, args, &archived);
+    let related = related_notes(request, options, &archived);
     let ArchivedDeletion { mut found, deletion, timeline, before, state, mut notes } = archived;
     let is_late = found.is_late;
-    notes.extend(count_keys_outside_namespace(command, &mut found)?);
-    let selection = found.namespace.as_deref().map_or_else(|| command.scope.selection(), KeySelection::of_namespace);
+    notes.extend(count_keys_outside_namespace(request, &mut found)?);
+    let selection = found.namespace.as_deref().map_or_else(|| request.scope.selection(), KeySelection::of_namespace);
     let whole_namespace = found.namespace.as_ref().and(state.as_ref());
     let keys = if let Some(ArchivedState { file, revision }) = whole_namespace {
-        let is_selected = |key: &[u8]| selection.contains(key) && key.starts_with(command.scope.prefix());
+        let is_selected = |key: &[u8]| selection.contains(key) && key.starts_with(&request.scope.prefix);
         browse::list_matching(file, is_selected, *revision, ValueDetail::Length).map_err(browse_error(&file.path))?
     } else {
         found.keys().map_err(browse_error(found.values.path()))?
@@ -290,7 +332,7 @@ pub(super) fn find(
     if let Some(ArchivedState { file, revision }) = &state {
         let values: &dyn ValueSource = if whole_namespace.is_some() { file } else { &found.values };
         let checked = deletion_check::check(file, values, &keys, writer, &selection, *revision);
-        notes.extend(checked.map_err(|failure| command.with_guard_advice(failure, &before.to_string(), &selection))?);
+        notes.extend(checked.map_err(|failure| request.with_guard_advice(failure, &before.to_string(), &selection))?);
     }
     let values: Box<dyn ValueSource> = match found.namespace.as_ref().and(state) {
         Some(state) => Box::new(state.file),
@@ -298,11 +340,12 @@ pub(super) fn find(
     };
     let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
     notes.extend(related);
+    notes.extend(leased_note(request, &wanted, &before.to_string()));
     let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
     if wanted.keys.is_empty()
         && let Some((key, change)) = found.last_update.filter(is_later)
     {
-        let (key, time, revert) = (shortened_key(&key), zoned_second(change.time.ms), command.revert_command(&change));
+        let (key, time, revert) = (shortened_key(&key), zoned_second(change.time.ms), request.revert_command(&change));
         notes.push(format!("{key} was overwritten at {time}. To put the previous value back: {revert}"));
     }
     let Deletion { first_revision: first, last_revision: last, last_ms, .. } = deletion;
@@ -316,10 +359,10 @@ pub(super) fn find(
     };
     let heading = format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms));
     if found.namespace.is_none()
-        && !args.all_deletions
-        && let Some(choices) = choices_if_mixed(command, &timeline, &deletion, &found.shape, &wanted)
+        && !options.all_deletions
+        && let Some(choices) = choices_if_mixed(request, &timeline, &deletion, &found.shape, &wanted)
     {
-        if args.flags.yes && !args.flags.dry_run && !args.period.starts_at_revision() {
+        if options.is_unattended && !options.period.starts_at_revision() {
             return Err(UndeleteRefusal::Mixed { when: heading, choices }.into());
         }
         let choices = choices.join(". ");
@@ -327,8 +370,8 @@ pub(super) fn find(
     }
     Ok(UndeletePlan {
         heading,
-        limits: exact_limits(&timeline, &deletion) + if args.all_deletions { " --all-deletions" } else { "" },
-        deletion: Some(DeletionItem::new(timeline, &deletion, is_late)),
+        limits: exact_limits(&timeline, &deletion) + if options.all_deletions { " --all-deletions" } else { "" },
+        deletion: Some(FoundDeletion { timeline, deletion, is_late }),
         source: format!("@{}", before.revision),
         others: found.others,
         notes,

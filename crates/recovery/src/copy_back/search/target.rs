@@ -1,17 +1,19 @@
-//! Finds the earlier data for `quorate revert`. It fails if a gap could make that data outdated, and only uses data
-//! that a restore has discarded if the operator names its timeline.
+//! Finds the earlier data for `quorate revert`, and plans with it. It fails if a gap could make that data outdated, and
+//! only uses data that a restore has discarded if the operator names its timeline.
+
+use std::collections::BTreeSet;
 
 use quorate_api::client::other_archives;
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, diagnostic};
+use quorate_base::shell::quote;
 use quorate_base::text::{escape_control, format_ago};
 use quorate_etcd::changes::ClusterHead;
 use quorate_plan::archive::moment::{ArchivePosition, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
-use quorate_recovery::copy_back::namespaces::SelectedKeys;
-use quorate_recovery::copy_back::selection::KeySelection;
+use quorate_plan::revert::RepairPolicy;
 use quorate_snapshot::archive::base::ArchivedState;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, SearchGoal};
@@ -21,15 +23,60 @@ use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::browse::{self, ValueDetail};
+use quorate_snapshot::browse_error::browse_error;
+use quorate_snapshot::display::{escape_key, shortened_key};
 
-use super::args::RevertArgs;
-use crate::cli::etcd_snapshot::browse::browse_error;
-use crate::cli::etcd_snapshot::copy_back::history::{HistoryCommand, HistoryError, KeyMatch, OpenArchive};
-use crate::cli::progress::ProgressDisplay;
-use crate::cli::request::block_on;
+use super::request::{ArchiveGapError, KeyMatch, OpenArchive, RepairRequest};
+use crate::copy_back::deletion_check;
+use crate::copy_back::namespaces::SelectedKeys;
+use crate::copy_back::plan::RepairPlan;
+use crate::copy_back::selection::KeySelection;
+use crate::copy_back::writer::KeyWriter;
+
+/// What to revert, as the operator has typed it.
+#[derive(Clone, Debug)]
+pub struct RevertOptions<'a> {
+    pub to: Option<&'a str>,
+    pub until: Option<&'a str>,
+    pub is_exact: bool,
+    /// True if the argument could be a whole key, and not only a prefix.
+    pub may_be_key: bool,
+    pub delete_created: bool,
+    pub except: Vec<&'a [u8]>,
+}
+
+impl RevertOptions<'_> {
+    /// Decides whether the argument `typed` is a key or a prefix, as far as etcd can tell.
+    pub fn matching(&self, typed: &[u8], writer: &mut KeyWriter<'_>) -> Result<KeyMatch, AppError> {
+        Ok(match (self.is_exact, self.to.is_none() && self.may_be_key) {
+            (false, false) => KeyMatch::Prefix,
+            (false, true) if writer.read_value(typed)?.is_none() => KeyMatch::Undecided,
+            _ => KeyMatch::Key,
+        })
+    }
+
+    fn selection(&self, request: &RepairRequest<'_>) -> KeySelection {
+        let excepted = self.except.iter().map(|key| key.to_vec()).collect();
+        KeySelection { is_exact: request.matching == KeyMatch::Key, excepted, ..request.scope.selection() }
+    }
+
+    /// Returns the flags that repeat this revert between other moments, each with a leading space.
+    #[must_use]
+    pub fn flags_between(&self, to: &str, until: Option<&str>) -> String {
+        let until = until.map(|until| format!(" --until={}", quote(until))).unwrap_or_default();
+        let deletes = if self.delete_created { " --delete-created" } else { "" };
+        let except = except_flags(self.except.iter().copied());
+        format!(" --to={}{until}{deletes}{except}", quote(to))
+    }
+}
+
+/// Returns the flags that leave `keys` out of a revert, each with a leading space.
+pub fn except_flags<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
+    keys.flat_map(|key| [" --except=".to_owned(), quote(&escape_key(key))]).collect()
+}
 
 /// The moment that keys are returned to.
-pub(super) struct RevertTarget {
+pub struct RevertTarget {
     pub point: ArchivePoint,
     pub state: ArchivedState,
     /// If set, only the changes up to this point are reverted.
@@ -38,18 +85,65 @@ pub(super) struct RevertTarget {
     /// The timeline that the cluster is on.
     pub head: Timeline,
     /// True if the archive is known to have changes to the selected keys after `point`.
-    pub has_later_changes: bool,
+    has_later_changes: bool,
     pub notes: Vec<String>,
 }
 
 impl RevertTarget {
+    /// Compares the earlier keys with etcd. Also returns the flags that carry out the plan later, without overwriting
+    /// newer writes.
+    pub fn plan(
+        &mut self,
+        request: &RepairRequest<'_>,
+        args: &RevertOptions<'_>,
+        writer: &mut KeyWriter<'_>,
+    ) -> Result<(RepairPlan, String), AppError> {
+        let (ArchivedState { file, revision }, selection) = (&self.state, args.selection(request));
+        let named = KeySelection { excepted: BTreeSet::new(), ..selection.clone() };
+        let earlier = browse::list_matching(file, |key| named.contains(key), *revision, ValueDetail::Digest);
+        let mut earlier = earlier.map_err(browse_error(&file.path))?;
+        let notes = deletion_check::check(file, file, &earlier, writer, &named, *revision);
+        self.notes
+            .extend(notes.map_err(|failure| request.with_guard_advice(failure, &self.point.to_string(), &named))?);
+        let until = self.until.as_ref().map(|(_, keys)| keys);
+        let had_keys = !earlier.is_empty() || until.is_some_and(|keys| keys.keys().any(|key| named.contains(key)));
+        if args.may_be_key && earlier.len() > 1 && earlier.contains_key(&request.scope.prefix) {
+            self.notes
+                .push("with --to, longer keys are selected too. To revert only the named key, add --exact".into());
+        }
+        for key in &selection.excepted {
+            let existed = earlier.remove(key).is_some() || until.is_some_and(|keys| keys.contains_key(key));
+            if !(existed || (request.scope.selection().contains(key) && writer.read_value(key)?.is_some())) {
+                return Err(TargetError::UnknownException(shortened_key(key)).into());
+            }
+        }
+        let flags = self.flags_until(args, &writer.head(&request.scope.prefix)?);
+        let policy = if args.delete_created { RepairPolicy::RevertAndDelete } else { RepairPolicy::Revert };
+        let plan = RepairPlan::new(policy, &selection, earlier, until, writer)?;
+        // Keys that were created and deleted since are not a typo, and a revert that has deleted them can be repeated.
+        let has_keys = !(plan.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
+        if !had_keys && !has_keys && !self.has_later_changes {
+            let (keys, revision) = (request.scope.describe(), self.point.revision);
+            if args.is_exact {
+                let keys = format!("named exactly {}", shortened_key(&request.scope.prefix));
+                let advice = "check the spelling. To select a prefix, omit --exact".to_owned();
+                return Err(TargetError::NoKeys { keys, revision, advice }.into());
+            }
+            return Err(
+                TargetError::NoKeys { keys, revision, advice: request.spelling_advice(&self.flags(args)) }.into()
+            );
+        }
+        Ok((plan, flags))
+    }
+
     /// Returns what follows a revision of the running cluster in `--to` and `--until`.
-    pub(super) fn timeline_suffix(&self, live: &ClusterHead) -> String {
+    #[must_use]
+    pub fn timeline_suffix(&self, live: &ClusterHead) -> String {
         if self.head.cluster_id == live.cluster_id { format!(":{}", self.head) } else { String::new() }
     }
 
     /// Like [`Self::flags`], but the revert leaves the keys alone that have changed after `planned`.
-    pub(super) fn flags_until(&self, args: &RevertArgs, planned: &ClusterHead) -> String {
+    fn flags_until(&self, args: &RevertOptions<'_>, planned: &ClusterHead) -> String {
         match self.until {
             Some(_) => self.flags(args),
             None => format!("{} --until={}{}", self.flags(args), planned.revision, self.timeline_suffix(planned)),
@@ -57,19 +151,24 @@ impl RevertTarget {
     }
 
     /// Returns the flags that repeat this revert, each with a leading space.
-    pub(super) fn flags(&self, args: &RevertArgs) -> String {
+    fn flags(&self, args: &RevertOptions<'_>) -> String {
         let until = self.until.as_ref().map(|(until, _)| exact_moment(until));
         args.flags_between(&exact_moment(&self.point), until.as_deref())
     }
 }
 
 /// Returns the value of `--to` or `--until` that names exactly this point.
-pub(super) fn exact_moment(ArchivePoint { timeline, revision }: &ArchivePoint) -> String {
+#[must_use]
+pub fn exact_moment(ArchivePoint { timeline, revision }: &ArchivePoint) -> String {
     format!("{revision}:{timeline}")
 }
 
 #[derive(Debug, thiserror::Error)]
 enum TargetError {
+    #[error("there are no keys {keys}, neither now nor at revision {revision}; nothing was written")]
+    NoKeys { keys: String, revision: i64, advice: String },
+    #[error("--except names {0}, which is not one of the selected keys; nothing was written")]
+    UnknownException(String),
     #[error("the archive has no change to a key {keys} without a lease; nothing was written")]
     NoChange { keys: String, advice: String },
     #[error("a restore has discarded the data at {moment}; nothing was written")]
@@ -83,6 +182,8 @@ enum TargetError {
 }
 
 diagnostic! { TargetError {
+    Self::NoKeys { advice, .. } => KeyNotFound("{advice}"),
+    Self::UnknownException(_) => KeyNotFound("pass each key in full. To list the keys, replace --except with --dry-run"),
     Self::NoChange { advice, .. } => KeyNotFound("{advice}. To list the recent changes, run: quorate etcd-snapshot changes"),
     Self::Discarded { command, .. } => SnapshotAmbiguous(
         "choose another moment: quorate etcd-snapshot changes. To use the discarded data, run: {command}"
@@ -105,29 +206,28 @@ struct FoundPoint {
 }
 
 async fn before_last_change(
-    command: &HistoryCommand<'_>,
-    args: &RevertArgs,
+    request: &RepairRequest<'_>,
+    args: &RevertOptions<'_>,
     archive: &mut OpenArchive,
 ) -> Result<FoundPoint, AppError> {
     let (OpenArchive { reader, options, .. }, KeySelection { is_exact, excepted, .. }) =
-        (archive, args.selection(command.matching));
-    let filter = ChangeFilter { is_exact, excepted, ..command.scope.filter() };
-    let mut bar = ProgressDisplay::new("reading the archive");
-    let progress = &mut |done, all| bar.set(done, all);
+        (archive, args.selection(request));
+    let filter = ChangeFilter { is_exact, excepted, ..request.scope.filter() };
+    let progress = &mut request.frontend.show_progress("reading the archive");
     let mut found =
-        Box::pin(reader.search_history(command.query(&filter), SearchGoal::LastChange, Some(options), progress))
+        Box::pin(reader.search_history(request.query(&filter), SearchGoal::LastChange, Some(options), progress))
             .await?;
     let is_searched = found.last_change.is_none() && reader.unusable_files().is_none();
     let start = found.gaps.pop_if(|gap| gap.kind == GapKind::Start && is_searched);
-    let notes = command.check_gaps(reader, &found.gaps, &filter).await?;
+    let notes = request.check_gaps(reader, &found.gaps, &filter).await?;
     let Some(FoundChange { point: last, time }) = found.last_change else {
         if let Some(gap) = start
-            && let Some(advice) = command.referral(&gap, &filter).await
+            && let Some(advice) = request.referral(&gap, &filter).await
         {
-            return Err(HistoryError::Gap { gap: Box::new(gap), advice }.into());
+            return Err(ArchiveGapError { gap: Box::new(gap), advice }.into());
         }
         return Err(
-            TargetError::NoChange { keys: command.scope.describe(), advice: command.spelling_advice("") }.into()
+            TargetError::NoChange { keys: request.scope.describe(), advice: request.spelling_advice("") }.into()
         );
     };
     let ArchivePoint { timeline, revision } = last;
@@ -150,7 +250,7 @@ fn is_discarded(reader: &ArchiveReader, point: &ArchivePoint) -> bool {
 /// Finds the point that `typed` names. If a restore has discarded it, the error suggests the flags that `flags_with`
 /// returns for its exact name.
 async fn at_moment(
-    command: &HistoryCommand<'_>,
+    request: &RepairRequest<'_>,
     archive: &mut OpenArchive,
     typed: &str,
     flags_with: &dyn Fn(&str) -> String,
@@ -161,7 +261,7 @@ async fn at_moment(
         // A revision can be on several timelines, or only be in the history of a later base.
         let history = reader.select(moment.timeline.as_ref(), &shown)?;
         let timelines = reader.timelines_with(&history, revision).await;
-        let current = command.live.revision;
+        let current = request.live.revision;
         if revision > current && moment.timeline.is_none() && !timelines.as_ref().is_ok_and(|found| !found.is_empty()) {
             return Err(TargetError::FutureRevision { revision, current }.into());
         }
@@ -172,12 +272,12 @@ async fn at_moment(
         reader.resolve(moment, &shown, archive.freshness).await?
     };
     if moment.timeline.is_none() && is_discarded(reader, &point) {
-        let command = command.command(&flags_with(&exact_moment(&point)));
+        let command = request.command(&flags_with(&exact_moment(&point)));
         return Err(TargetError::Discarded { moment: shown, command }.into());
     }
-    if !command.flags.accept_gap {
+    if !request.accepts_gaps {
         reader.uncertainty(&point, &shown).map_or(Ok(()), Err)?;
-        let (data, ArchivePoint { timeline, revision }) = (&command.context.stores.data, &point);
+        let (data, ArchivePoint { timeline, revision }) = (&request.config.data(), &point);
         if reader.is_past_end {
             other_archives::check_end(data, moment, &timeline.cluster_id, *revision).await?;
         }
@@ -189,21 +289,21 @@ async fn at_moment(
     Ok(FoundPoint { point, description, notes: Vec::new() })
 }
 
-async fn open(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
-    let mut archive = command.open().await?;
-    if command.matching == KeyMatch::Undecided {
+async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Result<RevertTarget, AppError> {
+    let mut archive = request.open().await?;
+    if request.matching == KeyMatch::Undecided {
         let changes =
-            archive.reader.changes(&ChangeFilter { is_exact: true, limit: 0, ..command.scope.filter() }).await?;
-        command.matching = if changes.has_more { KeyMatch::Key } else { KeyMatch::Prefix };
+            archive.reader.changes(&ChangeFilter { is_exact: true, limit: 0, ..request.scope.filter() }).await?;
+        request.matching = if changes.has_more { KeyMatch::Key } else { KeyMatch::Prefix };
     }
-    let with_start = |to: &str| args.flags_between(to, args.until.as_deref());
-    let FoundPoint { point, mut description, mut notes } = match &args.to {
-        Some(to) => Box::pin(at_moment(command, &mut archive, to, &with_start)).await?,
-        None => Box::pin(before_last_change(command, args, &mut archive)).await?,
+    let with_start = |to: &str| args.flags_between(to, args.until);
+    let FoundPoint { point, mut description, mut notes } = match args.to {
+        Some(to) => Box::pin(at_moment(request, &mut archive, to, &with_start)).await?,
+        None => Box::pin(before_last_change(request, args, &mut archive)).await?,
     };
     let with_end = |until: &str| args.flags_between(&exact_moment(&point), Some(until));
-    let end = match &args.until {
-        Some(until) => Some(Box::pin(at_moment(command, &mut archive, until, &with_end)).await?.point),
+    let end = match args.until {
+        Some(until) => Some(Box::pin(at_moment(request, &mut archive, until, &with_end)).await?.point),
         None if args.to.is_some() => None,
         None => {
             // One replay then serves both revisions.
@@ -211,13 +311,14 @@ async fn open(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<Rev
             Some(ArchivePoint { revision: point.revision + 1, ..point.clone() })
         }
     };
-    let (OpenArchive { reader, options, .. }, mut bar) = (&mut archive, ProgressDisplay::new("replaying the archive"));
+    let OpenArchive { reader, options, .. } = &mut archive;
+    let mut progress = request.frontend.show_progress("replaying the archive");
     let head = reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |history| history.head);
     let mut open_state = async |point: &ArchivePoint| {
         let shown = format!("revision {}", point.revision);
-        Box::pin(reader.open_state(point, &shown, options, &mut |done, all| bar.set(done, all))).await
+        Box::pin(reader.open_state(point, &shown, options, &mut progress)).await
     };
-    let (mut state, mut until, selection) = (None, None, command.scope.selection());
+    let (mut state, mut until, selection) = (None, None, request.scope.selection());
     if let Some(end) = end {
         // The current timeline can have lower revisions than a timeline that it has replaced.
         if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
@@ -237,21 +338,25 @@ async fn open(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<Rev
     let mut has_later_changes = args.to.is_none();
     if args.delete_created && !has_later_changes {
         let later =
-            ChangeFilter { revisions: point.revision + 1..=command.live.revision, limit: 1, ..command.scope.filter() };
+            ChangeFilter { revisions: point.revision + 1..=request.live.revision, limit: 1, ..request.scope.filter() };
         has_later_changes = reader.changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
     }
     Ok(RevertTarget { point, state, until, description, head, has_later_changes, notes })
 }
 
-pub(super) fn find(command: &mut HistoryCommand<'_>, args: &RevertArgs) -> Result<RevertTarget, AppError> {
-    let moment = args.to.as_deref().map(local_moment::parse).transpose()?;
-    let context = command.context;
-    match (block_on(open(command, args))?, moment) {
-        (Err(failure), _) if failure.code() == ErrorCode::NoArchive && !context.is_archiving => {
+/// Finds the earlier data. `is_archiving` says whether a running server records the archive.
+pub async fn find(
+    request: &mut RepairRequest<'_>,
+    args: &RevertOptions<'_>,
+    is_archiving: bool,
+) -> Result<RevertTarget, AppError> {
+    let moment = args.to.map(local_moment::parse).transpose()?;
+    match (Box::pin(open(request, args)).await, moment) {
+        (Err(failure), _) if failure.code() == ErrorCode::NoArchive && !is_archiving => {
             Err(TargetError::ArchiveOff.into())
         }
         (Err(failure), Some(moment)) => {
-            Err(block_on(other_archives::with_referral(failure, &context.stores.data, &moment))?)
+            Err(other_archives::with_referral(failure, &request.config.data(), &moment).await)
         }
         (found, _) => found,
     }
