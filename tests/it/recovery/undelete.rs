@@ -157,6 +157,18 @@ fn only_the_current_history_is_read() {
     restored(&node, &["--undo"], "online-undo");
     node.quorate(&["undelete", "key", "--yes"]).succeeds();
     assert_eq!(value(&node, "key"), "bad");
+
+    // The undo of an offline restore bumps the revision on the same timeline, which is not a gap.
+    let saved = json(&node.quorate(&["backup", "-ojson"]));
+    node.etcdctl(&["del", "key"]);
+    flush(&node);
+    for (args, method) in [(saved["name"].as_str().unwrap(), "offline"), ("--undo", "offline-undo")] {
+        node.stop();
+        restored(&node, &[args], method);
+        start_archiving(&mut node);
+    }
+    node.quorate(&["undelete", "key", "--yes"]).succeeds();
+    assert_eq!(value(&node, "key"), "bad");
     node.stop();
 }
 

@@ -69,6 +69,18 @@ pub struct ServedTimelines {
     /// The machine on which the server last served.
     pub machine: Option<MachineIdentity>,
     pub machine_start: MachineStart,
+    /// The bumps of the undos that have continued a timeline, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bumps: Vec<SkippedRevisions>,
+}
+
+/// The revisions that a bump has skipped. No client has written in them, so they are not a gap in the archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedRevisions {
+    pub cluster_id: String,
+    /// The last revision before the bump.
+    pub after: i64,
+    pub last: i64,
 }
 
 /// A start during which the bucket could not be read. New writes could otherwise hide that the data had gone back.
@@ -141,6 +153,19 @@ impl ServedTimelines {
             origin.parent = timeline.zip(kept_revision).map(|(timeline, revision)| ArchivePoint { timeline, revision });
         }
         self.origin = Some(origin);
+    }
+
+    pub fn note_bump(&mut self, bump: SkippedRevisions) {
+        self.bumps.push(bump);
+        self.bumps.drain(..self.bumps.len().saturating_sub(MAX_SERVED_CLUSTERS));
+    }
+
+    /// Returns the last revision before the bump that ends at `point`, if there is such a bump.
+    #[must_use]
+    pub fn before_bump(&self, point: &ArchivePoint) -> Option<i64> {
+        let mut all = self.bumps.iter().filter(|bump| bump.after < bump.last);
+        all.rfind(|bump| bump.cluster_id == point.timeline.cluster_id && bump.last == point.revision)
+            .map(|bump| bump.after)
     }
 
     fn set_origin_aside(&mut self) {

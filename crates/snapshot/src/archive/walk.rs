@@ -308,6 +308,10 @@ impl<'a> HistoryWalk<'a> {
 
     /// Gets past revisions that no segment has. Returns `None` if the walk has only moved on.
     async fn cross_missing(&mut self) -> Result<Option<WalkStep>, AppError> {
+        if let Some(before) = self.reader.catalog.served.before_bump(&self.position) {
+            self.jump_to(before);
+            return Ok(None);
+        }
         let ArchivePoint { timeline, revision: last } = self.position.clone();
         let (floor, index) = (self.floor(), self.reader.index());
         let of_segments = index.segments_of(&timeline).map(|segment| (segment.name.last, segment.name.last_ms));

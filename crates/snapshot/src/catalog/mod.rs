@@ -52,6 +52,7 @@ use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::newest::HistoryPosition;
 use quorate_plan::history::record::{KnownRecord, RecordReason, SavedSettings, Trust};
+use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use records::RecordFile;
@@ -119,8 +120,10 @@ pub struct Catalog {
     /// An outline of the bucket's segments that have been listed, but are no longer in `facts`.
     passed: Vec<StoredSegment>,
     check: SegmentCheck,
-    /// When the viewer first served on its machine, in Unix milliseconds.
-    machine_since_ms: u64,
+    /// What the viewer's data directory remembers.
+    pub(crate) served: ServedTimelines,
+    /// The etcd member IDs that the viewer has had.
+    member_ids: BTreeSet<String>,
 }
 
 /// Returns what a manifest states about its snapshot, or `None` if it does not name the snapshot's cluster.
@@ -171,7 +174,7 @@ impl Catalog {
             }
         }
         let mut catalog = blocking(move || Self::of_files(local, remote, &owner, token, &data)).await?;
-        (catalog.bucket_failure, catalog.machine_since_ms) = (bucket_failure, served.machine_start.time_ms);
+        (catalog.bucket_failure, catalog.served) = (bucket_failure, served);
         catalog.viewer.is_restore_unrecorded |= is_restore_unrecorded;
         catalog.complete().await?;
         Ok(catalog)
@@ -231,7 +234,8 @@ impl Catalog {
             listed,
             passed: Vec::new(),
             check,
-            machine_since_ms: 0,
+            served: ServedTimelines::default(),
+            member_ids: owner.lives.iter().map(|life| life.member_id.clone()).collect(),
         };
         catalog.add_records();
         catalog.graph = TimelineGraph::new(&catalog.facts);
