@@ -10,7 +10,6 @@ use quorate_config::RawOptions;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::history::graph::{History, TimelineGraph};
-use quorate_plan::history::moved::confirming_record;
 use quorate_plan::history::record::KnownRecord;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::records::RecordFile;
@@ -71,8 +70,8 @@ enum BackupsVerb {
 
 /// Confirm that this cluster has moved to other machines, and is not a clone
 ///
-/// Until then, a restore on a new machine asks whether to use the writes since the move. Run this on a server of the
-/// moved cluster, and never on a clone.
+/// Until then, the cluster prunes nothing in the bucket, and a restore on a new machine asks whether to use the writes
+/// since the move. Run this on a server of the moved cluster, and never on a clone.
 #[derive(Debug, clap::Args)]
 struct ConfirmArgs {
     /// Do not ask for confirmation
@@ -238,7 +237,7 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
 
 fn confirm_move(context: &SnapshotContext, catalog: &Catalog, is_confirmed: bool) -> Result<(), AppError> {
     catalog.require_all_stores()?;
-    let Some(record) = confirming_record(&catalog.own_unconfirmed_moves(), &catalog.viewer.node) else {
+    let Some(record) = catalog.move_confirmation() else {
         return Ok(output::print_stdout("this server has no move to confirm\n")?);
     };
     let file = RecordFile::sign(&record)?;

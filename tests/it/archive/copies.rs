@@ -104,8 +104,21 @@ fn clone_and_original_keep_separate_histories() {
 #[test]
 fn restore_asks_about_writes_from_another_machine() {
     let store = Store::start();
-    // The copy has the path and the ports of the server that it was taken from.
     let [mut clone, original] = original_and_copy(&store, &uploading_config(&store));
+
+    // An upgrade in place is not a move, although 0.5.0 did not record its machine.
+    let path = clone.server_dir().join("timeline.json");
+    let mut served: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    served.as_object_mut().unwrap().retain(|field, _| !field.starts_with("machine"));
+    fs::write(&path, served.to_string()).unwrap();
+    resume(&mut clone);
+    write(&clone, 1, "shared");
+    wait_uploaded(&clone);
+    clone.stop();
+    restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
+
+    // The copy has the path and the ports of the server that it was taken from.
+    copy_dir(&clone.data_dir, &original.data_dir);
     copy_dir(&original.data_dir, &clone.data_dir);
     resume(&mut clone);
     let (first, own) = (write(&clone, 1, "test"), timeline(&clone));

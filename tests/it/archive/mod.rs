@@ -2,7 +2,7 @@
 
 pub mod at_risk;
 pub mod bucket;
-mod copies;
+pub mod copies;
 mod damage;
 mod encryption;
 mod exact;

@@ -242,6 +242,16 @@ fn changed_token_is_reported_and_prunes_nothing_of_the_first_token() {
     assert_eq!(backups.each_ref().map(|name| store.path("prod").join(name).exists()), [true, false, true]);
     let out = format!("--members-out={}", machine.dir.path().join("out").display());
     restore_from(&store, &machine, TOKEN, &[&out]).fails(ErrorCode::WrongToken, &[&backups[2]]);
+
+    // Unencrypted snapshots are signed too.
+    let dir = machine.dir.path().join("plain");
+    let plain = [TOKEN, "another-long-and-random-token-1234"].map(|token| {
+        let file = machine.dir.path().join("job-token");
+        std::fs::write(&file, token).unwrap();
+        let flags = ["--keep-last=1", "-ojson", "--token-file", file.to_str().unwrap(), "--dir", dir.to_str().unwrap()];
+        saved_name(&cluster.save(&flags))
+    });
+    assert!(plain.iter().all(|name| dir.join(name).exists()), "{plain:?}");
 }
 
 /// Regression test. Data without a recorded default counted as a cluster from before 0.5.0.

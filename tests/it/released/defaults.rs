@@ -3,9 +3,12 @@
 
 use std::path::PathBuf;
 
+use quorate_base::error::ErrorCode;
+
 use super::backups::KEEP_ARCHIVE;
 use super::{get, pack, unpack};
 use crate::archive::bucket::wait_uploaded;
+use crate::archive::copies::warns_of_move;
 use crate::archive::{archiving, put, start_archiving};
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, TOKEN, etcds_on, eventually};
@@ -73,7 +76,10 @@ fn killed_server_keeps_its_history_and_continues_its_uploads() {
     assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "deleted", "--s3"]).succeeds(), "value\n");
     let listed: serde_json::Value = serde_json::from_str(node.quorate(&["backups", "-ojson"]).succeeds()).unwrap();
     assert_eq!(listed["histories"].as_array().unwrap().len(), 1, "{listed:#}");
+    // The unpacked directory is a copy, although 0.5.0 did not record its machine.
+    eventually("the warning", || warns_of_move(&node).then_some(()));
     node.stop();
+    restore_from(&store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, &["clone"]);
 }
 
 #[test]

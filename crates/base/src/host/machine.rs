@@ -37,12 +37,15 @@ impl MachineIdentity {
         // Without sysfs, the machine ID decides.
         let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten().map(|entry| entry.path());
         let cards = interfaces.filter(|path| path.join("device").exists());
+        let cards: BTreeSet<String> = cards.filter_map(|path| read(&path.join("address"))).collect();
+        // Without a card of its own, this is a container that sees the UUID of whichever host it runs on.
+        let uuid = if cards.is_empty() { None } else { read(Path::new("/sys/class/dmi/id/product_uuid")) };
         Self {
             place: data.root().display().to_string(),
             // The host name is no substitute, because a container with an init process gets a new name when recreated.
             machine_id: read(Path::new("/etc/machine-id")).unwrap_or_default(),
-            cards: cards.filter_map(|path| read(&path.join("address"))).collect(),
-            product_uuid: read(Path::new("/sys/class/dmi/id/product_uuid")),
+            cards,
+            product_uuid: uuid.map(|uuid| uuid.to_ascii_lowercase()),
             created_ms,
         }
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
+use crate::history::graph::TimelineGraph;
 use crate::history::record::{KnownRecord, MachineStart, RecordReason, TimelineRecord, Trust};
 
 /// Servers that form a quorum together record their starts within this time.
@@ -13,127 +14,123 @@ pub const MAX_START_SPREAD_MS: u64 = 30_000;
 /// One server's record that a quorum has started on other machines.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterMove<'a> {
-    pub known: &'a KnownRecord,
+    pub start: &'a MachineStart,
     pub point: &'a ArchivePoint,
-    pub time_ms: u64,
+}
+
+fn signed(records: &[KnownRecord]) -> impl Iterator<Item = &TimelineRecord> {
+    records.iter().filter(|known| known.trust > Trust::Unconfirmed).map(|known| &known.record)
 }
 
 /// Returns the moves on `timeline` that the signed `records` show.
-#[must_use]
-pub fn moves_on<'a>(records: &'a [KnownRecord], timeline: &Timeline) -> Vec<ClusterMove<'a>> {
-    let start_of = |known: &'a KnownRecord| {
-        let MachineStart { time_ms, moved_at, quorum } = known.record.machine.as_ref()?;
-        let point = moved_at.as_ref().filter(|point| point.timeline == *timeline)?;
-        Some((ClusterMove { known, point, time_ms: *time_ms }, *quorum))
+fn moves_on<'a>(records: &'a [KnownRecord], timeline: &Timeline) -> Vec<ClusterMove<'a>> {
+    let move_in = |record: &'a TimelineRecord| {
+        let start = record.machine.as_ref()?;
+        Some(ClusterMove { start, point: start.moved_at.as_ref().filter(|point| point.timeline == *timeline)? })
     };
-    let all: Vec<_> = records.iter().filter(|known| known.trust > Trust::Unconfirmed).filter_map(start_of).collect();
+    let all: Vec<_> = signed(records).filter_map(move_in).collect();
     let count_around = |time_ms: u64| {
-        let together = all.iter().filter(|(other, _)| other.time_ms.abs_diff(time_ms) <= MAX_START_SPREAD_MS);
-        together.map(|(other, _)| &other.known.record.node).collect::<BTreeSet<_>>().len()
+        let together = all.iter().filter(|other| other.start.time_ms.abs_diff(time_ms) <= MAX_START_SPREAD_MS);
+        together.map(|other| &other.start.member_id).collect::<BTreeSet<_>>().len()
     };
-    all.iter().filter(|(one, quorum)| count_around(one.time_ms) >= *quorum).map(|(one, _)| *one).collect()
+    all.iter().filter(|one| count_around(one.start.time_ms) >= one.start.quorum).copied().collect()
 }
 
 impl ClusterMove<'_> {
-    /// Checks whether one of the signed `records` confirms this move. A later move needs a new confirmation.
+    fn is_confirmed_by(&self, record: &TimelineRecord) -> bool {
+        record.time_ms >= self.start.time_ms && record.confirms.contains(self.point)
+    }
+
+    /// Checks whether a copy of a server has made this move. That server has had the `member_ids`, and has been on its
+    /// machine since `own`.
     #[must_use]
-    pub fn is_confirmed(&self, records: &[KnownRecord]) -> bool {
-        let covers = |end: &ArchivePoint| end.timeline == self.point.timeline && end.revision >= self.point.revision;
-        records.iter().filter(|known| known.trust > Trust::Unconfirmed).any(|KnownRecord { record, .. }| {
-            record.reason == RecordReason::Abandoned
-                && record.timeline == self.point.timeline
-                && record.time_ms >= self.time_ms
-                && record.replaces.iter().any(covers)
-        })
+    pub fn is_copy_of(&self, member_ids: &BTreeSet<String>, own: &MachineStart) -> bool {
+        member_ids.contains(&self.start.member_id) && (own.moved_at.is_none() || self.start.time_ms > own.time_ms)
     }
 }
 
-/// Returns the record with which an operator confirms `moves`, which are on one timeline. It gives up the state that
-/// the previous machines had.
-#[must_use]
-pub fn confirming_record(moves: &[ClusterMove<'_>], node: &str) -> Option<TimelineRecord> {
-    let last = moves.iter().map(|one| one.point).max_by_key(|point| point.revision)?;
-    let time_ms = moves.iter().map(|one| one.time_ms).max()?;
-    let record = TimelineRecord::new(last.timeline.clone(), RecordReason::Abandoned, node, time_ms);
-    Some(TimelineRecord { replaces: vec![last.clone()], ..record })
+impl TimelineGraph {
+    /// Returns the moves in `settings` that no record in `records` confirms, and whose later writes are in the data of
+    /// `timeline`, oldest first. A reset keeps those writes, whereas a restore is the operator's choice.
+    #[must_use]
+    pub fn unconfirmed_moves<'a>(
+        &self,
+        settings: &'a [KnownRecord],
+        records: &[KnownRecord],
+        timeline: &Timeline,
+    ) -> Vec<ClusterMove<'a>> {
+        let (mut moves, mut current) = (moves_on(settings, timeline), timeline);
+        // Forged records could form a cycle.
+        for _ in self.timelines() {
+            let reset = self.summary(current).origin.as_ref().filter(|origin| origin.reason == RecordReason::Reset);
+            let Some(kept) = reset.and_then(|origin| origin.parent.as_ref()) else { break };
+            moves.extend(moves_on(settings, &kept.timeline).iter().filter(|one| one.point.revision < kept.revision));
+            current = &kept.timeline;
+        }
+        moves.retain(|one| !signed(records).any(|record| one.is_confirmed_by(record)));
+        moves.sort_by_key(|one| one.start.time_ms);
+        moves
+    }
 }
 
-/// What the files show about the last run of a version that did not record its machine. Times are in Unix milliseconds.
+/// Returns the lowest revision of each group of servers that have started together. A server that starts later may
+/// already have the writes of the other servers. `moves` is sorted by time.
+#[must_use]
+pub fn first_of_each_start<'a>(moves: &[ClusterMove<'a>]) -> Vec<ClusterMove<'a>> {
+    let groups = moves.chunk_by(|one, next| {
+        one.point.timeline == next.point.timeline && next.start.time_ms - one.start.time_ms <= MAX_START_SPREAD_MS
+    });
+    groups.filter_map(|group| group.iter().min_by_key(|one| one.point.revision).copied()).collect()
+}
+
+/// Returns the record with which an operator confirms the `moves` that have led to `timeline`.
+#[must_use]
+pub fn confirming_record(timeline: &Timeline, moves: &[ClusterMove<'_>], node: &str) -> Option<TimelineRecord> {
+    let time_ms = moves.iter().map(|one| one.start.time_ms).max()?;
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Abandoned, node, time_ms);
+    Some(TimelineRecord { confirms: moves.iter().map(|one| one.point.clone()).collect(), ..record })
+}
+
+/// What the files show about the last run of a version that did not record its machine.
 #[derive(Clone, Copy, Debug)]
 pub struct UnrecordedRun {
     /// True if etcd was started with the present path of the data directory.
     pub has_same_path: bool,
-    /// A time that the run has written into a file.
+    /// True if the member has had another address, although it does not run in a container.
+    pub has_former_address: bool,
+    /// A time that the run has written into a file, in Unix milliseconds.
     pub served_ms: Option<u64>,
-    /// When the data directory was created.
+    /// When the data directory was created, in Unix milliseconds.
     pub created_ms: Option<u64>,
-    /// When the database was last modified.
-    pub written_ms: Option<u64>,
-    /// When this machine was booted.
-    pub booted_ms: Option<u64>,
 }
 
 impl UnrecordedRun {
-    /// Checks whether the run may have been on another machine. A clone has either copied the files, or booted since.
+    /// Checks whether the data may have come from another machine.
     #[must_use]
     pub fn may_be_elsewhere(&self) -> bool {
-        let precedes = |one: Option<u64>, other: Option<u64>| one.zip(other).is_some_and(|(one, other)| one < other);
-        !self.has_same_path || precedes(self.served_ms, self.created_ms) || precedes(self.written_ms, self.booted_ms)
+        let is_copied = self.served_ms.zip(self.created_ms).is_some_and(|(served, created)| served < created);
+        is_copied || self.has_former_address || !self.has_same_path
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::fixtures::{Folder, point, timeline};
 
-    fn moved(timeline: &Timeline, node: &str, time_ms: u64, revision: i64, quorum: usize) -> KnownRecord {
-        let mut record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
-        let moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
-        record.machine = Some(MachineStart { time_ms, moved_at, quorum });
+    fn known(record: TimelineRecord) -> KnownRecord {
         KnownRecord { id: String::new(), record, trust: Trust::CurrentToken }
     }
 
-    #[test]
-    fn confirmation_only_covers_the_moves_that_the_operator_has_seen() {
-        let timeline = Timeline::first("a1");
-        let seen = [moved(&timeline, "a", 1000, 5, 2), moved(&timeline, "b", 2000, 7, 2)];
-        let record = confirming_record(&moves_on(&seen, &timeline), "a").unwrap();
-        for (time_ms, revision, trust, is_confirmed) in [
-            (1000, 5, Trust::CurrentToken, true),
-            (2000, 7, Trust::FormerToken, true),
-            (2000, 7, Trust::Unconfirmed, false),
-            (2001, 7, Trust::CurrentToken, false),
-            (500, 8, Trust::CurrentToken, false),
-        ] {
-            let starts = [moved(&timeline, "a", time_ms, revision, 1)];
-            let records = [KnownRecord { id: String::new(), record: record.clone(), trust }];
-            assert_eq!(moves_on(&starts, &timeline)[0].is_confirmed(&records), is_confirmed, "{time_ms} {revision}");
-        }
-    }
-
-    #[test]
-    fn only_an_upgrade_in_place_proves_that_the_machine_is_the_same() {
-        let in_place = UnrecordedRun {
-            has_same_path: true,
-            booted_ms: Some(10),
-            created_ms: Some(20),
-            served_ms: Some(30),
-            written_ms: Some(40),
-        };
-        for (what, run, expected) in [
-            ("in place", in_place, false),
-            ("no birth times", UnrecordedRun { created_ms: None, ..in_place }, false),
-            ("copied files", UnrecordedRun { created_ms: Some(50), ..in_place }, true),
-            ("a cloned disk", UnrecordedRun { booted_ms: Some(50), ..in_place }, true),
-            ("a mounted snapshot", UnrecordedRun { has_same_path: false, ..in_place }, true),
-        ] {
-            assert_eq!(run.may_be_elsewhere(), expected, "{what}");
-        }
+    /// Returns the record of a server that has moved on the timeline `a`.
+    fn moved(member_id: &str, time_ms: u64, revision: i64, quorum: usize) -> KnownRecord {
+        let start = MachineStart { time_ms, moved_at: Some(point("a", revision)), quorum, member_id: member_id.into() };
+        let record = TimelineRecord::new(timeline("a"), RecordReason::Configured, "node", time_ms);
+        known(TimelineRecord { machine: Some(start), ..record })
     }
 
     #[test]
     fn only_a_quorum_that_starts_together_has_moved() {
-        let timeline = Timeline::first("a1");
         for (starts, quorum, expected) in [
             (&[("a", 0)][..], 1, 1),
             (&[("a", 0)], 2, 0),
@@ -141,10 +138,80 @@ mod tests {
             (&[("a", 0), ("b", 900), ("c", 600_000)], 2, 2),
             (&[("a", 0), ("b", 300_000), ("c", 600_000)], 2, 0),
         ] {
-            let record = |&(node, time_ms): &(&str, u64)| moved(&timeline, node, time_ms, 5, quorum);
-            let records: Vec<_> = starts.iter().map(record).collect();
-            assert_eq!(moves_on(&records, &timeline).len(), expected, "{starts:?}");
-            assert!(moves_on(&records, &timeline.next()).is_empty());
+            let records: Vec<_> = starts.iter().map(|&(member, time_ms)| moved(member, time_ms, 5, quorum)).collect();
+            assert_eq!(moves_on(&records, &timeline("a")).len(), expected, "{starts:?}");
+            assert!(moves_on(&records, &timeline("a-2")).is_empty());
+        }
+    }
+
+    #[test]
+    fn confirmation_only_covers_the_moves_that_the_operator_has_seen() {
+        let (graph, own) = (TimelineGraph::default(), timeline("a"));
+        let seen = [moved("a", 1000, 5, 2), moved("b", 2000, 7, 2)];
+        let record = known(confirming_record(&own, &moves_on(&seen, &own), "a").unwrap());
+        for (time_ms, revision, trust, is_confirmed) in [
+            (1000, 5, Trust::CurrentToken, true),
+            (2000, 7, Trust::FormerToken, true),
+            (2000, 7, Trust::Unconfirmed, false),
+            (2001, 7, Trust::CurrentToken, false),
+            (500, 8, Trust::CurrentToken, false),
+        ] {
+            let (starts, records) = ([moved("a", time_ms, revision, 1)], [KnownRecord { trust, ..record.clone() }]);
+            assert_eq!(graph.unconfirmed_moves(&starts, &records, &own).is_empty(), is_confirmed, "{time_ms}");
+        }
+    }
+
+    #[test]
+    fn reset_inherits_the_doubt_about_the_writes_that_it_keeps() {
+        for (reason, kept, expected) in
+            [(RecordReason::Reset, 9, 1), (RecordReason::Reset, 5, 0), (RecordReason::Restored, 9, 0)]
+        {
+            let folder = Folder::default().snapshot("a", 9, 1).record("b", reason, 5, &[("a", 9)]);
+            let starts = [moved("a", 1000, 5, 1)];
+            let moves = folder.parent("b", "a", kept).graph().unconfirmed_moves(&starts, &[], &timeline("b"));
+            assert_eq!(moves.len(), expected, "{reason:?} {kept}");
+        }
+    }
+
+    #[test]
+    fn state_before_a_move_has_no_write_of_a_late_server() {
+        let starts = [moved("a", 0, 5, 2), moved("b", 20_000, 9, 2), moved("a", 900_000, 20, 1)];
+        let first = first_of_each_start(&moves_on(&starts, &timeline("a")));
+        assert_eq!(first.iter().map(|one| one.point.revision).collect::<Vec<_>>(), [5, 20]);
+    }
+
+    #[test]
+    fn copy_is_recognized_by_its_member_id() {
+        let starts = [moved("a", 1000, 5, 1)];
+        let own = |time_ms, has_moved: bool| MachineStart {
+            time_ms,
+            moved_at: has_moved.then(|| point("a", 5)),
+            ..MachineStart::default()
+        };
+        for (what, member_id, own, expected) in [
+            ("the original", "a", own(0, false), true),
+            ("an original that was upgraded later", "a", own(2000, false), true),
+            ("an original that had moved before", "a", own(500, true), true),
+            ("the moved server", "a", own(1000, true), false),
+            ("a server that has joined since", "b", own(2000, false), false),
+        ] {
+            let is_copy = moves_on(&starts, &timeline("a"))[0].is_copy_of(&BTreeSet::from([member_id.into()]), &own);
+            assert_eq!(is_copy, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn upgrade_in_place_is_not_a_move() {
+        let in_place =
+            UnrecordedRun { has_same_path: true, has_former_address: false, created_ms: Some(20), served_ms: Some(30) };
+        for (what, run, expected) in [
+            ("in place", in_place, false),
+            ("no birth times", UnrecordedRun { created_ms: None, ..in_place }, false),
+            ("copied files", UnrecordedRun { created_ms: Some(50), ..in_place }, true),
+            ("a cloned disk", UnrecordedRun { has_former_address: true, ..in_place }, true),
+            ("a mounted snapshot", UnrecordedRun { has_same_path: false, ..in_place }, true),
+        ] {
+            assert_eq!(run.may_be_elsewhere(), expected, "{what}");
         }
     }
 }

@@ -76,6 +76,9 @@ pub struct TimelineRecord {
     /// Accompanies the settings since version 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineStart>,
+    /// The points at which an operator has confirmed that the cluster moved, up to the time of this record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub confirms: Vec<ArchivePoint>,
 }
 
 /// When a server first served its data on its present machine.
@@ -87,6 +90,8 @@ pub struct MachineStart {
     pub moved_at: Option<ArchivePoint>,
     /// The number of servers that then made a quorum.
     pub quorum: usize,
+    /// The server's etcd member ID. A clone has the same ID, even if it has another name.
+    pub member_id: String,
 }
 
 /// The part of a server's configuration that a restore on a new machine needs.
@@ -118,6 +123,7 @@ impl TimelineRecord {
             settings: None,
             divergence: None,
             machine: None,
+            confirms: Vec::new(),
         }
     }
 

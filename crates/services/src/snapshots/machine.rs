@@ -26,7 +26,7 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
         let facts = context.facts().map_err(|_| NotCompared)?;
         let revision = service.archive.start_revision().unwrap_or(facts.revision);
         start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
-        start.quorum = quorum(facts.members);
+        (start.quorum, start.member_id) = (quorum(facts.members), facts.member_id);
     }
     let (data, host) = (context.data.clone(), context.config.advertise_host.clone());
     let update = move || {

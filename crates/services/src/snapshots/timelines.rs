@@ -16,7 +16,7 @@ use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
-use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS, moves_on};
+use quorate_plan::history::moved::MAX_START_SPREAD_MS;
 use quorate_plan::history::record::{
     DivergenceCause, MachineStart, RecordReason, SavedSettings, TimelineRecord, Trust,
 };
@@ -62,7 +62,8 @@ pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
 /// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
 /// because the other history may need the backups from before they diverged.
 pub(super) fn has_conflict(service: &SnapshotService) -> bool {
-    !service.timelines.borrow().conflicts.is_empty()
+    let state = service.timelines.borrow();
+    !state.conflicts.is_empty() || state.move_warning.is_some()
 }
 
 /// Returns whether the bucket has the record of the timeline that this server is serving, or `None` without S3.
@@ -104,7 +105,7 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
 
 /// Checks whether this server lists the records. A server that asks for a decision has to notice it.
 fn polls(service: &SnapshotService) -> bool {
-    is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
+    is_leader(service) || has_conflict(service)
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
@@ -237,9 +238,7 @@ impl TimelineKeeper {
         let ServedTimelines { pending, machine_start, .. } = note_served(service, timeline).await?;
         let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
         let mut catalog = locator.catalog().await?;
-        let is_own_copy = |one: &ClusterMove<'_>| one.known.record.node == *node && one.time_ms > machine_start.time_ms;
-        let copied_at = moves_on(&catalog.settings_records, timeline).into_iter().find(is_own_copy);
-        let copied_at = copied_at.map(|copy| copy.point.clone());
+        let copied_at = catalog.copied_at(timeline);
         if copied_at.is_some() {
             leave_timeline(service, timeline);
         }

@@ -7,64 +7,79 @@ use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::etcd_advisories::SecurityWarning;
-use quorate_plan::history::moved::{ClusterMove, moves_on};
+use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS, confirming_record, first_of_each_start};
+use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::describe::zoned_second;
 use crate::catalog::Catalog;
 use crate::catalog::describe::exact_name;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the cluster's data may have been started on another machine at {time}, so the later writes may be a clone's")]
+#[error("the cluster's data was started on another machine at {time}, so the later writes may be a clone's")]
 struct MovedCluster {
     time: String,
-    before: Option<String>,
+    /// The state before each move, as far as it can still be restored.
+    before: Vec<String>,
     after: String,
 }
 
 diagnostic! { MovedCluster {
-    Self { before: None, after, .. } => SnapshotAmbiguous(
-        "no backup from before that is left here. To accept those writes, restore {after}. After a bucket's URL, a \
-         name that begins with @ goes in --to"
-    ),
-    Self { before: Some(before), after, .. } => SnapshotAmbiguous(
-        "if that was the real cluster, restore {after}. If it was a clone, restore {before}. After a bucket's URL, a \
-         name that begins with @ goes in --to"
+    Self { before, after, .. } => SnapshotAmbiguous(
+        "if the real cluster has made those writes, restore {after}. {}. After a bucket's URL, a name that begins \
+         with @ goes in --to",
+        if before.is_empty() {
+            "No backup from before that is left here".to_owned()
+        } else {
+            format!("To discard them all, restore {}", before.join(" or "))
+        }
     ),
 }}
 
 impl Catalog {
     fn unconfirmed_moves(&self, timeline: &Timeline) -> Vec<ClusterMove<'_>> {
-        let mut moves = moves_on(&self.settings_records, timeline);
-        moves.retain(|one| !one.is_confirmed(&self.facts.records));
-        moves
+        self.graph.unconfirmed_moves(&self.settings_records, &self.facts.records, timeline)
     }
 
-    /// Checks whether the viewer is one of the machines to which the cluster has made `last` move.
-    fn has_taken_part(&self, last: &ClusterMove<'_>) -> bool {
-        let (timeline, viewer) = (&last.point.timeline, &self.viewer);
-        let moves = moves_on(&self.settings_records, timeline);
-        let own = moves.iter().filter(|one| one.known.record.node == viewer.node).map(|one| one.time_ms).max();
-        let serves_with_them = own.is_none() && viewer.has_quorum && viewer.timeline.as_ref() == Some(timeline);
-        viewer.served.contains(&timeline.cluster_id)
-            && (serves_with_them || self.machine_since_ms >= own.unwrap_or(last.time_ms))
+    fn is_viewers_copy(&self, one: &ClusterMove<'_>) -> bool {
+        one.is_copy_of(&self.member_ids, &self.served.machine_start)
     }
 
-    /// Returns the moves that have led to the viewer's machine, and that nobody has confirmed.
+    /// Returns the point at which a copy of the viewer has started on `timeline`, together with a quorum.
     #[must_use]
-    pub fn own_unconfirmed_moves(&self) -> Vec<ClusterMove<'_>> {
-        let moves = self.viewer.timeline.as_ref().map(|own| self.unconfirmed_moves(own)).unwrap_or_default();
-        let last = moves.iter().max_by_key(|one| one.time_ms);
-        if last.is_some_and(|last| self.has_taken_part(last)) { moves } else { Vec::new() }
+    pub fn copied_at(&self, timeline: &Timeline) -> Option<ArchivePoint> {
+        let mut moves = self.unconfirmed_moves(timeline).into_iter();
+        moves.find(|one| one.point.timeline == *timeline && self.is_viewers_copy(one)).map(|one| one.point.clone())
+    }
+
+    /// Checks whether the viewer is one of the machines that `moves` have led to, or is serving together with them.
+    fn has_taken_part(&self, moves: &[ClusterMove<'_>]) -> bool {
+        let (Some(last), own) = (moves.last(), &self.served.machine_start) else { return false };
+        let has_moved = own.moved_at.is_some() && own.time_ms.saturating_add(MAX_START_SPREAD_MS) >= last.start.time_ms;
+        let has_served = self.viewer.served.contains(&last.point.timeline.cluster_id);
+        // On a timeline that the viewer has left, it can no longer answer a copy by starting a new timeline.
+        let is_contested = |one: &ClusterMove<'_>| {
+            self.viewer.timeline.as_ref() == Some(&one.point.timeline) && self.is_viewers_copy(one)
+        };
+        has_served && (has_moved || self.viewer.has_quorum) && !moves.iter().any(is_contested)
+    }
+
+    /// Returns the record that confirms the moves which have led to the viewer's machine, unless there are none.
+    #[must_use]
+    pub fn move_confirmation(&self) -> Option<TimelineRecord> {
+        let own = self.viewer.timeline.as_ref()?;
+        let moves = self.unconfirmed_moves(own);
+        if self.has_taken_part(&moves) { confirming_record(own, &moves, &self.viewer.node) } else { None }
     }
 
     /// Returns a warning if the viewer's cluster has moved, and a restore on a new machine would therefore stop to ask.
     #[must_use]
     pub fn move_warning(&self, invocation: &CliInvocation) -> Option<SecurityWarning> {
-        let time = zoned_second(self.own_unconfirmed_moves().iter().map(|one| one.time_ms).max()?);
+        let time = zoned_second(self.move_confirmation()?.time_ms);
         Some(SecurityWarning {
             code: ErrorCode::SnapshotAmbiguous,
             message: format!(
-                "this cluster may have been a copy since {time}, so a restore on a new machine asks which state to use"
+                "this cluster was moved or copied before {time}, so it prunes nothing in the bucket, and a restore on \
+                 a new machine asks which state to use"
             ),
             next: format!(
                 "if this is a clone, set `etcd-s3: false`. If this is the real cluster, run: {}",
@@ -77,15 +92,26 @@ impl Catalog {
     /// asked, because it is their own data.
     pub(crate) async fn refuse_moved(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
         let moves = self.unconfirmed_moves(&point.timeline);
-        let last = moves.iter().filter(|one| one.point.revision < point.revision).max_by_key(|one| one.time_ms);
-        let Some(last) = last.filter(|last| !self.has_taken_part(last)) else { return Ok(()) };
-        let (shared, time) = (last.point.clone(), zoned_second(last.time_ms));
-        self.list_around(&shared).await?;
-        let name = |point| self.graph.restorable(&self.facts, point).map(|found| exact_name(&found));
-        let snapshots = self.snapshots_of(&self.graph.history(&point.timeline));
-        let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
-        let before = name(&shared).or(earlier.map(|one| escape_control(&one.name)));
-        Err(MovedCluster { time, before, after: name(point).unwrap_or_else(|| point.to_string()) }.into())
+        let mut starts = first_of_each_start(&moves);
+        starts.retain(|one| one.point.timeline != point.timeline || one.point.revision < point.revision);
+        let starts: Vec<_> = starts.iter().map(|one| (one.point.clone(), zoned_second(one.start.time_ms))).collect();
+        if starts.is_empty() || self.has_taken_part(&moves) {
+            return Ok(());
+        }
+        let mut before = Vec::new();
+        for (shared, time) in &starts {
+            self.list_around(shared).await?;
+            let snapshots = self.snapshots_of(&self.graph.history(&shared.timeline));
+            let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
+            let name = self.name_of(shared).or(earlier.map(|one| escape_control(&one.name)));
+            before.extend(name.map(|name| format!("{name} (from before {time})")));
+        }
+        let time = starts.into_iter().map(|(_, time)| time).collect::<Vec<_>>().join(" and ");
+        Err(MovedCluster { time, before, after: self.name_of(point).unwrap_or_else(|| point.to_string()) }.into())
+    }
+
+    fn name_of(&self, point: &ArchivePoint) -> Option<String> {
+        self.graph.restorable(&self.facts, point).map(|found| exact_name(&found))
     }
 
     /// Fails if the newest state may be a clone's.

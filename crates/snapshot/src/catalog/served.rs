@@ -6,10 +6,9 @@
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
-use quorate_base::datadir::{DataDir, SQLITE_FILE};
+use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PRIVATE_FILE_MODE, WriteError};
 use quorate_base::host::{self, MachineIdentity};
-use quorate_base::clock;
 use quorate_base::text::json_file;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::history::moved::UnrecordedRun;
@@ -54,16 +53,14 @@ pub fn update(data: &DataDir, change: impl FnOnce(&mut ServedTimelines)) -> Resu
 /// Notes that the previous machine is unknown, if a version before 0.6.0 may have run the data of `cluster` elsewhere.
 /// Call this before etcd starts, because that overwrites the evidence. This blocks.
 pub fn check_unrecorded_run(data: &DataDir, cluster: &ClusterRecord) -> Result<(), WriteError> {
-    let databases = [data.etcd_bolt(), data.etcd_member().join(SQLITE_FILE)];
-    let written = databases.iter().filter_map(|path| std::fs::metadata(path).ok()?.modified().ok()).max();
     let flags = host::read_small(&data.etcd_config()).ok();
     let run = UnrecordedRun {
         has_same_path: flags.is_none_or(|all| String::from_utf8_lossy(&all).contains(&*data.etcd().to_string_lossy())),
+        has_former_address: host::container_runtime().is_none()
+            && cluster.own_entry().is_some_and(|own| !own.former_urls.is_empty()),
         // The record has whole seconds.
         served_ms: cluster.own_entry().and_then(|own| own.seen).map(|seen| seen.saturating_add(1).saturating_mul(1000)),
         created_ms: MachineIdentity::observe(data, None).created_ms,
-        written_ms: written.map(clock::unix_millis),
-        booted_ms: host::uptime().and_then(|uptime| clock::now().checked_sub(uptime)).map(clock::unix_millis),
     };
     if run.may_be_elsewhere() {
         update(data, |served| _ = served.machine.get_or_insert_with(MachineIdentity::unknown))?;
