@@ -33,8 +33,7 @@ pub struct SnapshotCatalog {
 }
 
 impl SnapshotCatalog {
-    /// Returns the snapshot that `name` refers to. As on the servers, that is the dashboard's own server's snapshot if
-    /// there are several.
+    /// Returns the snapshot that `name` refers to. If there are several, that is the snapshot which was listed first.
     pub fn named(&self, name: &str) -> Option<&InventoryEntry> {
         self.rows.iter().find(|row| row.name == name && !row.is_namesake)
     }

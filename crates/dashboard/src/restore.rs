@@ -45,6 +45,8 @@ enum RestoreActionError {
     Forgotten,
     #[error("the snapshot {0} was not found on any reachable server or in the bucket")]
     NoSnapshot(String),
+    #[error("several servers have different snapshots that are named {0}")]
+    SharedName(String),
     #[error("no reachable server has the data from before this restore")]
     NoPreviousData,
 }
@@ -53,6 +55,7 @@ diagnostic! { RestoreActionError {
     Self::RolledBack => ResetRolledBack("find out which servers are missing, then check their logs: quorate status"),
     Self::Forgotten => OperationUnknown("check the state of the cluster: quorate status"),
     Self::NoSnapshot(_) => SnapshotNotFound("choose a snapshot on the Snapshots page"),
+    Self::SharedName(_) => SnapshotAmbiguous("on the server that has the file, pass its path to: quorate restore"),
     Self::NoPreviousData => NoEarlierData("start the servers that are down, or restore a snapshot from before that restore"),
 }}
 
@@ -199,7 +202,9 @@ async fn find_restore_source(
         RestoreSubject::Snapshot(name) => {
             let found = catalog::collect(dashboard, status).await?;
             let row = found.named(name).ok_or_else(|| RestoreActionError::NoSnapshot(name.clone()))?;
-            let request = RestoreRequest { snapshot: snapshot_reference(row), ..RestoreRequest::default() };
+            let has_namesake = found.rows.iter().any(|other| other.name == *name && other.is_namesake);
+            let snapshot = snapshot_reference(row, has_namesake)?;
+            let request = RestoreRequest { snapshot, ..RestoreRequest::default() };
             let point = RestorePoint { revision: row.comparable_revision(status), undone: None };
             Ok(RestoreSource { coordinator: dashboard.target.clone(), request, point })
         }
@@ -222,12 +227,13 @@ async fn find_restore_source(
 }
 
 /// Returns the value that identifies the snapshot in a restore request. The servers search their own directories for a
-/// name, so a snapshot that is only in the bucket needs its URL.
-fn snapshot_reference(row: &InventoryEntry) -> String {
+/// name, so a snapshot needs its URL if it is only in the bucket, or if they could find another snapshot instead.
+pub(crate) fn snapshot_reference(row: &InventoryEntry, has_namesake: bool) -> Result<String, AppError> {
     let is_on_a_server = row.undamaged_copies().any(|copy| !copy.is_in_s3());
     match row.copies.iter().find(|copy| copy.is_in_s3()) {
-        Some(there) if !is_on_a_server => there.location.clone(),
-        _ => row.name.clone(),
+        Some(there) if has_namesake || !is_on_a_server => Ok(there.location.clone()),
+        _ if has_namesake => Err(RestoreActionError::SharedName(row.name.clone()).into()),
+        _ => Ok(row.name.clone()),
     }
 }
 

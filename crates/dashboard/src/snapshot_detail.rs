@@ -383,6 +383,8 @@ async fn apply_change(
             let request = HoldSnapshotsRequest {
                 names: vec![row.name.clone()],
                 held: act == "hold",
+                // The bucket may have another snapshot with this name.
+                local: !row.copies.iter().any(SnapshotCopy::is_in_s3),
                 ..HoldSnapshotsRequest::default()
             };
             if let Some(failure) =

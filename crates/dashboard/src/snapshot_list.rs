@@ -485,6 +485,8 @@ mod tests {
         assert_eq!(has_links, [false, true]);
         let found = catalog::SnapshotCatalog { rows, ..catalog::SnapshotCatalog::default() };
         assert_eq!(found.named("a").unwrap().copies[0].place(), "n1");
+        // The servers could find either snapshot by that name.
+        assert!(crate::restore::snapshot_reference(found.named("a").unwrap(), true).is_err());
     }
 
     #[test]

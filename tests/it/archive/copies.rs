@@ -137,7 +137,14 @@ fn restore_asks_about_writes_from_another_machine() {
     assert_restore_asks(&store, &[]);
     resume(&mut clone);
     eventually("the warning", || warns_of_move(&clone).then_some(()));
+    clone.quorate(&["backup"]).succeeds();
+    let kept_by_pruning = |node: &Node| {
+        node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
+        store.objects("prod").iter().filter(|name| name.starts_with("on-demand")).count()
+    };
+    assert_eq!(kept_by_pruning(&clone), 2);
     clone.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    assert_eq!(kept_by_pruning(&clone), 1);
     eventually("the confirmation", || (!warns_of_move(&clone)).then_some(()));
     clone.stop();
     restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();

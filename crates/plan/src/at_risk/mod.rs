@@ -141,14 +141,14 @@ impl DataAtRisk {
         let users = (self.users == Some(true)).then(|| "changes to users and roles".to_owned());
         match self.extent {
             // The age is that of the previous timeline's backup, so it would overstate the loss.
-            RiskExtent::Changes if self.writes.is_none() => "the restored data".to_owned(),
+            RiskExtent::Changes if self.writes.is_none() => "the current data".to_owned(),
             RiskExtent::Changes => writes.into_iter().chain(users).collect::<Vec<_>>().join(", and "),
             RiskExtent::Nothing if self.users.is_none() => "no writes".to_owned(),
             extent => extent.word().to_owned(),
         }
     }
 
-    /// Returns why everything or the restored data is at risk, or why the loss is unknown.
+    /// Returns why everything or the current data is at risk, or why the loss is unknown.
     #[must_use]
     pub fn cause(&self) -> Option<&str> {
         match self.extent {
@@ -244,7 +244,7 @@ mod tests {
     fn restored_data_is_not_reported_as_old_writes() {
         let check = Ok(BucketCheck { timeline: timeline().next(), ..check(1, 5) });
         let text = DataAtRisk::assess(&RiskFacts { check, ..facts(5, 9) }).to_string();
-        assert_eq!(text, "the restored data, because it has not been uploaded yet (bucket checked 20s ago)");
+        assert_eq!(text, "the current data, because it has not been uploaded yet (bucket checked 20s ago)");
     }
 
     proptest! {

@@ -57,7 +57,8 @@ fn large_bucket_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let [size, limit] = [archive.bucket_bytes, archive.max_bytes].map(format_bytes);
     let message = format!("the bucket has {size} of archived changes, far more than etcd-archive-max-size ({limit})");
     let next = advise(
-        "shorten etcd-archive-retention, or raise etcd-archive-max-size. To find the busiest keys, run",
+        "unless the status warns that pruning has stopped, shorten etcd-archive-retention, or raise \
+         etcd-archive-max-size. To find the busiest keys, run",
         seen.invocation.action(&["space"]),
     );
     Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, next))

@@ -23,7 +23,8 @@ fn signed(records: &[KnownRecord]) -> impl Iterator<Item = &TimelineRecord> {
 }
 
 /// Returns the moves on `timeline` that the signed `records` show.
-fn moves_on<'a>(records: &'a [KnownRecord], timeline: &Timeline) -> Vec<ClusterMove<'a>> {
+#[must_use]
+pub fn moves_on<'a>(records: &'a [KnownRecord], timeline: &Timeline) -> Vec<ClusterMove<'a>> {
     let move_in = |record: &'a TimelineRecord| {
         let start = record.machine.as_ref()?;
         Some(ClusterMove { start, point: start.moved_at.as_ref().filter(|point| point.timeline == *timeline)? })

@@ -62,8 +62,7 @@ pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
 /// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
 /// because the other history may need the backups from before they diverged.
 pub(super) fn has_conflict(service: &SnapshotService) -> bool {
-    let state = service.timelines.borrow();
-    !state.conflicts.is_empty() || state.move_warning.is_some()
+    !service.timelines.borrow().conflicts.is_empty()
 }
 
 /// Returns whether the bucket has the record of the timeline that this server is serving, or `None` without S3.
@@ -105,7 +104,7 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
 
 /// Checks whether this server lists the records. A server that asks for a decision has to notice it.
 fn polls(service: &SnapshotService) -> bool {
-    is_leader(service) || has_conflict(service)
+    is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a

@@ -7,7 +7,9 @@ use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::etcd_advisories::SecurityWarning;
-use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS, confirming_record, first_of_each_start};
+use quorate_plan::history::moved::{
+    ClusterMove, MAX_START_SPREAD_MS, confirming_record, first_of_each_start, moves_on,
+};
 use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::describe::zoned_second;
@@ -44,10 +46,18 @@ impl Catalog {
         one.is_copy_of(&self.member_ids, &self.served.machine_start)
     }
 
-    /// Returns the point at which a copy of the viewer has started on `timeline`, together with a quorum.
+    /// Checks whether the viewer's data has writes that may be a clone's.
+    #[must_use]
+    pub fn is_move_unconfirmed(&self) -> bool {
+        self.viewer.timeline.as_ref().is_some_and(|own| !self.unconfirmed_moves(own).is_empty())
+    }
+
+    /// Returns the point at which a copy of the viewer has started on `timeline`, together with a quorum. After a
+    /// confirmation, that only counts for a single server, because a member of a cluster catches up with the copies.
     #[must_use]
     pub fn copied_at(&self, timeline: &Timeline) -> Option<ArchivePoint> {
-        let mut moves = self.unconfirmed_moves(timeline).into_iter();
+        let alone = moves_on(&self.settings_records, timeline).into_iter().filter(|one| one.start.quorum == 1);
+        let mut moves = self.unconfirmed_moves(timeline).into_iter().chain(alone);
         moves.find(|one| one.point.timeline == *timeline && self.is_viewers_copy(one)).map(|one| one.point.clone())
     }
 

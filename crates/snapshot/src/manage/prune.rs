@@ -140,6 +140,13 @@ async fn prune_stores(
     }
     if let Some(remote) = snapshot_stores.remote(command.local).await? {
         pruned.places.push(remote.place());
+        if awaits_move_confirmation(&snapshot_stores.locator(false, |_| {})).await? {
+            pruned.notes.push(format!(
+                "nothing is pruned in {}, because this cluster may be a clone. To see what to do, run: quorate status",
+                remote.place()
+            ));
+            return Ok(());
+        }
         let policy = policy();
         // `etcd-s3-retention` applies to the bucket in addition to the rules in the request.
         let policy = match (snapshot_stores.s3.retention, snapshot_stores.is_overridden("etcd-s3-retention")) {
@@ -156,6 +163,17 @@ async fn prune_stores(
         prune_store(&remote, stores, &command.base, scope, (&policy, now), (&[], command.dry_run), pruned).await?;
     }
     Ok(())
+}
+
+/// Checks whether this server has moved, and may still be a clone. The backups in the bucket would then be its
+/// original's.
+pub async fn awaits_move_confirmation(stores: &SnapshotLocator) -> Result<bool, AppError> {
+    if served::load(&stores.data).machine_start.moved_at.is_none() {
+        return Ok(false);
+    }
+    let catalog = stores.catalog().await?;
+    catalog.require_all_stores()?;
+    Ok(catalog.is_move_unconfirmed())
 }
 
 /// Takes the snapshots out of `all` that seem to be this server's, but are on a timeline that it may not prune. A

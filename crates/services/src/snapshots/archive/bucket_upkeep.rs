@@ -59,7 +59,9 @@ pub(super) async fn survey(
     abort_left_uploads(&service, &bucket.0.bucket).await;
     let (mut catalog, mut prune_failure) = (open_catalog(&service, &bucket, &timeline).await?, None);
     log_ignored(&catalog.ignored);
-    if let Some(retention_ms) = retention_ms {
+    if let Some(retention_ms) = retention_ms
+        && !catalog.is_move_unconfirmed()
+    {
         prune_failure =
             catalog.prune_bucket(&catalog.prunable(), retention_ms).await.err().map(|failure| failure.to_report());
         catalog = open_catalog(&service, &bucket, &timeline).await?;

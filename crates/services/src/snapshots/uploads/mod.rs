@@ -329,8 +329,12 @@ async fn prune_bucket(
     let listing = async {
         let stores =
             SnapshotStores { s3: config.clone(), asked: Some(true), ..manage::stores(service, BTreeMap::new())? };
+        let locator = stores.locator(true, |_| {});
+        if prune::awaits_move_confirmation(&locator).await? {
+            return Ok(Vec::new());
+        }
         let mut all = remote.list().await?;
-        prune::take_other_histories(&mut all, &stores.locator(true, |_| {})).await?;
+        prune::take_other_histories(&mut all, &locator).await?;
         Ok::<_, AppError>(all)
     };
     let all = match Box::pin(listing).await {
