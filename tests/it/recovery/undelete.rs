@@ -5,7 +5,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use super::{json, restored, value};
-use crate::archive::{archiving, flush, put, revision, start_archiving};
+use crate::archive::{archiving, flush, put, revision, start_archiving, wait_restorable};
 use crate::kit::{Etcd, Node};
 
 pub fn keys(items: &Value) -> Vec<&str> {
@@ -165,8 +165,9 @@ fn only_the_current_history_is_read() {
     for (args, method) in [(saved["name"].as_str().unwrap(), "offline"), ("--undo", "offline-undo")] {
         node.stop();
         restored(&node, &[args], method);
-        start_archiving(&mut node);
+        node.start_ready();
     }
+    wait_restorable(&node);
     node.quorate(&["undelete", "key", "--yes"]).succeeds();
     assert_eq!(value(&node, "key"), "bad");
     node.stop();
