@@ -98,7 +98,7 @@ impl UploadSummary {
             p id="uploads" {
                 @match self.last {
                     Some(at) => { "Last upload to S3: " (format_time(at, now)) ". " }
-                    None => "Nothing has been uploaded to this bucket yet. ",
+                    None => "No snapshot has been uploaded to this bucket yet. ",
                 }
                 @if self.pending > 0 || self.is_archive_failing { strong { (layout::capitalize(&self.describe_pending())) "." } }
             }

@@ -11,6 +11,7 @@ use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::record::KnownRecord;
+use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::records::RecordFile;
 use quorate_snapshot::protection::keyring::BackupKeys;
@@ -102,6 +103,12 @@ struct NotABucketUrl;
 
 diagnostic!(NotABucketUrl => Usage("to show this server's backups, run: quorate backups"));
 
+#[derive(Debug, thiserror::Error)]
+#[error("no cluster has moved to this machine; nothing was confirmed")]
+struct NotMovedHere;
+
+diagnostic!(NotMovedHere => RequestRefused("run this command on a running server whose `quorate status` asks for it"));
+
 /// The reason why a timeline was not abandoned.
 #[derive(Debug, thiserror::Error)]
 enum AbandonError {
@@ -155,6 +162,10 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
                 let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();
                 let what = doubt.message_with_causes();
                 output::print_stderr(&format!("quorate: warning: the newest state may be ambiguous: {what}\n{next}"));
+            }
+            if let Some(moved) = catalog.move_warning(&config.invocation) {
+                let next = output::format_next_step(&moved.next, 2);
+                output::print_stderr(&format!("quorate: warning: {}\n{next}", moved.message));
             }
             if catalog.choice.candidates().len() > 1 {
                 output::print_note(&format!(
@@ -238,8 +249,13 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
 fn confirm_move(context: &SnapshotContext, catalog: &Catalog, is_confirmed: bool) -> Result<(), AppError> {
     catalog.require_all_stores()?;
     let Some(record) = catalog.move_confirmation() else {
-        return Ok(output::print_stdout("this server has no move to confirm\n")?);
+        if catalog.viewer.timeline.is_none() || catalog.is_move_unconfirmed() {
+            return Err(NotMovedHere.into());
+        }
+        return Ok(output::print_stdout("nothing was changed, because this cluster has no unconfirmed move\n")?);
     };
+    let moved = format!("{} to this machine at {}", record.timeline, zoned_second(record.time_ms));
+    output::print_stderr(&output::labelled_row("moved", &moved));
     let file = RecordFile::sign(&record)?;
     confirm::confirm("Is this the real cluster, so that a restore may use its writes without asking?", is_confirmed)?;
     store_record(context, catalog, &file)?;

@@ -6,8 +6,8 @@ use quorate_base::error::ErrorCode;
 
 use super::bucket::{copy_dir, uploading, uploading_config, wait_uploaded};
 use super::{put, segments, wait_restorable};
-use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, TOKEN, eventually};
+use crate::kit::s3::{Fault, Seen, Store};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, eventually};
 use crate::recovery::new_machine::{bare_machine, restore_from};
 
 fn machine(store: &Store) -> Node {
@@ -133,10 +133,14 @@ fn restore_asks_about_writes_from_another_machine() {
     assert_eq!(in_bucket(&original, &format!("@{}:{own}", first - 1)), "shared");
 
     // Only the moved server can confirm the move.
-    original.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    machine(&store).quorate(&["backups", "confirm", "--yes"]).fails(ErrorCode::RequestRefused, &[]);
+    original.quorate(&["backups", "confirm", "--yes"]).fails(ErrorCode::RequestRefused, &[]);
     assert_restore_asks(&store, &[]);
     resume(&mut clone);
     eventually("the warning", || warns_of_move(&clone).then_some(()));
+    for (command, ran) in ["doctor", "backups"].map(|command| (command, clone.quorate(&[command]))) {
+        assert!((ran.out + &ran.err).contains("confirm"), "{command}");
+    }
     clone.quorate(&["backup"]).succeeds();
     let kept_by_pruning = |node: &Node| {
         node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
@@ -212,6 +216,49 @@ fn image_is_reported_until_its_lost_writes_are_recovered() {
     assert_eq!(plan["discards"]["prefixes"][0]["changes"], 20, "{plan}");
     recover_lost_writes(&mut node);
     restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
+}
+
+/// Regression test. A moment selected the abandoned writes, which may have been a clone's.
+#[test]
+fn image_with_an_accepted_loss_does_not_select_the_lost_writes() {
+    let store = Store::start();
+    let mut node = rolled_back(&store, &uploading_config(&store), false);
+    let lost = timeline(&node).replace("-2", "-1");
+    node.abandon_conflicts(ErrorCode::EtcdWentBack);
+    let moment = format!("@{}", super::revision(&node) + 5);
+    node.quorate(&["etcd-snapshot", "get", &moment, "key"]).fails(ErrorCode::SnapshotAmbiguous, &[&lost]);
+    assert_eq!(in_bucket(&node, &format!("{moment}:{lost}")), "lost");
+    node.stop();
+}
+
+/// Regression test. A follower stayed healthy if it had listed the bucket before the record of the reset was there.
+#[test]
+fn reset_behind_the_bucket_is_reported_by_every_server() {
+    let store = Store::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| uploading(node, &store));
+    // The region tells the requests of the two servers apart.
+    let config = format!("{}etcd-s3-region: eu-west-1\n", store.config_without("region"));
+    fs::write(cluster[1].config_path(), config).unwrap();
+    let (first, image) = (&mut cluster[0], machine(&store));
+    first.start_settled();
+    put(first, "key", "shared");
+    first.stop();
+    copy_dir(&first.data_dir, &image.data_dir);
+    resume(first);
+    write(first, 11, "lost");
+    wait_uploaded(first);
+    first.stop();
+    copy_dir(&image.data_dir, &first.data_dir);
+    let is_from_first = |seen: &Seen| seen.headers.get("authorization").is_some_and(|it| !it.contains("eu-west-1"));
+    store.inject(Fault::Answer(403, "AccessDenied", "denied", Vec::new()), 0, usize::MAX, is_from_first);
+    first.run_server_with(&["--cluster-reset"]).succeeds();
+    cluster.start_in_order();
+    eventually("the follower's survey", || {
+        (cluster[1].status_json()["snapshots"]["timeline_record"] == "uploaded").then_some(())
+    });
+    store.heal();
+    cluster.all(|node| node.hint(ErrorCode::EtcdWentBack, "backups abandon"));
+    cluster.stop();
 }
 
 #[test]

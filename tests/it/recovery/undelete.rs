@@ -32,6 +32,8 @@ fn only_the_deleted_keys_come_back() {
     put(&node, "/users/1", "newest");
     flush(&node);
     node.set_clock(0);
+    node.etcdctl(&["del", "/users/3"]);
+    put_leased(&node, "/users/lock", "taken over");
     node.etcdctl(&["del", "--prefix", "/users/"]);
     put(&node, "/users/2", "created again");
 
@@ -44,6 +46,8 @@ fn only_the_deleted_keys_come_back() {
     assert_eq!(keys(&plan["keys"]), ["/users/1", "/users/3"]);
     assert_eq!([keys(&plan["skipped_existing"]), keys(&plan["skipped_leased"])], [["/users/2"], ["/users/lock"]]);
     assert_eq!(value(&node, "/users/1"), "");
+    let get = plan["notes"].as_array().unwrap().iter().find_map(|note| note.as_str()?.split_once("/users/lock, run: "));
+    assert_eq!(node.type_hint(get.unwrap().1)[0].out.trim(), "taken over");
     node.quorate(&["undelete", "/users/", "--yes"]).succeeds();
     let values = ["1", "10", "2", "3", "lock"].map(|name| value(&node, &format!("/users/{name}")));
     assert_eq!(values, ["newest", "", "created again", "old", ""]);

@@ -5,6 +5,7 @@
 
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
+use crate::history::facts::BackupFacts;
 use crate::history::graph::{History, LinkKind, TimelineGraph};
 use crate::history::record::{DivergenceCause, RecordReason};
 
@@ -79,6 +80,19 @@ impl TimelineGraph {
         shared.max_by_key(|one| one.revision).filter(|one| one.revision < point.revision)
     }
 
+    /// Returns the last revision that `history` shares with the timeline of `point`, if the operator has abandoned that
+    /// timeline's later writes, and `point` is among them.
+    #[must_use]
+    pub fn shared_before_abandoned(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<i64> {
+        let shared_with = |timeline: &Timeline| {
+            let left = self.summary(timeline).diverged_from().filter(|left| left.timeline == point.timeline)?;
+            // After a rollback, the record names the end of the lost writes, and the first base shows their start.
+            facts.index.bases_of(timeline).map(|base| base.revision).chain([left.revision]).min()
+        };
+        let shared = history.past.iter().filter_map(shared_with).max()?;
+        (history.abandoned.contains(&point.timeline) && shared < point.revision).then_some(shared)
+    }
+
     /// Returns a timeline of the same cluster that follows `left` and every timeline in the stores.
     #[must_use]
     pub fn unused_after(&self, left: &Timeline) -> Timeline {
@@ -145,6 +159,19 @@ mod tests {
         for own in ["a", "a-2"] {
             let viewer = Viewer { timeline: Some(timeline(own)), ..Viewer::default() };
             assert_eq!(names(&graph.prunable(&viewer, u64::MAX)), own);
+        }
+    }
+
+    #[test]
+    fn abandoned_writes_begin_where_the_cluster_went_back() {
+        let record =
+            TimelineRecord::new(timeline("a-2"), Continued, "on-a", 30_000).diverging(point("a", 15), WentBack);
+        let undecided = original().with(record).snapshot("a-2", 4, 32);
+        let accepted = undecided.clone().record("a-2", Abandoned, 40, &[("a", 15)]);
+        for (folder, revision, expected) in [(&accepted, 4, None), (&accepted, 5, Some(4)), (&undecided, 5, None)] {
+            let graph = folder.graph();
+            let history = graph.with_shared_past(graph.history(&timeline("a-2")));
+            assert_eq!(graph.shared_before_abandoned(&folder.facts, &history, &point("a", revision)), expected);
         }
     }
 

@@ -107,8 +107,11 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     found.extend(auth_bypass::check_own(data, &config.invocation, versions).await.map(CheckRow::from));
     found.push(check_certificates(config, data));
     let warnings = running.iter().flat_map(|status| &status.warnings);
-    let expiring = warnings.filter(|warning| warning.code == ErrorCode::ExportedCertificateExpiring);
-    found.extend(expiring.map(|warning| CheckRow::note("certificates", &warning.message, &warning.next)));
+    found.extend(warnings.filter_map(|warning| match warning.code {
+        ErrorCode::ExportedCertificateExpiring => Some(CheckRow::note("certificates", &warning.message, &warning.next)),
+        ErrorCode::SnapshotAmbiguous => Some(CheckRow::note("backups", &warning.message, &warning.next)),
+        _ => None,
+    }));
     let token = quorate_services::token::setting::check(config, data);
     found.extend(token.map(|warning| CheckRow::note("token", warning.message, warning.next)));
     found.extend(check_encryption(config, data, running));

@@ -192,7 +192,10 @@ fn start_tasks(
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
     tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
-    tasks.spawn("timelines", quorate_services::snapshots::timelines::run(state.snapshots.clone(), async {}));
+    tasks.spawn(
+        "timelines",
+        quorate_services::snapshots::timelines::run(state.snapshots.clone(), state.view.clone(), async {}),
+    );
     tasks.spawn("space", space::monitor::run(state.space.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("incidents", incidents::run(state.incidents.clone()));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::status::RecordUpload;
-use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::error::{AppError, ErrorCode, ReportDeduplicator};
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::{clock, faults, log_failure};
@@ -29,6 +29,7 @@ use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::sleep;
 
+use crate::cluster::view::ViewService;
 use crate::snapshots::archive::compare::leave_timeline;
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::bucket_watch::evidence::served_timeline;
@@ -41,6 +42,8 @@ use crate::snapshots::survey_schedule::{MIN_RETRY_INTERVAL, SurveySchedule};
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often each server lists all backups. That also finds the copies that versions without records have started.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// How often a server that has just moved lists the backups, to find out whether a quorum has moved.
+const MOVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the first base of another timeline is awaited.
 const FIRST_BASE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -102,32 +105,38 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
     service.context.external.is_some() || service.context.facts().is_ok_and(|facts| facts.is_leader)
 }
 
-/// Checks whether this server lists the records. A server that asks for a decision has to notice it.
-fn polls(service: &SnapshotService) -> bool {
-    is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
+/// Checks whether this server lists the records. A server has to notice a conflict that another server reports, and the
+/// decision on any conflict that it reports itself.
+fn polls(service: &SnapshotService, view: &ViewService) -> bool {
+    let is_conflict = |code| [ErrorCode::EtcdWentBack, ErrorCode::SnapshotAmbiguous].contains(&code);
+    let is_reported = view.latest().is_some_and(|view| {
+        view.statuses.values().flat_map(|status| &status.problems).any(|problem| is_conflict(problem.code))
+    });
+    is_reported || is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
 /// restore on trial.
-pub async fn run(service: Arc<SnapshotService>, decided: impl Future<Output = ()>) {
+pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
     let mut keeper = TimelineKeeper::default();
     let mut schedule = SurveySchedule::new(poll_interval());
     let (mut settings, mut health) = (service.settings.clone(), service.context.health.clone());
-    let mut token = service.context.token.subscribe();
+    let (mut token, mut views) = (service.context.token.subscribe(), view.subscribe());
     loop {
         let archive_changed = service.archive.next_change();
         let timeline = keeper.current_timeline(&service).await;
         if let Some(timeline) = &timeline {
             service.served.send_if_modified(|served| served.replace(timeline.clone()).as_ref() != Some(timeline));
-            Box::pin(keeper.round(&service, &mut schedule, timeline)).await;
+            Box::pin(keeper.round(&service, &view, &mut schedule, timeline)).await;
         }
         tokio::select! {
             () = archive_changed => {}
             Ok(()) = health.changed() => {}
             Ok(()) = settings.changed() => {}
             Ok(()) = token.changed() => {}
-            () = schedule.wait(polls(&service)), if timeline.is_some() => {}
+            Ok(()) = views.changed() => {}
+            () = schedule.wait(polls(&service, &view)), if timeline.is_some() => {}
             // The timeline is also unknown while the file with the S3 settings is unreadable, which no channel reports.
             () = sleep(MIN_RETRY_INTERVAL), if timeline.is_none() => {}
         }
@@ -183,14 +192,20 @@ impl TimelineKeeper {
         Some(catalog.and_then(|catalog| catalog.viewer.timeline).unwrap_or_else(|| Timeline::first(&cluster_id)))
     }
 
-    async fn round(&mut self, service: &SnapshotService, schedule: &mut SurveySchedule, timeline: &Timeline) {
+    async fn round(
+        &mut self,
+        service: &SnapshotService,
+        view: &ViewService,
+        schedule: &mut SurveySchedule,
+        timeline: &Timeline,
+    ) {
         let seen = (timeline.clone(), service.archive.has_base(timeline));
         let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || schedule.is_survey_due();
         let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
         needs_survey |= service.archive.is_timeline_confirmed(&service.settings.borrow())
             && std::mem::take(&mut self.awaits_comparison);
-        if !needs_survey && polls(service) && schedule.take_poll() {
+        if !needs_survey && polls(service, view) && schedule.take_poll() {
             needs_survey = self.have_records_changed(service).await.unwrap_or(true);
         }
         if !needs_survey {
@@ -301,7 +316,9 @@ impl TimelineKeeper {
         }
         let is_uploaded = self.bucket.is_some() && !has_open_claims;
         *service.record_upload.lock() = is_uploaded.then(|| (timeline.clone(), RecordUpload::Uploaded));
-        Ok(if is_complete && !has_open_claims && !is_moving {
+        Ok(if is_moving {
+            poll_interval().min(MOVE_INTERVAL)
+        } else if is_complete && !has_open_claims {
             faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", SURVEY_INTERVAL)
         } else {
             poll_interval()
@@ -402,6 +419,9 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
         Some(_) => service.timelines.borrow().move_warning.clone(),
         None => catalog.bucket.as_ref().and_then(|_| catalog.move_warning(&service.context.config.invocation)),
     };
+    if let (Some(warning), None) = (&move_warning, &service.timelines.borrow().move_warning) {
+        tracing::warn!(code = warning.code.name(), next = warning.next, "{}", warning.message);
+    }
     let state = TimelineState {
         move_warning,
         has_forked: service.timelines.borrow().has_forked || catalog.graph.timelines().any(is_fork),

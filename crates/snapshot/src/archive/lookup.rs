@@ -25,6 +25,7 @@ use crate::archive::listing::IgnoredFile;
 use crate::archive::protect::SegmentOpenError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader, MAX_CONCURRENT_READS, TimedRevision};
 use crate::archive::segment::Segment;
+use crate::catalog::Catalog;
 use crate::protection::signature::OUTDATED_TOKEN_WARNING;
 
 const GAP_REASON: &str = "it is in a gap of the archive";
@@ -66,6 +67,12 @@ impl ArchiveReader {
                 let local =
                     "only a server's own archive, with `quorate etcd-snapshot export --etcd-s3=false`".to_owned();
                 let choices = vec![shared.to_string(), local];
+                return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
+            }
+            let Catalog { graph, facts, .. } = &self.catalog;
+            if is_past && let Some(revision) = graph.shared_before_abandoned(facts, &query.history, &point) {
+                let why = format!("the changes after revision {revision} of {} were abandoned", point.timeline);
+                let choices = vec![ArchivePoint { revision, ..point.clone() }.to_string(), point.to_string()];
                 return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
             }
             if let ArchivePosition::Revision(_) = moment.position {

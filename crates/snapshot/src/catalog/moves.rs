@@ -114,7 +114,7 @@ impl Catalog {
             let snapshots = self.snapshots_of(&self.graph.history(&shared.timeline));
             let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
             let name = self.name_of(shared).or(earlier.map(|one| escape_control(&one.name)));
-            before.extend(name.map(|name| format!("{name} (from before {time})")));
+            before.extend(name.map(|name| format!("{name} (the data that was started at {time})")));
         }
         let time = starts.into_iter().map(|(_, time)| time).collect::<Vec<_>>().join(" and ");
         Err(MovedCluster { time, before, after: self.name_of(point).unwrap_or_else(|| point.to_string()) }.into())

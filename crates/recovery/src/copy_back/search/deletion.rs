@@ -15,7 +15,7 @@ use quorate_snapshot::archive::deleted::{DeletedKeys, FoundChange, SearchGoal};
 use quorate_snapshot::archive::describe::{zoned_second, zoned_time};
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::ArchiveReader;
-use quorate_snapshot::browse::{self, ValueDetail, ValueSource};
+use quorate_snapshot::browse::{self, SnapshotValue, ValueDetail, ValueSource};
 use quorate_snapshot::browse_error::browse_error;
 use quorate_snapshot::display::shortened_key;
 use quorate_snapshot::kubernetes;
@@ -304,10 +304,8 @@ fn choices_if_mixed(
 
 /// Returns a note on how to read the keys that `plan` skips because of their leases. `source` has their values.
 pub(super) fn leased_note(request: &RepairRequest<'_>, plan: &RepairPlan, source: &str) -> Option<String> {
-    Some(format!(
-        "to see the value of a key that had a lease, run: {}",
-        request.get_command(source, plan.leased.first()?)
-    ))
+    let key = plan.leased.first()?;
+    Some(format!("to see the last value of {}, run: {}", shortened_key(key), request.get_command(source, key)))
 }
 
 /// Compares the deleted keys with etcd. Fails if routine deletions seem to be mixed in, and nobody can be asked.
@@ -334,13 +332,23 @@ pub fn plan(
         let checked = deletion_check::check(file, values, &keys, writer, &selection, *revision);
         notes.extend(checked.map_err(|failure| request.with_guard_advice(failure, &before.to_string(), &selection))?);
     }
+    // A key may have been written again after the first of the deletions.
+    let source_of = |saved: &SnapshotValue| match found.timeline_of(saved.mod_revision) {
+        Some(timeline) if saved.mod_revision > before.revision => {
+            ArchivePoint { timeline: timeline.clone(), revision: saved.mod_revision }
+        }
+        _ => before.clone(),
+    };
+    let leased = keys.iter().filter(|(_, saved)| saved.lease != 0);
+    let leased: BTreeMap<_, _> = leased.map(|(key, saved)| (key.clone(), source_of(saved))).collect();
     let values: Box<dyn ValueSource> = match found.namespace.as_ref().and(state) {
         Some(state) => Box::new(state.file),
         None => Box::new(found.values),
     };
     let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
     notes.extend(related);
-    notes.extend(leased_note(request, &wanted, &before.to_string()));
+    let source = wanted.leased.first().and_then(|key| leased.get(key)).unwrap_or(&before);
+    notes.extend(leased_note(request, &wanted, &source.to_string()));
     let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
     if wanted.keys.is_empty()
         && let Some((key, change)) = found.last_update.filter(is_later)
