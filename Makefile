@@ -89,7 +89,7 @@ test-ci: LINTERS = lint-clippy
 test-full: LINTERS = lint-rust
 test-ci test-full: test-%: setup-test %-tools dist-test
 	python3 -B -m unittest discover --quiet -s scripts
-	$(RUN_TESTS) --tier $* $(if $(LINT),--meanwhile 'make $(LINTERS)')
+	$(RUN_TESTS) --tier $* $(if $(filter 1,$(LINT)),--meanwhile 'make $(LINTERS)')
 
 test-all: test-full
 
