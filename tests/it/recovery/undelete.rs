@@ -32,8 +32,6 @@ fn only_the_deleted_keys_come_back() {
     put(&node, "/users/1", "newest");
     flush(&node);
     node.set_clock(0);
-    node.etcdctl(&["del", "/users/3"]);
-    put_leased(&node, "/users/lock", "taken over");
     node.etcdctl(&["del", "--prefix", "/users/"]);
     put(&node, "/users/2", "created again");
 
@@ -46,8 +44,6 @@ fn only_the_deleted_keys_come_back() {
     assert_eq!(keys(&plan["keys"]), ["/users/1", "/users/3"]);
     assert_eq!([keys(&plan["skipped_existing"]), keys(&plan["skipped_leased"])], [["/users/2"], ["/users/lock"]]);
     assert_eq!(value(&node, "/users/1"), "");
-    let get = plan["notes"].as_array().unwrap().iter().find_map(|note| note.as_str()?.split_once("/users/lock, run: "));
-    assert_eq!(node.type_hint(get.unwrap().1)[0].out.trim(), "taken over");
     node.quorate(&["undelete", "/users/", "--yes"]).succeeds();
     let values = ["1", "10", "2", "3", "lock"].map(|name| value(&node, &format!("/users/{name}")));
     assert_eq!(values, ["newest", "", "created again", "old", ""]);
@@ -56,6 +52,18 @@ fn only_the_deleted_keys_come_back() {
     assert_eq!([&again["copied"], &again["other_deletions"], &again["other_deleted_keys"]], [0, 1, 1]);
     node.quorate(&["undelete", "/users/", "--since=10m", "--all-deletions", "--yes"]).succeeds();
     assert_eq!(value(&node, "/users/10"), "old");
+
+    // The hint for a key with a lease reads its last value, even if that was written between two of the deletions.
+    for key in ["/jobs/1", "/jobs/2"] {
+        put(&node, key, "old");
+    }
+    put_leased(&node, "/jobs/lock", "held");
+    node.etcdctl(&["del", "/jobs/1"]);
+    put_leased(&node, "/jobs/lock", "taken over");
+    node.etcdctl(&["del", "--prefix", "/jobs/"]);
+    let plan = json(&node.quorate(&["undelete", "/jobs/", "--dry-run", "-ojson"]));
+    let get = plan["notes"].as_array().unwrap().iter().find_map(|note| note.as_str()?.split_once("/jobs/lock, run: "));
+    assert_eq!(node.type_hint(get.unwrap().1)[0].out.trim(), "taken over");
     node.stop();
 }
 
