@@ -38,7 +38,7 @@ impl MachineIdentity {
         let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten().map(|entry| entry.path());
         let cards = interfaces.filter(|path| path.join("device").exists());
         let cards: BTreeSet<String> = cards.filter_map(|path| read(&path.join("address"))).collect();
-        // Without a card of its own, this is a container that sees the UUID of whichever host it runs on.
+        // A container has no physical network card, and its host's UUID changes when it is rescheduled.
         let uuid = if cards.is_empty() { None } else { read(Path::new("/sys/class/dmi/id/product_uuid")) };
         Self {
             place: data.root().display().to_string(),

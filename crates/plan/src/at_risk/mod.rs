@@ -140,7 +140,7 @@ impl DataAtRisk {
         });
         let users = (self.users == Some(true)).then(|| "changes to users and roles".to_owned());
         match self.extent {
-            // The age is that of the previous timeline's backup, so it would overstate the loss.
+            // The backup is from the previous timeline, so its age would overstate the loss.
             RiskExtent::Changes if self.writes.is_none() => "the current data".to_owned(),
             RiskExtent::Changes => writes.into_iter().chain(users).collect::<Vec<_>>().join(", and "),
             RiskExtent::Nothing if self.users.is_none() => "no writes".to_owned(),

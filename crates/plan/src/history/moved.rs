@@ -95,7 +95,7 @@ pub fn confirming_record(timeline: &Timeline, moves: &[ClusterMove<'_>], node: &
 /// What the files show about the last run of a version that did not record its machine.
 #[derive(Clone, Copy, Debug)]
 pub struct UnrecordedRun {
-    /// True if etcd was started with the present path of the data directory.
+    /// True if etcd was last started with the current path of the data directory.
     pub has_same_path: bool,
     /// True if the member has had another address, although it does not run in a container.
     pub has_former_address: bool,

@@ -19,7 +19,7 @@ const MAX_COMPARED_SEGMENTS: usize = 8;
 /// How far back the search for a second writer goes, if the servers would have noticed that writer themselves.
 const MAX_SEARCHED_INTERVALS: usize = 12;
 const MAX_SEARCHED_SEGMENTS: usize = 2000;
-/// How far back that search goes on a timeline of a version before 0.6.0, whose servers never noticed.
+/// How far back the search goes on timelines from before 0.6.0, because those versions did not detect a second writer.
 const MAX_SEARCHED_AGE_MS: u64 = 7 * 24 * 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
