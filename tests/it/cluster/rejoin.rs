@@ -106,9 +106,9 @@ fn servers_that_were_reset_separately_are_a_conflict() {
         cluster[number].run_server_with(&["--cluster-reset"]).succeeds();
     }
     cluster[0].start_ready();
-    let files = cluster[1].files();
+    let files = cluster[1].files_outside_cache();
     cluster[1].run_server().fails(ErrorCode::ClusterConflict, &["node1"]);
-    assert_eq!(cluster[1].files(), files);
+    assert_eq!(cluster[1].files_outside_cache(), files);
     // The third one has the data of before, which both continue.
     cluster[2].start_ready();
     wait_for_voters(&cluster[0], 2);

@@ -52,9 +52,9 @@ fn a_server_manages_snapshots_that_it_cannot_read() {
     node.quorate(&["token", "rotate"]).succeeds();
     let token = format!("--token={}", password_of(&node));
     node.stop();
-    let before = node.files();
+    let before = node.files_outside_cache();
     restore(&node, "latest", &[]).fails(ErrorCode::SnapshotKeyMissing, &[]);
-    assert_eq!(node.files(), before);
+    assert_eq!(node.files_outside_cache(), before);
 
     // The private key and a later token recover the CAs. The new machine has no encryption setting yet.
     let machine = new_machine(&store);

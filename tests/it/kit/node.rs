@@ -659,6 +659,11 @@ impl Node {
         files.sort();
         files
     }
+
+    /// Like [`Self::files`], but without the cache, to which any command that lists the bucket may add a file.
+    pub fn files_outside_cache(&self) -> Vec<PathBuf> {
+        self.files().into_iter().filter(|path| !path.starts_with(self.server_dir().join("cache"))).collect()
+    }
 }
 
 impl Drop for Node {

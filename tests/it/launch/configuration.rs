@@ -346,9 +346,9 @@ fn a_secret_that_others_can_read_is_pointed_out() {
 fn the_data_directory_of_k3s_is_left_alone() {
     let node = Node::new(&Etcd::usual());
     fs::create_dir_all(node.data_dir.join("server/cred")).unwrap();
-    let before = node.files();
+    let before = node.files_outside_cache();
     node.run_server().fails(ErrorCode::InvalidConfiguration, &["--data-dir", "k3s", "RKE2"]);
-    assert_eq!(node.files(), before);
+    assert_eq!(node.files_outside_cache(), before);
     node.quorate(&["etcd-snapshot", "ls"]).succeeds();
 }
 
