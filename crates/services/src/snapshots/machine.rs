@@ -1,10 +1,10 @@
 //! Notes on which machine this server runs. If its data has run elsewhere, the bucket gets a record of that before it
 //! gets any backup, because this server may be a clone.
 
+use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_base::host::MachineIdentity;
 use quorate_base::job::blocking;
-use quorate_base::{clock, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::record::{MachineStart, RecordReason, TimelineRecord};
@@ -47,15 +47,9 @@ pub(super) fn configured_record(
     TimelineRecord { settings: Some(settings), machine: Some(machine), ..record }
 }
 
-/// Uploads the record of a move that this process has noticed. Call it before uploading a backup. A failure does not
-/// prevent the backup, because the status reports a missing record.
-pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) {
-    if let Err(failure) = Box::pin(try_upload_move(service, bucket)).await {
-        log_failure!(warn, failure.to_report(), "cannot record in the bucket that this server has moved");
-    }
-}
-
-async fn try_upload_move(service: &SnapshotService, bucket: &Bucket) -> Result<(), AppError> {
+/// Uploads the record of a move that this process has noticed. No backup may be uploaded unless this has succeeded,
+/// because a restore would otherwise take a clone's writes for the original's.
+pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) -> Result<(), AppError> {
     let Some(since_ms) = *service.unsent_moves_since_ms.lock() else { return Ok(()) };
     // Without a quorum, the server cannot have written anything since it started.
     let Ok(facts) = service.context.facts() else { return Ok(()) };

@@ -504,7 +504,7 @@ impl Uploader {
     /// Makes sure that the bucket shows a move, and that the newest token opens everything there. Call it after
     /// choosing the files to upload, so that it covers their keys.
     async fn prepare_bucket(&mut self, service: &SnapshotService) -> Result<(), AppError> {
-        upload_move(service, &self.bucket.0.bucket).await;
+        Box::pin(upload_move(service, &self.bucket.0.bucket)).await?;
         let ids = Some(blocking(|| BackupKeys::load().token_keys().map(|key| key.id().clone()).collect()).await?);
         if self.published_keys != ids {
             key_files::required_before_backup(Box::pin(key_files::publish_in_bucket(&self.bucket.0.bucket)).await)?;

@@ -69,12 +69,15 @@ pub(crate) async fn attempt(
             }
         };
         abort_stale_uploads(service, &bucket).await;
-        if let Err(failure) = key_files::required_before_backup(key_files::publish_in_bucket(&bucket).await) {
+        let prepare = async {
+            key_files::required_before_backup(key_files::publish_in_bucket(&bucket).await)?;
+            upload_move(service, &bucket).await
+        };
+        if let Err(failure) = Box::pin(prepare).await {
             // Drop the client, in case its credentials have expired.
             *connected = None;
             return Err(failed_with(&place, failure));
         }
-        upload_move(service, &bucket).await;
         if pending.is_shared
             && let Some(found) = find_slot_in_bucket(service, &bucket, &manifest).await
         {
