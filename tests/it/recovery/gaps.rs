@@ -84,10 +84,10 @@ fn unreadable_or_missing_segment_is_refused_until_it_is_accepted() {
     fs::remove_file(&missing).unwrap();
     fs::create_dir(&missing).unwrap();
     node.quorate(&["etcd-snapshot", "changes"]).fails(ErrorCode::ReadFailed, &["may be intact"]);
-    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ReadFailed, &["--accept-gap"]);
+    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ReadFailed, &["--accept-loss"]);
     fs::remove_dir(&missing).unwrap();
-    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ArchiveGap, &["--accept-gap"]);
-    node.quorate(&["revert", "key", "--dry-run"]).fails(ErrorCode::ArchiveGap, &["--accept-gap"]);
+    node.quorate(&["undelete", "key", "--yes"]).fails(ErrorCode::ArchiveGap, &["--accept-loss"]);
+    node.quorate(&["revert", "key", "--dry-run"]).fails(ErrorCode::ArchiveGap, &["--accept-loss"]);
     assert!(node.quorate(&["undelete", "key", "--dry-run", "--accept-gap"]).succeeds().contains("outdated"));
     assert_eq!(crate::archive::json(&node, &["changes"])["gaps"].as_array().unwrap().len(), 1);
     assert_eq!(value(&node, "key"), "");

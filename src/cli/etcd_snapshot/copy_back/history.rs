@@ -57,8 +57,8 @@ pub(super) struct KeyScope {
 #[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub(super) struct HistoryFlags {
     /// Continue even if the archive lacks some changes, so that values may be outdated
-    #[arg(long, hide_short_help = true)]
-    accept_gap: bool,
+    #[arg(long, alias = "accept-gap", hide_short_help = true)]
+    accept_loss: bool,
     /// List the keys, without writing any
     #[arg(long)]
     pub dry_run: bool,
@@ -215,7 +215,7 @@ impl HistoryFlags {
             verb,
             scope: scope.to_scope(),
             matching: KeyMatch::Prefix,
-            accepts_gaps: self.accept_gap,
+            accepts_gaps: self.accept_loss,
             live: writer.head(scope.prefix())?,
             config: &context.config,
             store_flags: &context.store_flags,

@@ -82,7 +82,7 @@ diagnostic! { UndeleteRefusal {
     ),
     Self::Overwritten { revert, .. } => KeyNotFound("to put the previous value back, run: {revert}"),
     Self::Mixed { choices, .. } => SnapshotAmbiguous("choose the keys.\n    {}", choices.join("\n    ")),
-    Self::NoValues(_) => ArchiveGap("run this command on another server. To copy back the other keys, add --accept-gap"),
+    Self::NoValues(_) => ArchiveGap("run this command on another server. To copy back the other keys, add --accept-loss"),
 }}
 
 /// What the search of the archive has found.

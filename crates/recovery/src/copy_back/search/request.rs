@@ -47,7 +47,7 @@ pub(super) struct ArchiveGapError {
 
 diagnostic! { ArchiveGapError {
     Self { advice, .. } => ArchiveGap({
-        let accept = AdvisedAction::repeat_with(["--accept-gap"]).when(ActionCondition::LossAccepted);
+        let accept = AdvisedAction::repeat_with(["--accept-loss"]).when(ActionCondition::LossAccepted);
         Advice::new(format!("{advice}. To continue with what this server has, add {accept}"), [accept])
     }),
 }}
@@ -155,7 +155,7 @@ impl RepairRequest<'_> {
     /// Returns this command with the flags in `more`, and without `--yes`.
     #[must_use]
     pub fn command(&self, more: &str) -> String {
-        let accept = if self.accepts_gaps { " --accept-gap" } else { "" };
+        let accept = if self.accepts_gaps { " --accept-loss" } else { "" };
         self.command_for(self.verb, &format!("{more}{accept}"), &self.scope.prefix)
     }
 
