@@ -1,5 +1,5 @@
 # Prometheus alerting rules for quorate. They use quorate's metrics (docs/reference/metrics.md) and etcd's metrics.
-# docs/operate/monitoring.md lists the alerts and explains how to set the `cluster` and `instance` labels.
+# docs/reference/metrics.md lists the alerts, and docs/operate/monitoring.md explains the labels.
 #
 # A critical alert should page someone. Handle warnings the same day, and warnings about space or backups at once.
 #
