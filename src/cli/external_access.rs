@@ -167,7 +167,7 @@ impl EtcdctlFlags {
     /// Determines the etcd that the command works on.
     pub(super) fn resolve(&self, config: &Config, given: &RawOptions) -> Result<EtcdTarget, AppError> {
         let mut flags = self.clone();
-        if self.has_endpoints() || !has_server_or_config(config, given) {
+        if self.has_endpoints() || (variable("ENDPOINTS").is_some() && !has_server_or_config(config, given)) {
             flags.fill_from_environment(config)?;
         }
         if flags.has_endpoints() {
@@ -194,13 +194,19 @@ impl EtcdctlFlags {
         })
     }
 
+    /// Returns the credentials for a command that finds etcd by itself, so that the endpoints may be empty.
+    pub(super) fn credentials(&self, config: &Config) -> Result<ExternalEtcdConfig, AppError> {
+        let mut flags = self.clone();
+        flags.fill_from_environment(config)?;
+        Ok(flags.into_config()?)
+    }
+
     /// Takes each setting that has no flag from its variable, and says which variables were used.
     fn fill_from_environment(&mut self, config: &Config) -> Result<(), FlagError> {
         let mut used = Vec::new();
         let mut take = |name: &'static str| variable(name).inspect(|_| used.push(format!("ETCDCTL_{name}")));
         if !self.has_endpoints() {
-            let Some(endpoints) = take("ENDPOINTS") else { return Ok(()) };
-            self.endpoints = vec![endpoints];
+            self.endpoints.extend(take("ENDPOINTS"));
         }
         for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
             // `quorate env` exports the local server's certificates, which are of no use for another etcd.
@@ -262,12 +268,11 @@ impl EtcdctlFlags {
             _ => {}
         }
         let is_tls_default = self.requires_tls || self.cacert.is_some() || self.cert.is_some();
-        Ok(ExternalEtcdConfig {
-            endpoints: EtcdUrl::parse_list(&self.endpoints.join(","), is_tls_default).map_err(FlagError::Endpoints)?,
-            ca_file: self.cacert,
-            cert_file: self.cert,
-            key_file: self.key,
-            login,
-        })
+        let endpoints = if self.endpoints.is_empty() {
+            Vec::new()
+        } else {
+            EtcdUrl::parse_list(&self.endpoints.join(","), is_tls_default).map_err(FlagError::Endpoints)?
+        };
+        Ok(ExternalEtcdConfig { endpoints, ca_file: self.cacert, cert_file: self.cert, key_file: self.key, login })
     }
 }

@@ -9,6 +9,7 @@
 //! to print, and `interrupt` to handle signals. `help` arranges the help pages, and `guess` suggests the command that
 //! the user meant.
 
+mod adopt;
 mod arguments;
 mod certificate;
 mod command_config;
@@ -127,6 +128,7 @@ enum Verb {
     Etcd(Box<etcd::EtcdCommandArgs>),
     /// List and change the members of the cluster
     Member(member::MemberArgs),
+    Adopt(Box<adopt::AdoptArgs>),
     Dashboard(dashboard::DashboardArgs),
     Doctor(doctor::DoctorArgs),
     Space(space::SpaceArgs),
@@ -195,6 +197,7 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         Verb::Backups(args) => etcd_snapshot::backups::run(&global, &args),
         Verb::Space(args) => space::run(&global, &args),
         Verb::Defrag(args) => defrag::run(&global, &args),
+        Verb::Adopt(args) => adopt::run(&global, &args),
         Verb::Member(args) => member::run(&global, &args),
         Verb::Status(args) => status::run(&global, &args),
         Verb::Dashboard(args) => dashboard::run(&global, &args),

@@ -87,6 +87,9 @@ fn display_name(server: &ServerView) -> String {
 /// Returns a sentence about the part of a server's state that its row cannot show.
 fn server_note(server: &ServerView) -> Option<String> {
     let name = display_name(server);
+    if server.is_unmanaged {
+        return Some(format!("quorate does not run {name}; to change that, run quorate adopt there"));
+    }
     if server.reachable == Reachability::Etcd {
         return Some(format!("etcd on {name} responds, but quorate's control API there does not"));
     }

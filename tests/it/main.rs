@@ -4,6 +4,7 @@
 
 mod kit;
 
+mod adopt;
 mod archive;
 mod cluster;
 mod dashboard;

@@ -189,6 +189,9 @@ pub struct ServerView {
     /// True for the responding server.
     pub is_self: bool,
     pub reachable: Reachability,
+    /// True if another service than quorate runs the member, because the cluster is only partly adopted.
+    #[serde(default)]
+    pub is_unmanaged: bool,
     /// The reason why the server's etcd or control API is not responding.
     pub reason: Option<String>,
     /// The health that the server reports for itself.

@@ -27,11 +27,13 @@
 //! | Report problems and warnings | `problem`, `suggest`, `secret_warnings`, `time_zone` |
 //!
 //! In addition, `print` implements `--print-config`, and `dashboard_file` and `dashboard_password` handle the
-//! dashboard's files. [`saved_settings`] selects the options that are stored with the backups. The value of
+//! dashboard's files. [`saved_settings`] selects the options that are stored with the backups. [`adopted`] reads
+//! the configuration file of a plain etcd, and writes the options that keep its settings. The value of
 //! `datastore-endpoint` is parsed by [`quorate_base::datastore_endpoint`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
+pub mod adopted;
 mod archive_options;
 mod build;
 mod checks;
@@ -88,4 +90,4 @@ pub use s3::S3Config;
 pub use secret_warnings::{secrets_in_flags, token_file_warning};
 pub use time_zone::unknown_time_zone;
 pub use token_file::{TokenFileError, from_reader as read_token, read as read_token_file, reread as reread_token_file};
-pub use value_types::{EtcdArg, parse_switch};
+pub use value_types::{EtcdArg, parse_switch, reserved_flag_hint};

@@ -146,7 +146,7 @@ pub struct EtcdArg {
 
 /// If quorate controls the etcd flag `key`, returns a hint on what to do instead of setting it.
 #[must_use]
-pub(super) fn reserved_flag_hint(key: &str) -> Option<&'static str> {
+pub fn reserved_flag_hint(key: &str) -> Option<&'static str> {
     const DATA: &str = "use `data-dir`";
     const ADDRESS: &str = "use `node-ip` and the port options";
     const TLS: &str = "quorate creates the certificates; see `tls-san`";

@@ -367,6 +367,12 @@ pub async fn check_arguments(
     Err(BinaryError::Arguments { version, refused })
 }
 
+/// Checks whether etcd has the flag `key`.
+pub async fn has_flag(program: &EtcdProgram, key: &str, value: &str) -> Result<bool, BinaryError> {
+    let refusal = refused_arguments(program, vec![format!("--{key}={value}")], None).await?;
+    Ok(!refusal.is_some_and(|said| said.starts_with("flag provided but not defined")))
+}
+
 /// Runs etcd with `flags` and `--version`. Returns its error message if it rejects the flags.
 async fn refused_arguments(
     program: &EtcdProgram,

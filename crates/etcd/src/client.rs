@@ -62,6 +62,12 @@ impl ClientError {
             || matches!(self, Self::Etcd(etcd_client::Error::GRpcStatus(status)) if is_of_etcd(status))
     }
 
+    /// Checks whether etcd rejected the request because the client has not logged in.
+    pub(super) fn needs_login(&self) -> bool {
+        // ErrGRPCUserEmpty (etcd api/v3rpc/rpctypes).
+        matches!(self, Self::Etcd(etcd_client::Error::GRpcStatus(status)) if status.message().ends_with("user name is empty"))
+    }
+
     /// Checks whether the requested revision has been compacted.
     pub(super) fn is_compacted(&self) -> bool {
         // "required revision has been compacted" (etcd api/v3rpc/rpctypes).
@@ -242,8 +248,9 @@ impl EtcdClient {
             let tls = TlsOptions::new()
                 .ca_certificate(Certificate::from_pem(read(data.certificate("server-ca").certificate)?))
                 .identity(Identity::from_pem(read(launcher.certificate)?, read(launcher.key)?));
-            let options =
-                ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
+            let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
+            // Only a member that has not been adopted yet serves plain HTTP.
+            let options = if url.starts_with("http://") { options } else { options.with_tls(tls) };
             Ok(Self { client: with_request_timeout(Client::connect([url], Some(options))).await?, timeout })
         })
     }

@@ -4,8 +4,9 @@
 //! counted separately from user keys.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
-use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp, WatchOptions};
 
 use super::client::{ClientError, EtcdClient, with_request_timeout};
 
@@ -13,6 +14,10 @@ use super::client::{ClientError, EtcdClient, with_request_timeout};
 pub const QUORATE_KEY_PREFIX: &str = "/quorate/";
 /// The prefix under which each server publishes its addresses, followed by its member ID.
 pub const SERVER_KEY_PREFIX: &str = "/quorate/servers/";
+/// The prefix of the keys that mark the members that quorate has not adopted, followed by the member ID.
+pub const UNMANAGED_KEY_PREFIX: &str = "/quorate/unmanaged/";
+/// How long etcd may take to replay the history of a prefix, for which it reads the history of all keys.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default limit on the number of keys to list. The length of each key is bounded by etcd's request size limit,
 /// which is 1.5 MiB by default.
 const MAX_KEYS: i64 = 16;
@@ -60,6 +65,32 @@ impl EtcdClient {
             last_written: answer.kvs().iter().map(etcd_client::KeyValue::mod_revision).max(),
             is_truncated: answer.more(),
         }))
+    }
+
+    /// Returns the revisions in the history that have changed `prefix` before the revision `before`, oldest first.
+    /// `before` must have changed the prefix too, because that is how the end of the replay is recognized.
+    pub async fn own_changes_before(&mut self, prefix: &str, before: i64) -> Result<Vec<i64>, ClientError> {
+        let replay = async {
+            let (mut start, mut revisions) = (1, Vec::new());
+            while start < before {
+                let options = WatchOptions::new().with_prefix().with_start_revision(start);
+                let mut watch = self.client.watch(prefix, Some(options)).await?;
+                start = loop {
+                    let Some(response) = watch.message().await? else { return Err(ClientError::Timeout) };
+                    if response.compact_revision() > start {
+                        break response.compact_revision();
+                    }
+                    for revision in response.events().iter().filter_map(|event| Some(event.kv()?.mod_revision())) {
+                        if revision >= before {
+                            return Ok(revisions);
+                        }
+                        revisions.push(revision);
+                    }
+                };
+            }
+            Ok(revisions)
+        };
+        tokio::time::timeout(REPLAY_TIMEOUT, Box::pin(replay)).await.unwrap_or(Err(ClientError::Timeout))
     }
 
     /// Lists up to 16 keys under `prefix`. If the response would be too large, returns only their count.

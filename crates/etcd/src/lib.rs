@@ -42,6 +42,7 @@ pub mod embedded;
 pub mod external;
 pub mod keys;
 pub mod log_line;
+mod member_report;
 pub mod members;
 pub mod orphan;
 mod payload;

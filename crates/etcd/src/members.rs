@@ -11,10 +11,13 @@ use etcd_client::MemberAddOptions;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::error::diagnostic;
 use quorate_plan::membership::{ListedMember, MemberReport};
 
 use crate::client::{ClientError, EtcdClient, PROBE_KEY, to_listed_member, with_request_timeout};
+use crate::external::ExternalEtcd;
+use crate::member_report::{report_from_metrics, to_member_report};
 
 /// The total timeout for getting one member's status, across all of its client URLs.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -220,22 +223,6 @@ impl EtcdClient {
     }
 }
 
-pub(super) fn to_member_report(status: &etcd_client::StatusResponse) -> MemberReport {
-    let header = status.header();
-    MemberReport {
-        cluster_id: format!("{:x}", header.map_or(0, etcd_client::ResponseHeader::cluster_id)),
-        member_id: header.map_or(0, etcd_client::ResponseHeader::member_id),
-        version: status.version().to_owned(),
-        leader_id: status.leader(),
-        raft_term: status.raft_term(),
-        raft_index: status.raft_index(),
-        raft_applied_index: status.raft_applied_index(),
-        revision: header.map_or(0, etcd_client::ResponseHeader::revision),
-        db_size: status.db_size(),
-        db_in_use: status.raft_used_db_size(),
-    }
-}
-
 /// Connects to `member`, using the first of its client URLs that responds with the member's ID.
 pub async fn connect_to(data: &DataDir, member: &ListedMember) -> Result<EtcdClient, ClientError> {
     let mut failure = ClientError::Timeout;
@@ -257,6 +244,19 @@ pub async fn move_leader(data: &DataDir, leader: &ListedMember, target: u64) -> 
     client.move_leader(target).await
 }
 
+/// Returns the status of the member at `url`. A member that has not been adopted may not accept the launcher's
+/// certificate as a login, but still publishes its metrics.
+async fn report_at(data: &DataDir, url: &str, timeout: Duration) -> Result<MemberReport, ClientError> {
+    match EtcdClient::connect_for(data, url, timeout).await?.report().await {
+        Err(refused) if refused.needs_login() => {
+            let Ok(url) = EtcdUrl::parse(url, true) else { return Err(refused) };
+            let page = ExternalEtcd::as_launcher(data, None).metrics_page(&url).await;
+            page.as_deref().and_then(report_from_metrics).ok_or(refused)
+        }
+        report => report,
+    }
+}
+
 /// Returns the status of `member`. All of its client URLs are tried concurrently, and the error describes the last
 /// failure.
 pub async fn report_of(data: &DataDir, member: &ListedMember, timeout: Duration) -> Result<MemberReport, String> {
@@ -264,8 +264,7 @@ pub async fn report_of(data: &DataDir, member: &ListedMember, timeout: Duration)
         return Err("it has not started yet".into());
     }
     let urls = member.client_urls.iter().take(MAX_URLS);
-    let mut asked: FuturesUnordered<_> =
-        urls.map(|url| async move { EtcdClient::connect_for(data, url, timeout).await?.report().await }).collect();
+    let mut asked: FuturesUnordered<_> = urls.map(|url| report_at(data, url, timeout)).collect();
     let answer = async {
         let mut failure = "no response".to_owned();
         while let Some(answered) = asked.next().await {

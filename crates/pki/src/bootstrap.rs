@@ -117,6 +117,12 @@ impl BootstrapRecord {
         serde_json::from_slice::<Self>(bytes).ok().map(|record| record.cluster_id)
     }
 
+    /// Returns the etcd key under which the record is stored.
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{BOOTSTRAP_KEY_PREFIX}{}", self.seal.id())
+    }
+
     /// Serializes the record as JSON, for storage in etcd.
     pub fn encode(&self) -> Result<Vec<u8>, PkiError> {
         serde_json::to_vec(self).map_err(|_| PkiError::Cryptography)

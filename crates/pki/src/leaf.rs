@@ -166,7 +166,7 @@ fn subject_of<'a>(certificate: &'a X509Certificate<'_>) -> LeafSubject<'a> {
     LeafSubject { organization: organization_of(certificate), common_name }
 }
 
-fn alt_name_text(name: &GeneralName<'_>) -> Option<String> {
+pub(super) fn alt_name_text(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some(canonical_name(name)),
         GeneralName::IPAddress(bytes) => {

@@ -11,6 +11,7 @@
 //! - [`certificates`] has [`ensure`], the entry point. It builds on [`authority`] ([`CaBundle`], the two CAs of a
 //!   cluster) and [`leaf`] (the certificates that they sign).
 //! - [`rotation`] replaces the CAs of a running cluster, and [`client_cert`] issues certificates to client programs.
+//! - [`import`] turns the CA of an existing etcd into a CA of the cluster.
 //! - [`token`] reads and writes the cluster's secret. [`kdf`] derives a key from the token's password. [`proof`] uses
 //!   that key to authenticate a connection, and [`seal`] uses it to encrypt the CAs, which [`bootstrap`] wraps for
 //!   storage in etcd.
@@ -30,6 +31,7 @@ pub mod client_cert;
 mod client_gate;
 mod error;
 pub mod exported;
+pub mod import;
 pub mod kdf;
 pub mod leaf;
 pub mod login_key;

@@ -305,6 +305,14 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
     let (names, in_words) = (listed(&silent), |one, several| singular_or_plural(&silent, one, several));
     let reset = invocation.action(&["restore"]).when(ActionCondition::ServersLost);
     let log = AdvisedAction::service(ServiceVerb::Log);
+    if down.iter().any(|server| server.member.is_unmanaged) {
+        let message = format!(
+            "this server has no quorum and cannot serve requests: etcd has no leader, and {names} {} \
+            not responding",
+            in_words("is", "are")
+        );
+        return problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, unmanaged_step(down));
+    }
     let (seen, next) = match silent.first().map(|first| format!("on {first}: {}", check_service(first))) {
         None => (
             format!("the other servers that respond ({}) have no leader either", listed(&running)),
@@ -336,8 +344,21 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
     problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, Advice::new(next, actions))
 }
 
+/// Returns the next step if some of the servers that are `down` have not been adopted.
+fn unmanaged_step(down: &[&ObservedServer]) -> Advice {
+    let nodes: Vec<&str> = down.iter().filter(|one| one.member.is_unmanaged).map(|one| one.node()).collect();
+    let text = format!(
+        "quorate does not run {0}, so check the etcd service there. If you are adopting {0}, start quorate there",
+        listed(&nodes)
+    );
+    text.into()
+}
+
 /// Returns the next step that lets the cluster tolerate a failure again. `down` must not be empty.
 fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation) -> Advice {
+    if down.iter().any(|server| server.member.is_unmanaged) {
+        return unmanaged_step(down);
+    }
     let (silent, _) = split_by_launcher_reachability(down);
     if let Some(foreign) = down.iter().find(|server| matches!(server.launcher, LauncherReachability::Foreign(_))) {
         return rejoin_step(foreign.node(), invocation);
@@ -389,6 +410,7 @@ fn unreachable_member_problem(server: &ObservedServer, invocation: &CliInvocatio
     let node = server.node();
     let why = server.member.reason.as_deref().unwrap_or("no response");
     let (message, next) = match (&server.launcher, &server.own_problem) {
+        _ if server.member.is_unmanaged => (format!("{node} is unreachable: {why}"), unmanaged_step(&[server])),
         (LauncherReachability::Answers, Some(own)) => {
             (format!("etcd on {node} is not serving: {}", own.message), unhealthy_etcd_step(server, invocation))
         }

@@ -64,6 +64,9 @@ pub struct ServerRecord {
     /// The URL at which the server's launcher serves the control API to other servers.
     #[serde(default)]
     pub control_url: Option<String>,
+    /// True if another service than quorate runs the member, because the cluster is only partly adopted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unmanaged: bool,
     /// The peer URLs from etcd's member list.
     #[serde(default)]
     pub peer_urls: Vec<String>,
@@ -311,6 +314,11 @@ impl ClusterRecord {
         others.filter_map(|server| server.control_url.as_deref())
     }
 
+    /// Returns the other members that quorate does not run.
+    pub fn unmanaged_servers(&self) -> impl Iterator<Item = &ServerRecord> {
+        self.servers.iter().filter(|server| server.is_unmanaged && server.member_id != self.member_id)
+    }
+
     /// Returns the value that [`Self::former_servers`] should have after a reset or restore leaves this server alone.
     #[must_use]
     pub fn servers_left_behind(&self) -> Vec<String> {
@@ -426,7 +434,7 @@ impl ClusterRecord {
                 }
                 (new, old) => new.or(old),
             };
-            let control_url = listed.control_url.or(known.control_url);
+            let control_url = if listed.is_unmanaged { None } else { listed.control_url.or(known.control_url) };
             ServerRecord { control_url, applied, seen, former_urls: known.former_urls, other: known.other, ..listed }
         };
         let mut servers: Vec<ServerRecord> = listed.into_iter().map(merge).collect();

@@ -101,6 +101,8 @@ pub struct Member {
     pub node: String,
     /// True if this is the observing server's own member.
     pub is_self: bool,
+    /// True if another service than quorate runs the member, because the cluster is only partly adopted.
+    pub is_unmanaged: bool,
     pub role: MemberRole,
     /// The member's status, or `None` if it did not respond.
     pub report: Option<MemberReport>,

@@ -51,6 +51,12 @@ impl NamePrefix {
         Self("pre-upgrade".to_owned())
     }
 
+    /// Returns the base name of snapshots taken before quorate takes over a member.
+    #[must_use]
+    pub fn pre_adopt() -> Self {
+        Self("pre-adopt".to_owned())
+    }
+
     /// Returns the base name of snapshots taken before a member is removed.
     #[must_use]
     pub fn before_member_remove() -> Self {

@@ -18,7 +18,7 @@ use quorate_base::{durable, log_failure};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
-use quorate_etcd::data_state::has_data;
+use quorate_etcd::data_state::{has_data, member_count};
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaSource, CertificateStatus, EtcdState, PkiError};
 use quorate_plan::command::CliInvocation;
@@ -64,6 +64,13 @@ diagnostic! { CasLost {
          restore the directory from a backup. Reset the cluster only if the other servers are permanently lost: {}", invocation.server("--cluster-reset")
     ),
 }}
+
+/// The data of a server without a cluster record has sealed CAs that its token does not open.
+#[derive(Debug, thiserror::Error)]
+#[error("the token does not open the cluster's CAs, which are stored in this server's data")]
+struct SealNotOpened;
+
+diagnostic!(SealNotOpened => WrongToken("set token-file to the token that the other servers use"));
 
 /// The CAs of a server on a shared database could not be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -147,7 +154,12 @@ async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, A
     if data.datastore().is_some_and(Datastore::is_shared) {
         return Err(SharedCasLost { dir: data.tls() }.into());
     }
-    if record.member_count() > 1 {
+    // The record may be missing too, for example if the data was moved here by hand.
+    let stored = data.clone();
+    if record.member_count() > 1 || blocking(move || member_count(&stored)).await? > 1 {
+        if !seals.is_empty() && !tokens.is_empty() && !record.was_healthy() {
+            return Err(SealNotOpened.into());
+        }
         return Err(CasLost { dir: data.tls(), invocation: config.invocation.clone() }.into());
     }
     Ok(false)

@@ -23,6 +23,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`data_lock`] | Locks the data directory, and stops any orphaned etcd |
+//! | [`adopt`] | Takes over the member of a plain etcd, and gives it back |
 //! | [`ca_recovery`] | Recovers missing CAs from a seal |
 //! | [`survey`] | Asks the other servers about the cluster |
 //! | [`rejoin`] | Retires data that no longer belongs to the cluster |
@@ -32,6 +33,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
+pub mod adopt;
 pub mod archive_tail;
 pub mod authentication;
 pub mod backup_plan;

@@ -27,6 +27,8 @@ use crate::seal_history::SealHistory;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the result of a check allows data to be forwarded on a password URL.
 const MAX_CHECK_AGE: Duration = Duration::from_millis(100);
+/// How long the server's readiness waits for the first check.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 struct Check {
@@ -150,6 +152,21 @@ impl ClientUrlService {
     #[must_use]
     pub fn refusals(&self) -> Vec<(ClientAccess, ClientRefusal)> {
         self.configured_kinds().filter_map(|access| Some((access, self.admission(access).refusal()?))).collect()
+    }
+
+    /// Checks whether a kind of URL has yet to be checked since etcd became ready.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.refusals().iter().any(|(_, refusal)| *refusal == ClientRefusal::EtcdNotReady)
+    }
+
+    /// Waits until every kind of URL has been checked since etcd became ready, or until a check has taken too long.
+    pub async fn wait_until_decided(&self) {
+        for access in self.configured_kinds() {
+            let mut latest = self.admission(access).latest.subscribe();
+            let decided = latest.wait_for(|check| check.refusal != Some(ClientRefusal::EtcdNotReady));
+            drop(tokio::time::timeout(DECISION_TIMEOUT, decided).await);
+        }
     }
 
     fn urls(&self, access: ClientAccess) -> impl Iterator<Item = &ClientUrl> {

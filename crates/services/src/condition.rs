@@ -81,7 +81,12 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let last_words =
         child.last_exit.as_deref().filter(|_| has_just_ended && !matches!(child.state, ChildState::Running(_)));
     let last_words = last_words.and_then(disk_in_last_words);
-    let (mut not_serving, is_settling) = why_not_serving(child.state, child.last_exit.as_deref(), &health);
+    let (mut not_serving, is_settling) = match why_not_serving(child.state, child.last_exit.as_deref(), &health) {
+        (None, _) if state.client_urls.is_undecided() => {
+            (Some("the URLs for clients without a certificate are still being checked".into()), true)
+        }
+        found => found,
+    };
     let is_slow =
         child.started.and_then(|at| clock::now().duration_since(at).ok()).is_some_and(|age| age > SLOW_START_THRESHOLD);
     if let (ChildState::Starting, EtcdHealth::Unhealthy(why), true) = (child.state, &health, is_slow) {

@@ -15,6 +15,7 @@ use quorate_etcd::cluster::record_file::RecordInput;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::token_holder::TokenHolder;
+use quorate_plan::adoption::UnmanagedMembers;
 use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ListedMember, node_name};
 use tokio::sync::{mpsc, watch};
@@ -132,6 +133,24 @@ impl ServerContext {
         self.directory.node(&member.id).unwrap_or_else(|| node_name(&member.name).to_owned())
     }
 
+    /// Returns the names of the other members that quorate does not run, as far as this server has last seen.
+    #[must_use]
+    pub fn unmanaged_members(&self) -> Vec<String> {
+        self.directory.unmanaged().into_values().filter(|name| *name != self.member_name).collect()
+    }
+
+    /// Checks that quorate runs every member, before it does `act`, such as "rotate the token".
+    pub async fn require_all_managed(&self, act: &'static str) -> Result<(), UnmanagedMembers> {
+        if self.external.is_none()
+            && self.binary.datastore.is_etcd()
+            && let (Ok(facts), Ok(mut etcd)) = (self.facts(), self.etcd().await)
+        {
+            self.directory.refresh(&mut etcd, &facts.member_list).await;
+        }
+        let names = self.unmanaged_members();
+        if names.is_empty() { Ok(()) } else { Err(UnmanagedMembers::NotAdopted { act, names }) }
+    }
+
     /// Triggers a health check without waiting for it, for example after a membership change.
     pub fn trigger_health_check(&self) {
         self.defragmentation.check_now.notify_one();
@@ -147,6 +166,7 @@ impl ServerContext {
             etcd_version: self.binary.version,
             control_urls: self.directory.urls(),
             nodes: self.directory.nodes(),
+            unmanaged: self.directory.unmanaged().into_keys().collect(),
             applied: BTreeMap::new(),
         }
     }

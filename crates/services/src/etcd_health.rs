@@ -257,7 +257,7 @@ impl HealthMonitor {
                     event = "peer-url-changed",
                     found,
                     wanted,
-                    "this server's address has changed; updating its peer URL in the cluster"
+                    "this server's peer URL has changed; updating it in the cluster"
                 );
                 let why = match connected.update_peer_url(member, &wanted).await {
                     Ok(()) => "the peer URL is being updated".to_owned(),

@@ -64,6 +64,11 @@ impl MaintenanceModeService {
         mode.filter(|mode| mode.until > clock::rfc3339(clock::now()))
     }
 
+    /// Checks whether automatic repairs must wait, because the mode is on or quorate does not run every member.
+    pub async fn pauses_repairs(&self) -> bool {
+        !self.context.unmanaged_members().is_empty() || self.current().await.is_some()
+    }
+
     async fn read(&self) -> Result<Option<MaintenanceMode>, AppError> {
         let value = self.context.etcd().await?.own_value(&etcd_key()).await?;
         // Ignore invalid values, because any client can write to this key.

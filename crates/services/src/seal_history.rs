@@ -17,8 +17,8 @@ use quorate_plan::client_access::SealExposure;
 
 use crate::context::ServerContext;
 
-/// The maximum number of reads in one search. A search needs one read for each record, and one for each revision at
-/// which there was no record. The history beyond this limit is assumed to contain a weak seal.
+/// The maximum number of reads in one search. A search needs one read for each record. Until the first record is
+/// stored, it also needs one for each revision. The history beyond this limit is assumed to contain a weak seal.
 const MAX_READS: usize = 4096;
 
 /// The history is searched again whenever one of these values changes.
@@ -92,6 +92,8 @@ impl SealHistory {
 async fn search(client: &mut EtcdClient, inputs: &SearchInputs) -> Result<Finding, AppError> {
     // As in etcd, revision 0 means the newest revision.
     let mut revision = 0;
+    // The oldest write of a record that has been read so far.
+    let mut oldest_write = None;
     for _ in 0..MAX_READS {
         let Some(found) = client.own_values_at(BOOTSTRAP_KEY_PREFIX, revision).await? else { return Ok(Finding::Safe) };
         if found.is_truncated {
@@ -107,7 +109,20 @@ async fn search(client: &mut EtcdClient, inputs: &SearchInputs) -> Result<Findin
             }
         }
         // quorate deletes all other records when it writes a record, so no record was added after the last write.
-        revision = found.last_written.unwrap_or(found.revision) - 1;
+        let change = match (found.last_written, oldest_write) {
+            (Some(written), _) => *oldest_write.insert(written),
+            // Skip the revisions without a record, such as the history of an etcd from before quorate.
+            (None, Some(written)) => {
+                let changes = client.own_changes_before(BOOTSTRAP_KEY_PREFIX, written).await?;
+                changes.into_iter().rfind(|change| *change <= found.revision).unwrap_or(0)
+            }
+            // A watch would never end without a later write, so check whether the first record has arrived.
+            (None, None) => {
+                oldest_write = client.own_values_at(BOOTSTRAP_KEY_PREFIX, 0).await?.and_then(|now| now.last_written);
+                found.revision
+            }
+        };
+        revision = change - 1;
         if revision < 1 {
             return Ok(Finding::Safe);
         }

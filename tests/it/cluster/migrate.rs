@@ -1,52 +1,15 @@
-//! docs/migrate/etcd.md, word for word: a cluster of plain etcd becomes one of quorate, while a client writes with the
+//! The snapshot procedure of docs/migrate/etcd.md: a cluster of plain etcd becomes one of quorate, while a client writes with the
 //! certificate that it had.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::disasters::{commands_of, run};
 use super::join::wait_for_voters;
+use crate::kit::plain::{K3S_CA, KUBEADM_CA, write_certificates};
 use crate::kit::{Access, Cluster, Etcd, MemberProcess, Ran, Writer, eventually, member_command};
 
 const PAGE: &str = include_str!("../../../docs/migrate/etcd.md");
-
-/// CAs as other programs make them: the kind of their key, their subject and their extensions.
-const KUBEADM: &str = "openssl genrsa -traditional -out ca.key 2048 && openssl req -x509 -new -key ca.key -days 3650 -subj /CN=etcd-ca \
-     -addext keyUsage=critical,digitalSignature,keyEncipherment,keyCertSign -addext subjectAltName=DNS:etcd-ca -out ca.crt";
-const K3S: &str = "openssl ecparam -name prime256v1 -genkey -noout -out ca.key && openssl req -x509 -new -key ca.key -days 3650 \
-     -subj /CN=etcd-server-ca@1700000000 -addext keyUsage=critical,digitalSignature,keyEncipherment,keyCertSign -out ca.crt";
-
-fn shell(script: &str, dir: &Path) {
-    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).stdin(Stdio::null()).output().unwrap();
-    Ran::of(&output).succeeds();
-}
-
-/// What the old etcd has in `/etc/etcd/pki`, with the names that the kit expects next to them.
-fn pki(ca: &str, dir: &Path, addresses: &[String]) {
-    shell(ca, dir);
-    let names: Vec<String> = addresses.iter().map(|address| format!("IP:{address}")).collect();
-    let issue = |name: &str, subject: &str, usage: &str| {
-        let extensions =
-            format!("extendedKeyUsage={usage}\nsubjectAltName=DNS:localhost,IP:127.0.0.1,{}\n", names.join(","));
-        fs::write(dir.join("extensions"), extensions).unwrap();
-        let script = format!(
-            "openssl ecparam -name prime256v1 -genkey -noout -out {name}.sec1 && openssl pkcs8 -topk8 -nocrypt -in {name}.sec1 -out {name}.key
-             openssl req -new -key {name}.key -subj {subject} -out {name}.csr
-             openssl x509 -req -in {name}.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -extfile extensions -out {name}.crt"
-        );
-        shell(&script, dir);
-    };
-    issue("server-client", "/CN=etcd", "serverAuth,clientAuth");
-    issue("client", "/O=system:masters/CN=kube-apiserver-etcd-client", "clientAuth");
-    for (from, to) in [("ca.crt", "server-ca.crt"), ("ca.crt", "peer-ca.crt")] {
-        fs::copy(dir.join(from), dir.join(to)).unwrap();
-    }
-    for ending in ["crt", "key"] {
-        fs::copy(dir.join(format!("server-client.{ending}")), dir.join(format!("peer-server-client.{ending}")))
-            .unwrap();
-    }
-}
 
 /// The etcds that run before quorate does.
 struct Old {
@@ -59,7 +22,7 @@ impl Old {
     fn start(etcd: &Etcd, cluster: &Cluster, ca: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses: Vec<String> = cluster.nodes().iter().map(|node| node.host.address.to_string()).collect();
-        pki(ca, dir.path(), &addresses);
+        write_certificates(ca, dir.path(), &addresses);
         let (client, peer) = (cluster[0].ports.client(), cluster[0].ports.peer());
         let list: Vec<String> = addresses
             .iter()
@@ -127,7 +90,7 @@ fn lead_first(etcd: &Etcd, access: &[Access]) {
 
 fn moves(ca: &str) {
     let etcd = Etcd::usual();
-    let mut cluster = Cluster::joining(&etcd, 3);
+    let mut cluster = Cluster::founding(&etcd, 3);
     let mut old = Old::start(&etcd, &cluster, ca);
     let access = old.access(&cluster);
     lead_first(&etcd, &access);
@@ -136,24 +99,17 @@ fn moves(ca: &str) {
     etcdctl(&etcd, &access[0], &["put", "leased", "1", &format!("--lease={lease}")]);
     let writer = Writer::start(access.clone(), 26);
     writer.wait_for_more(50);
-    let last: PathBuf = old.dir.path().join("last.db");
-    for (node, command) in commands_of(PAGE, "Migrate a plain etcd cluster") {
-        let words: Vec<&str> = command.split_whitespace().collect();
-        match words.as_slice() {
-            ["install", ..] => {
-                let command = command.replace("/var/lib/quorate", &cluster[node].data_dir.to_string_lossy());
-                shell(&command.replace("/etc/etcd/pki", &old.dir.path().to_string_lossy()), Path::new("/"));
-            }
-            ["systemctl", "disable", "--now", "etcd"] => old.stop(node),
-            ["etcdctl", flags @ .., "snapshot", "save", _] => {
-                assert_eq!(flags.len(), 4, "endpoints and files");
-                etcdctl(&etcd, &access[node], &["snapshot", "save", &last.to_string_lossy()]);
-            }
-            ["quorate", "restore", ..] => {
-                let command = command.replace("/root/last.db", &last.to_string_lossy());
-                run(&mut cluster, &[(node, command.as_str())]);
-            }
-            _ => run(&mut cluster, &[(node, command)]),
+    let tls = cluster[0].server_dir().join("tls/etcd");
+    fs::create_dir_all(&tls).unwrap();
+    for ending in ["crt", "key"] {
+        fs::copy(old.dir.path().join(format!("ca.{ending}")), tls.join(format!("server-ca.{ending}"))).unwrap();
+    }
+    for (node, command) in commands_of(PAGE, "Migrate with a snapshot") {
+        let command = command.replace("/var/lib/etcd", &old.dir.path().join("data0").to_string_lossy());
+        if command == "systemctl disable --now etcd" {
+            old.stop(node);
+        } else {
+            run(&mut cluster, &command.split(" && ").map(|part| (node, part)).collect::<Vec<_>>());
         }
     }
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
@@ -169,10 +125,10 @@ fn moves(ca: &str) {
 
 #[test]
 fn a_cluster_with_the_ca_of_kubeadm_becomes_one_of_quorate() {
-    moves(KUBEADM);
+    moves(KUBEADM_CA);
 }
 
 #[test]
 fn the_ca_of_k3s_can_be_brought_along() {
-    moves(K3S);
+    moves(K3S_CA);
 }

@@ -27,6 +27,7 @@ mod members;
 pub mod network;
 mod node;
 pub mod past;
+pub mod plain;
 mod ports;
 mod process;
 pub mod prometheus;

@@ -135,6 +135,12 @@ impl DataDir {
         self.server().join("external")
     }
 
+    /// Returns `server/adoption.json`, which records the etcd service that this server's member came from.
+    #[must_use]
+    pub fn adoption(&self) -> PathBuf {
+        self.server().join("adoption.json")
+    }
+
     /// Returns `server/founding.json`, which is used if several servers create a cluster together. It records the
     /// server that this server has allowed to bootstrap the cluster.
     #[must_use]

@@ -86,6 +86,17 @@ impl DirHandle {
         })?)
     }
 
+    /// Atomically and durably exchanges the entry `name` with the entry `to_name` in the directory `to`. Both must
+    /// exist, on the same mount of a file system that supports `RENAME_EXCHANGE`.
+    pub fn exchange(&self, name: impl AsRef<OsStr>, to: &Self, to_name: impl AsRef<OsStr>) -> Result<(), DirError> {
+        let (name, to_name) = (name.as_ref(), to_name.as_ref());
+        let path = self.entry_path(name);
+        faults::point("durable::rename").on("exchange", &path)?;
+        let exchanged = rustix::fs::renameat_with(self.as_file(), name, to.as_file(), to_name, RenameFlags::EXCHANGE);
+        exchanged.map_err(io::Error::from).on("exchange", &path)?;
+        Ok(to.sync().and_then(|()| self.sync())?)
+    }
+
     /// Creates or replaces the file `name`, atomically and durably.
     pub fn write_file(
         &self,

@@ -8,12 +8,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
 
 use rustix::fs::{AtFlags, Gid, RenameFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 
-use crate::durable::access::PRIVATE_DIR_MODE;
+use crate::durable::access::{PRIVATE_DIR_MODE, own_uid};
 use crate::durable::dir_error::DirError;
 use crate::durable::dir_handle::DirHandle;
 use crate::durable::error::{PathContext as _, WriteError, os_string};
@@ -141,6 +141,36 @@ impl DirHandle {
     /// followed, and subdirectories that already belong to the new owner are skipped.
     pub fn chown_recursive(&self, owner: u32, group: u32) -> Result<(), DirError> {
         if self.is_private() { self.chown_subtree(owner, group, 0) } else { self.refuse_chown() }
+    }
+
+    /// Durably changes the owner of this directory and its contents, whoever owns them now. Each directory is closed to
+    /// its previous owner first. Entries that are links, or that have several names, are left as they are.
+    pub fn transfer_to(&self, owner: u32, group: u32) -> Result<(), DirError> {
+        self.transfer_subtree(owner, group, 0)
+    }
+
+    fn transfer_subtree(&self, owner: u32, group: u32, depth: u32) -> Result<(), DirError> {
+        self.set_owner(Some(own_uid()), None)?;
+        self.set_mode(PRIVATE_DIR_MODE)?;
+        let closed = self.reopen()?;
+        for name in closed.names()? {
+            let Some(found) = closed.stat(&name)? else { continue };
+            if found.is_dir()
+                && depth < MAX_DEPTH
+                && let Some(dir) = closed.open_dir(&name)?
+            {
+                dir.transfer_subtree(owner, group, depth + 1)?;
+            } else if found.is_file()
+                && found.nlink() == 1
+                && let Some(file) = closed.file(&name)?
+            {
+                let path = closed.path().join(&name);
+                fchown(&file, Some(owner), Some(group)).on("change the owner of", &path)?;
+                file.sync_all().on("fsync", &path)?;
+            }
+        }
+        closed.set_owner(Some(owner), Some(group))?;
+        Ok(closed.sync()?)
     }
 
     fn refuse_chown(&self) -> Result<(), DirError> {

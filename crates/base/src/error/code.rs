@@ -400,6 +400,15 @@ codes! {
         "Run `quorate status` to find out why.";
 
     // An external etcd.
+    AdoptionRefused "adoption-refused" Refused
+        "quorate cannot take over this etcd member, or give it back, without harming the cluster or its clients.",
+        "Follow the next step in the message, and run `quorate adopt` again. Until then, keep the member with the \
+        service that runs it now.";
+    MemberUnmanaged "member-unmanaged" Refused
+        "The operation needs a member that is run by another service, because quorate has not adopted it or has given \
+        it back.",
+        "Run `quorate adopt` on that member's host. If the host is permanently lost, remove the member with `quorate \
+        member remove`.";
     EtcdExternal "etcd-external" Refused
         "This server backs up an etcd that it does not run, so it does not change, reset or replace that etcd.",
         "Use `quorate etcdctl` or the tool that manages that etcd. To restore it, run `quorate restore \

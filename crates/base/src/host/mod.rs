@@ -37,6 +37,6 @@ pub use oom::OomKillCounter;
 pub use pipes::{STANDARD_INPUT, is_inherited_pipe, read_pipe, read_pipe_once};
 pub use process::{
     ProcessIdentity, describe_process, identify_process, is_launcher_or_child, parent_pid, process_arguments,
-    program_name,
+    process_environment, process_start, program_name,
 };
-pub use users::{FileOwner, OwnerLookupError, SystemUser, can_traverse};
+pub use users::{FileOwner, OwnerLookupError, SystemUser, can_traverse, own_ids};

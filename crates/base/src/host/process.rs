@@ -1,6 +1,8 @@
 //! Identifies and describes processes, using `/proc`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use procfs::process::Process;
 use serde::{Deserialize, Serialize};
@@ -68,6 +70,22 @@ pub fn is_launcher_or_child(pid: i32, launcher: i32) -> bool {
 #[must_use]
 pub fn process_arguments(pid: i32) -> Vec<String> {
     Process::new(pid).and_then(|process| process.cmdline()).unwrap_or_default()
+}
+
+/// Returns the environment that a process was started with. It is empty if the process is not visible.
+#[must_use]
+pub fn process_environment(pid: i32) -> Vec<(String, String)> {
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    let all = Process::new(pid).and_then(|process| process.environ()).unwrap_or_default();
+    all.into_iter().map(|(name, value)| (text(name), text(value))).collect()
+}
+
+/// Returns when a process started, to the nearest second.
+#[must_use]
+pub fn process_start(pid: i32) -> Option<SystemTime> {
+    let ticks = Process::new(pid).and_then(|process| process.stat()).ok()?.starttime;
+    let seconds = procfs::boot_time_secs().ok()? + ticks.checked_div(procfs::ticks_per_second())?;
+    Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds + 1))
 }
 
 #[cfg(test)]

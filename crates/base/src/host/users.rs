@@ -14,6 +14,12 @@ pub struct SystemUser {
     pub gid: u32,
 }
 
+/// Returns the effective user ID and group ID of this process, in that order.
+#[must_use]
+pub fn own_ids() -> (u32, u32) {
+    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
+}
+
 impl SystemUser {
     /// Looks up a user by name. Returns `None` if there is no such user.
     pub fn find(name: &str) -> std::io::Result<Option<Self>> {

@@ -96,6 +96,8 @@ pub struct RecordInput {
     pub control_urls: BTreeMap<String, String>,
     /// The current node names of the other servers, by member ID.
     pub nodes: BTreeMap<String, String>,
+    /// The IDs of the members that quorate does not run.
+    pub unmanaged: Vec<String>,
     /// The last entry that each other member had applied when it was polled, by member ID.
     pub applied: BTreeMap<String, AppliedEntry>,
 }
@@ -162,6 +164,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
         peer_urls: listed.peer_urls.clone(),
         client_urls: listed.client_urls.clone(),
         control_url: input.control_urls.get(&listed.id).cloned(),
+        is_unmanaged: listed.id != facts.member_id && input.unmanaged.contains(&listed.id),
         applied: input.applied.get(&listed.id).copied(),
         ..ServerRecord::default()
     });

@@ -21,14 +21,16 @@ use quorate_base::durable::{DirError, DirHandle, WriteError};
 use quorate_base::error::diagnostic;
 use quorate_base::shell;
 use quorate_boltdb::database::BoltDatabase;
-use quorate_boltdb::page::ReadError;
+use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 use quorate_boltdb::wal;
 use quorate_boltdb::wal::SegmentState;
+use quorate_boltdb::walk::{BucketVisitor, CONTINUE, WalkFlow};
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::start::DataState;
 pub use raft_log::{
-    LogEnd, has_v2_data, log_end, log_end_of, log_identity, was_never_written, writes_after, writes_after_index,
+    LogEnd, has_v2_data, log_end, log_end_of, log_identity, log_identity_of, was_never_written, writes_after,
+    writes_after_index,
 };
 pub use version::{data_version, database_version};
 
@@ -115,6 +117,21 @@ diagnostic! { DataMissing {
 /// Checks whether there is data that etcd can resume from. Returns false if the data cannot be read.
 pub fn has_data(data: &DataDir) -> bool {
     data_state(data).is_ok_and(|found| found == DataState::Present)
+}
+
+/// Returns the number of members in etcd's database, or 0 if it cannot be read.
+#[must_use]
+pub fn member_count(data: &DataDir) -> usize {
+    struct KeyCounter(usize);
+    impl BucketVisitor for KeyCounter {
+        fn pair(&mut self, _: &[u8], _: &[u8], _: u64) -> Result<WalkFlow, DatabaseCorruption> {
+            self.0 += 1;
+            Ok(CONTINUE)
+        }
+    }
+    let (Ok(Some(file)), mut members) = (data.bolt(), KeyCounter(0)) else { return 0 };
+    let walked = BoltDatabase::open_newest(&file).and_then(|database| database.walk_bucket(b"members", &mut members));
+    walked.map_or(0, |()| members.0)
 }
 
 /// Determines whether the data directory contains usable data.

@@ -36,8 +36,13 @@ pub struct LogEnd {
 /// Returns the member and cluster that the WAL belongs to, which are stored in the first sector of each segment.
 /// Returns `None` if the WAL cannot be read, and leaves it to etcd to report the problem.
 pub fn log_identity(data: &DataDir) -> Option<MemberIdentity> {
+    log_identity_of(&data.open_member().ok()??)
+}
+
+/// Like [`log_identity`], for any `member` directory.
+pub fn log_identity_of(member: &DirHandle) -> Option<MemberIdentity> {
     const SECTOR: u64 = 512;
-    let (log, segments) = list_segments(&data.open_member().ok()??).ok()??;
+    let (log, segments) = list_segments(member).ok()??;
     let head = |name| WalTail::read(io::Read::take(log.file(name).ok()??, SECTOR)).ok()?.identity;
     segments.iter().rev().find_map(head).map(to_member_identity)
 }

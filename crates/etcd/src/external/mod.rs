@@ -1,7 +1,7 @@
 //! Connects to an external etcd, which is a cluster that quorate backs up and monitors but does not run.
 //!
 //! Start with [`ExternalEtcd`]. Each of its clients talks to exactly one member and can only read. The one way to write
-//! is [`ExternalEtcd::connect_for_writing`], which only `copy-back` uses.
+//! is [`ExternalEtcd::connect_for_writing`], which only `copy-back` and `adopt` use.
 
 mod error;
 mod transport;
@@ -13,15 +13,16 @@ pub use error::ExternalError;
 use etcd_client::{Client, ConnectOptions};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use quorate_base::datadir::DataDir;
 use quorate_base::datastore_endpoint::EtcdUrl;
-use quorate_config::external::{ExternalEtcdConfig, PasswordSource};
+use quorate_config::external::{EtcdLogin, ExternalEtcdConfig, PasswordSource};
 use quorate_plan::external::{NoSource, SourceCandidate, choose_source};
 use quorate_plan::membership::{ListedMember, MemberReport};
 use transport::{ChannelAccess, TlsFiles};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::client::{ClientError, EtcdClient, REQUEST_TIMEOUT, SourceMemberStatus, alarm_names, with_request_timeout};
-use crate::members::to_member_report;
+use crate::member_report::to_member_report;
 
 /// An external etcd, with a connection to each member that has been asked something.
 #[derive(Debug)]
@@ -71,6 +72,20 @@ impl ExternalEtcd {
         Self { config, clients: Mutex::default() }
     }
 
+    /// Returns access with the launcher's certificate in `data`, for members that have not been adopted. They may
+    /// require `login` as well.
+    #[must_use]
+    pub fn as_launcher(data: &DataDir, login: Option<EtcdLogin>) -> Self {
+        let launcher = data.certificate(quorate_pki::LAUNCHER_LEAF);
+        Self::new(ExternalEtcdConfig {
+            endpoints: Vec::new(),
+            ca_file: Some(data.certificate(quorate_pki::SERVER_CA).certificate),
+            cert_file: Some(launcher.certificate),
+            key_file: Some(launcher.key),
+            login,
+        })
+    }
+
     /// Checks that the TLS files can be used, and returns the expiry of the client certificate if there is one.
     pub fn check_files(&self) -> Result<Option<SystemTime>, ExternalError> {
         let Some(identity) = TlsFiles::read(&self.config)?.identity else { return Ok(None) };
@@ -118,6 +133,11 @@ impl ExternalEtcd {
         self.connect(url, ChannelAccess::ReadWrite(timeout)).await
     }
 
+    /// Like [`Self::connect_for_writing`], for quorate's own keys and for membership changes.
+    pub async fn writer(&self, url: &EtcdUrl) -> Result<EtcdClient, ExternalError> {
+        Ok(EtcdClient::wrap(self.connect_for_writing(url, REQUEST_TIMEOUT).await?, REQUEST_TIMEOUT))
+    }
+
     /// Explains a failed request to `url`, and makes the next request reconnect and log in again. A user who only lacks
     /// a permission stays logged in, because logging in again would add a Raft entry and change nothing.
     pub async fn explain(&self, url: &EtcdUrl, error: &ClientError) -> ExternalError {
@@ -156,7 +176,12 @@ impl ExternalEtcd {
 
     /// Returns the Prometheus metrics of the member at `url`, or `None` if it does not serve them there.
     pub async fn metrics_page(&self, url: &EtcdUrl) -> Option<String> {
-        tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(transport::metrics_page(&self.config, url))).await.ok()?.ok()
+        self.page(url, "/metrics").await
+    }
+
+    /// Returns the response to a GET request for `path`, whatever its status, or `None` if there is no response.
+    pub async fn page(&self, url: &EtcdUrl, path: &str) -> Option<String> {
+        tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(transport::page(&self.config, url, path))).await.ok()?.ok()
     }
 
     /// Returns the quota in bytes from the first endpoint that publishes it, or 0 if there is no limit.

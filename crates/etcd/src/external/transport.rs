@@ -115,14 +115,14 @@ pub(super) async fn tls_failure(config: &ExternalEtcdConfig, url: &EtcdUrl) -> O
     error.get_ref()?.downcast_ref().cloned()
 }
 
-/// Fetches the page `/metrics` from `url`, without a timeout.
-pub(super) async fn metrics_page(config: &ExternalEtcdConfig, url: &EtcdUrl) -> Result<String, BoxError> {
+/// Fetches the page `path` from `url`, without a timeout.
+pub(super) async fn page(config: &ExternalEtcdConfig, url: &EtcdUrl, path: &str) -> Result<String, BoxError> {
     let socket = open_socket(config.clone(), url.clone(), HTTP_1).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
     // Dropping the set stops the connection task when the request ends.
     let mut driver = tokio::task::JoinSet::new();
     driver.spawn(async move { drop(connection.await) });
-    let request = Request::get("/metrics").header(hyper::header::HOST, url.authority()).body(Empty::<Bytes>::new())?;
+    let request = Request::get(path).header(hyper::header::HOST, url.authority()).body(Empty::<Bytes>::new())?;
     let body = Limited::new(sender.send_request(request).await?.into_body(), MAX_METRICS_BYTES).collect().await?;
     Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }

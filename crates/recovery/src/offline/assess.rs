@@ -71,6 +71,7 @@ pub fn assess<'a>(
 async fn assess_server(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
     let access = LentAccess::new(config, &request.access)?;
     let (config, data) = (&access.config, &config.data());
+    crate::adopt::require_own_member(data)?;
     let status = match ControlTarget::Local(data.clone()).get(endpoints::OWN_STATUS, STATUS_TIMEOUT).await {
         Err(ControlError::NotRunning(_)) => None,
         status => Some(status?),

@@ -82,6 +82,7 @@ pub fn run<'a>(
         if config.external.is_some() {
             return Err(ExternalRefusal::Restore.into());
         }
+        crate::adopt::require_own_member(&config.data())?;
         let (control, config, mut options) = (control.reporting_to(progress), config.clone(), options.clone());
         // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot
         // block the caller's other tasks, such as signal handling.

@@ -142,6 +142,9 @@ impl PeerCheck {
             return Ok(Self::default());
         }
         let force = options.intent.is_forced();
+        if !force {
+            crate::adopt::require_unmanaged_stopped(&record_file::load(data)?.unwrap_or_default()).await?;
+        }
         let mut peers = Self::survey(config, data, !force).await?;
         // An undo counts as a restore, because it also replaces the data.
         let (is_restore, again) = (kind != OperationKind::Reset, forced_command(config, options));

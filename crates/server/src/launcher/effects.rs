@@ -196,11 +196,21 @@ impl EffectRunner {
     }
 
     /// Removes the reset flag, unless etcd is serving a different cluster from the recorded cluster.
-    pub(crate) fn remove_reset_flag(&mut self, data: &DataDir, cluster_id: Option<String>) {
-        let data = data.clone();
-        self.spawn_blocking(move || match cluster_id.map_or(Ok(()), |id| record_file::check_cluster_id(&data, &id)) {
+    ///
+    /// The outcome makes the server ready, so it waits until all client URLs have been checked.
+    pub(crate) fn remove_reset_flag(&mut self, state: &ServerState, cluster_id: Option<String>) {
+        let (data, client_urls) = (state.context.data.clone(), state.client_urls.clone());
+        let remove = move || match cluster_id.map_or(Ok(()), |id| record_file::check_cluster_id(&data, &id)) {
             Ok(()) => EffectOutcome::ResetFlag(durable::remove_file(&data.reset_flag())),
             Err(wrong) => EffectOutcome::WrongCluster(wrong),
+        };
+        self.running.spawn(async move {
+            let outcome =
+                blocking(remove).await.unwrap_or_else(|lost| EffectOutcome::Lost(std::io::Error::other(lost)));
+            if matches!(outcome, EffectOutcome::ResetFlag(_)) {
+                client_urls.wait_until_decided().await;
+            }
+            outcome
         });
     }
 
@@ -305,8 +315,10 @@ async fn decide_data_replacement(state: &ServerState, known: Option<String>) -> 
     if reset_watch::survey_once(&state.cluster, false).await == IncarnationState::Outdated {
         return true;
     }
-    if state.maintenance_mode.current().await.is_some() {
-        tracing::warn!("not replacing this server's data, because the cluster is in maintenance mode");
+    if state.maintenance_mode.pauses_repairs().await {
+        tracing::warn!(
+            "not replacing this server's data, because the cluster is in maintenance mode or partly adopted"
+        );
         return false;
     }
     let data = state.context.data.clone();

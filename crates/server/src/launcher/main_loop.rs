@@ -419,7 +419,7 @@ impl Launcher {
             ChildState::Running(RaftRole::Voter) => {
                 self.unready.count = 0;
                 let cluster_id = self.health.borrow().facts().ok().map(|facts| facts.cluster_id.clone());
-                self.effects.remove_reset_flag(&self.state.context.data, cluster_id);
+                self.effects.remove_reset_flag(&self.state, cluster_id);
             }
             ChildState::Running(RaftRole::Learner) => {
                 systemd::status("etcd is a learner and is copying the cluster's data");

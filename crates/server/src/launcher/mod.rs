@@ -51,7 +51,7 @@ use quorate_services::context::LauncherCommand;
 use quorate_services::recovery::PendingRecovery;
 use reload::ConfigReloader;
 use signals::{SignalAction, SignalListener};
-pub use start::dry_run::check as check_start;
+pub use start::dry_run::{check as check_start, check_ports_beside};
 use start::empty_start::StartStep;
 pub use start::host_checks::missing_network;
 use tokio::sync::mpsc;

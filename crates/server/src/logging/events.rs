@@ -94,6 +94,8 @@ pub const EVENTS: &[(&str, &str)] = &[
         "The database in `datastore-endpoint` was empty, so this server is creating a new cluster in it.",
     ),
     ("token-lost", "The file `server/token` was missing, so the server now has a new token."),
+    ("adoption-waiting", "The server is waiting for this host's previous etcd to stop, so that it can take its data."),
+    ("member-adopted", "The server has taken over the data of this host's previous etcd. `from` is its directory."),
     ("cas-recovered", "This server's CAs were missing and have been recovered. `from` is their source."),
     (
         "database-joined",

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::client::{ClientError, EtcdClient};
-use quorate_etcd::keys::SERVER_KEY_PREFIX;
+use quorate_etcd::keys::{SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX};
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::incarnation::Incarnation;
@@ -26,6 +26,8 @@ pub struct ServerDirectory {
     nodes: Mutex<BTreeMap<String, String>>,
     /// The URLs for clients without a certificate. Servers of earlier releases do not publish them.
     client_urls: Mutex<BTreeMap<String, PublishedClientUrls>>,
+    /// The names of the members that quorate has not adopted.
+    unmanaged: Mutex<BTreeMap<String, String>>,
     lineage: Vec<MemberIdentity>,
     lives: Mutex<Vec<Incarnation>>,
 }
@@ -102,6 +104,7 @@ impl ServerDirectory {
             urls: Mutex::default(),
             nodes: Mutex::default(),
             client_urls: Mutex::default(),
+            unmanaged: Mutex::default(),
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             lives: Mutex::new(record.map(|record| record.lives.clone()).unwrap_or_default()),
         };
@@ -111,6 +114,9 @@ impl ServerDirectory {
             }
             if let Some(node) = &server.node {
                 directory.set_node(&server.member_id, node);
+            }
+            if server.is_unmanaged {
+                directory.set_unmanaged(&server.member_id, &server.name);
             }
         }
         directory
@@ -122,6 +128,21 @@ impl ServerDirectory {
         if !member_id.is_empty() && (urls.len() < MAX_SERVERS || urls.contains_key(member_id)) {
             urls.insert(member_id.to_owned(), url);
         }
+        self.unmanaged.lock().remove(member_id);
+    }
+
+    /// Records that a member has no launcher, because it has not been adopted or has been given back.
+    fn set_unmanaged(&self, member_id: &str, name: &str) {
+        self.urls.lock().remove(member_id);
+        self.nodes.lock().remove(member_id);
+        self.client_urls.lock().remove(member_id);
+        self.unmanaged.lock().insert(member_id.to_owned(), name.to_owned());
+    }
+
+    /// Returns the names of the members that quorate does not run, by member ID.
+    #[must_use]
+    pub fn unmanaged(&self) -> BTreeMap<String, String> {
+        self.unmanaged.lock().clone()
     }
 
     /// Drops the node names of servers that are no longer in `members`. If the cache is full, it also drops their URLs
@@ -134,6 +155,7 @@ impl ServerDirectory {
         let mut nodes = self.nodes.lock();
         nodes.retain(|id, _| members.iter().any(|member| member.id == *id));
         self.client_urls.lock().retain(|id, _| members.iter().any(|member| member.id == *id));
+        self.unmanaged.lock().retain(|id, _| members.iter().any(|member| member.id == *id));
     }
 
     /// Records a member's node name, unless it is invalid or the cache is full.
@@ -170,6 +192,8 @@ impl ServerDirectory {
                 client_urls.remove(&member.id);
                 let has_room = client_urls.len() < MAX_SERVERS;
                 client_urls.extend(entry.client_urls.filter(|_| has_room).map(|urls| (member.id.clone(), urls)));
+            } else if etcd.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", member.id)).await?.is_some() {
+                self.set_unmanaged(&member.id, &member.name);
             }
         }
         Ok(())

@@ -115,7 +115,8 @@ async fn check_peers(context: &ServerContext, own: &MemberHealth) -> Option<Vec<
     let is_suspect =
         |peer: &&ListedMember| peer.id != own.member_id && !peer_status::active_peers(&page).any(|id| id == peer.id);
     let check = async |peer: &ListedMember| {
-        let url = peer.peer_urls.first()?;
+        // A member that has not been adopted may have a plain HTTP URL, which the probe cannot check.
+        let url = peer.peer_urls.first().filter(|url| !url.starts_with("http://"))?;
         let Err(error) = peer::probe_etcd(&context.data, url).await else {
             inactive_peers::reconnect(context, &peer.id, url).await;
             return None;

@@ -152,7 +152,7 @@ async fn evict_if_stalled(
     if progress.since.is_some_and(|since| now.duration_since(since) < stalled) {
         return;
     }
-    if maintenance_mode.current().await.is_some() {
+    if maintenance_mode.pauses_repairs().await {
         return;
     }
     match evict(service, learner).await {

@@ -15,6 +15,7 @@ use quorate_base::{faults, log_failure};
 use quorate_etcd::client::{EtcdClient, MemberHealth};
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::cluster::record_file;
+use quorate_etcd::keys::{SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX};
 
 use crate::cluster::directory::{PublishedClientUrls, ServerEntry};
 use crate::cluster::roster;
@@ -73,13 +74,19 @@ async fn sync_entries(service: &ClusterService, facts: &MemberHealth) -> Result<
             etcd.put_own(&key, &text).await?;
         }
     }
+    let mark = format!("{UNMANAGED_KEY_PREFIX}{}", facts.member_id);
+    if service.context.data.adoption().exists() && etcd.own_value(&mark).await?.is_some() {
+        etcd.delete_own(&mark).await?;
+    }
     let others = facts.member_list.iter().filter(|member| member.id != facts.member_id);
     service.context.directory.load_published(&mut etcd, others).await?;
     if facts.is_leader && shares_database {
         let obsolete = roster::read(&mut etcd, &facts.member_list).await?.obsolete;
         roster::delete_entries(&mut etcd, &obsolete).await?;
     } else if facts.is_leader {
-        delete_former_member_entries(&mut etcd, facts).await?;
+        for prefix in [SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX] {
+            delete_former_member_entries(&mut etcd, prefix, facts).await?;
+        }
     }
     share_incarnations(service, &mut etcd, facts).await
 }
@@ -114,13 +121,16 @@ async fn share_incarnations(
     Ok(())
 }
 
-/// Deletes the entries of servers that are no longer members.
-async fn delete_former_member_entries(etcd: &mut EtcdClient, facts: &MemberHealth) -> Result<(), AppError> {
-    let prefix = ServerEntry::key("");
-    for name in etcd.own_keys(&prefix).await?.names {
+/// Deletes the entries under `prefix` of servers that are no longer members.
+async fn delete_former_member_entries(
+    etcd: &mut EtcdClient,
+    prefix: &str,
+    facts: &MemberHealth,
+) -> Result<(), AppError> {
+    for name in etcd.own_keys(prefix).await?.names {
         let name = String::from_utf8_lossy(&name).into_owned();
         let is_member =
-            name.strip_prefix(&prefix).is_some_and(|id| facts.member_list.iter().any(|member| member.id == id));
+            name.strip_prefix(prefix).is_some_and(|id| facts.member_list.iter().any(|member| member.id == id));
         if !is_member {
             etcd.delete_own(&name).await?;
         }

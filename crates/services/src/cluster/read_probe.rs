@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_api::status::PolledStatus;
 use quorate_etcd::client::EtcdClient;
-use quorate_plan::member_faults::{MemberFaults, MemberStall};
+use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::member_faults::{MemberFaults, MemberStall, UnreachablePeer};
 use quorate_plan::membership::Member;
 use tokio::time::{Instant, timeout};
 
@@ -51,6 +52,33 @@ async fn probe(context: &ServerContext, member: &Member) -> MemberFaults {
         Some(timeout(limit, client.report()).await.ok()?.ok()?.raft_applied_index == before.raft_applied_index)
     };
     let own = timeout(limit / 2, async { context.etcd().await?.revision().await });
-    let is_stalled = matches!(tokio::join!(Box::pin(theirs), Box::pin(own)), (Some(true), Ok(Ok(_))));
-    MemberFaults { stall: is_stalled.then_some(MemberStall::Raft), ..unreported(context, member) }
+    let (theirs, own) = tokio::join!(Box::pin(theirs), Box::pin(own));
+    let mut faults = unreported(context, member);
+    match (theirs, own) {
+        (Some(true), Ok(Ok(_))) => faults.stall = Some(MemberStall::Raft),
+        (Some(false), Ok(Ok(_))) => faults.unreachable_peers.extend(probe_forwarding(context, member, url).await),
+        _ => {}
+    }
+    faults
+}
+
+/// Checks that a member with a plain HTTP peer URL can connect to the local member, while that member leads. Without a
+/// peer certificate it cannot. Replication continues over the leader's connections, but leases are no longer renewed.
+async fn probe_forwarding(context: &ServerContext, member: &Member, url: &str) -> Option<UnreachablePeer> {
+    if !member.listed.peer_urls.iter().any(|url| url.starts_with("http://")) {
+        return None;
+    }
+    let (own, limit) = (context.facts().ok().filter(|own| own.is_leader)?, context.config.peer_timeout(READ_TIMEOUT));
+    let mut client = EtcdClient::connect_for(&context.data, url, limit * 4).await.ok()?;
+    // A follower asks the leader about any lease, even if it does not exist.
+    if timeout(limit, client.granted_ttl(1)).await.is_ok() {
+        return None;
+    }
+    Some(UnreachablePeer {
+        id: own.member_id,
+        url: ListenAddresses::peer_url(&context.config),
+        reason:
+            "its requests about leases time out, so check its peer-cert-file, peer-key-file and peer-trusted-ca-file"
+                .into(),
+    })
 }

@@ -224,7 +224,7 @@ async fn watch_incarnations(
             // This also runs in maintenance mode, because the alarm blocks all writes, including the write that ends
             // the mode.
             (Some(facts), _) => check_corruption(&service, facts).await,
-            _ if maintenance_mode.current().await.is_some() => survey_once(&service, has_quorum).await,
+            _ if maintenance_mode.pauses_repairs().await => survey_once(&service, has_quorum).await,
             (None, Some(facts)) if comparisons > 0 => {
                 let compared = compare_or_distrust_data(&service, facts, DistrustCause::Comparison).await;
                 comparisons = if matches!(compared, Ok(HashComparison::Same | HashComparison::SameOnAll)) {

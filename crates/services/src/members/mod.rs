@@ -129,6 +129,7 @@ impl MembershipView {
                 // A new member has no name in etcd yet.
                 node: if is_self { context.config.node_name.clone() } else { context.node_of(&listed) },
                 is_self,
+                is_unmanaged: !is_self && context.directory.unmanaged().contains_key(&listed.id),
                 reason: report.as_ref().err().cloned(),
                 report: report.ok(),
                 shares_database: context.binary.datastore.is_shared(),

@@ -18,6 +18,7 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::cluster_record::ServerRecord;
 use quorate_plan::membership::{check_names, quorum, recorded_node};
 use quorate_plan::rejoin::{LocalMemberState, SurveyRequest};
+use quorate_recovery::adopt;
 use quorate_recovery::survey::ClusterSurvey;
 
 use crate::restore_all::error::RestoreAllError;
@@ -51,6 +52,13 @@ pub(super) struct RestoreParticipants {
 pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Result<RestoreParticipants, AppError> {
     let (data, config) = (state.context.data.clone(), &state.context.config);
     let record = blocking(move || record_file::load(&data)).await??.unwrap_or_default();
+    // Without a quorum, lost members cannot be adopted or removed, so they must not prevent a restore.
+    if let Err(refusal) = state.context.require_all_managed("restore the cluster").await {
+        if has_quorum(state).await {
+            return Err(refusal.into());
+        }
+        adopt::require_unmanaged_stopped(&record).await?;
+    }
     let others = if state.context.binary.datastore.is_shared() {
         // The other servers do not take part, because they load whatever this server writes to the shared database.
         Vec::new()

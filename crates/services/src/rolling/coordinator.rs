@@ -36,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// Fails without starting anything if a member is not serving or another operation is in progress.
 pub async fn start(service: &RollingService, request: &RollingRequest) -> Result<RollingStatus, AppError> {
+    service.cluster.context.require_all_managed("run an operation on every server").await?;
     let mut view = settled_view(service).await?;
     view.load_faults(&service.cluster.context).await;
     // The cluster must be able to serve without each of its members in turn.

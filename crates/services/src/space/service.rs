@@ -139,6 +139,7 @@ impl SpaceService {
     /// Checks whether the configuration allows this server to defragment and to disarm the alarm.
     pub(super) fn may_repair(&self) -> bool {
         self.context.external.is_none()
+            && self.context.unmanaged_members().is_empty()
             && self.maintenance.settings.borrow().auto_defrag
             && !self.maintenance.keeps_alarm.load(Ordering::Relaxed)
     }

@@ -4,6 +4,7 @@ use quorate_base::error::{ErrorReport, SystemError, diagnostic, verbatim};
 use quorate_base::job::WorkerPanicked;
 use quorate_etcd::client::ClientError;
 use quorate_pki::PkiError;
+use quorate_plan::adoption::UnmanagedMembers;
 
 /// Why the bootstrap record could not be checked, or the token could not be changed.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +19,8 @@ pub enum TokenError {
     Worker(#[from] WorkerPanicked),
     #[error(transparent)]
     System(#[from] SystemError),
+    #[error(transparent)]
+    Unmanaged(#[from] UnmanagedMembers),
     /// Every attempt conflicted with a concurrent write.
     #[error("other servers are changing the same keys at the same time")]
     Contended,
@@ -52,7 +55,7 @@ pub enum TokenError {
     Stopping,
 }
 
-diagnostic! { TokenError [Pki, Worker, System] {
+diagnostic! { TokenError [Unmanaged, Pki, Worker, System] {
     Self::NotReady(_) => EtcdUnreachable("see quorate status"),
     Self::Etcd(_) => EtcdRequestFailed("see quorate status"),
     Self::NotWritten(error) => (error)("check which token is in use: quorate token show"),

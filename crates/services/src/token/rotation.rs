@@ -87,6 +87,7 @@ async fn rotate_without_etcd(service: &TokenService, given: Option<Secret>) -> R
 }
 
 async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(Secret, MemberHealth), TokenError> {
+    service.context.require_all_managed("rotate the token").await?;
     let mut opened = service.turn.lock().await;
     let facts = service.facts()?;
     let mut client = service.client().await?;

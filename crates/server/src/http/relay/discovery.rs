@@ -43,10 +43,17 @@ impl MemberListRewriter {
         if let Some(published) = (self.published)(id) {
             return published.into_iter().filter(|url| url.starts_with(scheme)).collect();
         }
-        // Assume that a server that has just joined, or runs an earlier release, is configured like this server.
-        let hosts = listed.iter().filter(|_| !self.is_local).filter_map(|url| url.parse::<ServerUrl>().ok());
+        if self.is_local {
+            return Vec::new();
+        }
         let port = self.listener.address.port();
-        hosts.map(|url| ServerUrl { port, ..url }.to_string().replacen("https://", scheme, 1)).collect()
+        let usable = |url: &String| match url.parse::<ServerUrl>() {
+            // Assume that a server that has just joined, or runs an earlier release, is configured like this server.
+            Ok(url) => Some(ServerUrl { port, ..url }.to_string().replacen("https://", scheme, 1)),
+            // A member that has not been adopted serves plain HTTP itself.
+            Err(_) => url.starts_with(scheme).then(|| url.clone()),
+        };
+        listed.iter().filter_map(usable).collect()
     }
 
     /// Returns the rewritten protobuf message, or `None` if `message` is not a member list.

@@ -70,7 +70,7 @@ fn own_server_view(state: &ServerState) -> Option<ServerView> {
 
 /// Describes one server. `status` is the response of its launcher, if any.
 pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) -> ServerView {
-    let Member { listed, node, is_self, role, report, reason, lag, .. } = seen.member.clone();
+    let Member { listed, node, is_self, is_unmanaged, role, report, reason, lag, .. } = seen.member.clone();
     let said = status.and_then(|status| status.member.as_ref()).filter(|_| seen.member.serves());
     let numbers = report.as_ref().map(|report| [report.revision, report.db_size, report.db_in_use]);
     let numbers = numbers.or(said.map(|said| [said.revision, said.db_size, said.db_in_use]));
@@ -91,6 +91,7 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
         is_learner: listed.is_learner,
         is_self,
         reachable,
+        is_unmanaged,
         reason: reason.or(silent),
         health: status.map(|status| status.health),
         control_url: seen.control_url.as_ref().and_then(|url| url.parse().ok()),

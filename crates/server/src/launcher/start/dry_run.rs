@@ -72,6 +72,11 @@ pub async fn check(
     Ok(notice)
 }
 
+/// Checks that the server's ports are free, or belong to the etcd with the process ID `pid` that it will take over.
+pub fn check_ports_beside(config: &Config, pid: i32) -> Result<(), AppError> {
+    Ok(ports::check(config, Some(pid))?)
+}
+
 /// Checks for settings with which etcd would start, but reject all writes. They never stop a real start.
 pub(in crate::launcher) fn check_limits(config: &Config, data: &DataDir) -> Result<(), AppError> {
     if !binary::datastore(config, data).is_etcd() {

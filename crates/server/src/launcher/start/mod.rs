@@ -3,7 +3,8 @@
 //!
 //! Start reading at [`prepare`]. It runs these steps, and each of them can fail the start:
 //!
-//! 1. `lock_and_clean_up` locks the data directory and stops any orphaned etcd.
+//! 1. `lock_and_clean_up` locks the data directory and stops any orphaned etcd. After `quorate adopt`,
+//!    `adopt::take_over` then moves the member's data here.
 //! 2. `resolve_interrupted_recovery` finishes or rolls back an interrupted reset or restore. `ca_recovery` then
 //!    recovers missing CAs, and the certificates get any new names and addresses. `separate_cluster` sets an unused
 //!    cluster aside if the server has since been told to join or restore another cluster.
@@ -71,7 +72,7 @@ use quorate_recovery::known_backups::KnownSnapshots;
 use quorate_recovery::offline_snapshot::DataChange;
 use quorate_recovery::shared_database::CopyState;
 use quorate_recovery::workspace::RecoveryDirs;
-use quorate_recovery::{ca_recovery, known_backups, offline_snapshot, set_aside, shared_database, swap, vote};
+use quorate_recovery::{adopt, ca_recovery, known_backups, offline_snapshot, set_aside, shared_database, swap, vote};
 use quorate_services::restore_all::service;
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
@@ -159,6 +160,7 @@ pub(crate) async fn prepare(
     on_locked: impl FnOnce(),
 ) -> Result<StartStep<PreparedStart>, AppError> {
     let lock = lock_and_clean_up(config, data, grace).await?;
+    adopt::take_over(config, data).await?;
     on_locked();
     let undecided = resolve_interrupted_recovery(config, data).await?;
     ca_recovery::recover(config, data).await?;

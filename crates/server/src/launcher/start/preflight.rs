@@ -15,6 +15,7 @@ use quorate_pki::token_state::TokenState;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::service;
 use quorate_plan::start::{self, DataState, StartDecision, StartFacts, StartPlan};
+use quorate_recovery::adopt;
 use quorate_recovery::known_backups::{self, KnownSnapshots};
 use quorate_recovery::offline::is_restore_unfinished;
 use quorate_snapshot::data_checks;
@@ -112,6 +113,9 @@ diagnostic!(DamagedData => DataIncomplete("recover the server from its backups: 
 /// Predicts the next start. Returns `None` if the server would resume with its data, and fails if it would not start.
 pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> Result<Option<StartNotice>, AppError> {
     let notice = |what: &str, next| Ok(Some(StartNotice { what: what.to_owned(), next }));
+    if adopt::check_start(config, data)?.is_some() {
+        return notice("this server will take over the member of this host's etcd, once that etcd has stopped", None);
+    }
     let (is_running, datastore) = (lock::is_taken(data), binary::datastore(config, data));
     // This also checks who owns the files, which matters if `etcd-user` has changed.
     let state = if is_running { data_state(data)? } else { data_checks::offline_data_state(data)? };

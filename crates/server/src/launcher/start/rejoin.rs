@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorReport, verbatim};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
@@ -79,8 +80,12 @@ pub(in crate::launcher) async fn reconcile_data(
     record: Option<&ClusterRecord>,
 ) -> Result<RejoinOutcome, AppError> {
     let is_wanted = matches!(state, DataState::Present | DataState::MissingWal) && !config.new_cluster;
-    let servers = survey::other_servers(config, record);
-    let former = record.map(survey::former_servers).unwrap_or_default();
+    // The host of a member that has not been adopted has no launcher to wait for.
+    let unmanaged = record.into_iter().flat_map(ClusterRecord::unmanaged_servers).flat_map(|server| &server.peer_urls);
+    let hosts: Vec<String> = unmanaged.filter_map(|url| Some(EtcdUrl::parse(url, true).ok()?.host)).collect();
+    let (mut former, servers): (Vec<_>, Vec<_>) =
+        survey::other_servers(config, record).into_iter().partition(|url| hosts.contains(&url.host));
+    former.extend(record.map(survey::former_servers).unwrap_or_default());
     let expects_others = record.is_some_and(|record| record.expects_others);
     if !is_wanted || (servers.is_empty() && former.is_empty() && !expects_others) {
         return Ok(RejoinOutcome::default());

@@ -1,0 +1,121 @@
+//! Queries the cluster of the member that is to be adopted, and marks the members that quorate does not run.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
+use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::text::json_file;
+use quorate_config::external::ExternalEtcdConfig;
+use quorate_etcd::client::{ClientError, EtcdClient};
+use quorate_etcd::external::{ExternalError, ExternalEtcd, ExternalSource, most_useful};
+use quorate_etcd::keys::{SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX};
+use quorate_etcd::peer;
+use quorate_plan::adoption::AdoptionRefusal;
+use quorate_plan::adoption::members::{ObservedMember, UnmanagedMark};
+use quorate_plan::adoption::settings::client_urls;
+use quorate_plan::membership::ListedMember;
+
+use crate::adopt::process::RunningEtcd;
+
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Connects to the cluster of `running` with `given`, or else with that etcd's own URLs and certificate.
+pub(super) async fn connect(
+    running: &RunningEtcd,
+    given: &ExternalEtcdConfig,
+) -> Result<(ExternalEtcd, ExternalSource), AppError> {
+    let mut config = given.clone();
+    if config.endpoints.is_empty() {
+        let advertised = running.flags.list("advertise-client-urls", "");
+        config.endpoints = advertised.filter_map(|url| EtcdUrl::parse(url, false).ok()).collect();
+        let reachable = |url: EtcdUrl| match url.host.as_str() {
+            "0.0.0.0" | "::" => EtcdUrl { host: "127.0.0.1".into(), ..url },
+            _ => url,
+        };
+        config.endpoints.extend(client_urls(&running.flags)?.into_iter().map(reachable));
+    }
+    let first = |keys: &[&str]| keys.iter().find_map(|key| running.file(key));
+    config.ca_file = config.ca_file.or_else(|| first(&["trusted-ca-file", "cert-file"]));
+    if config.cert_file.is_none() && running.flags.get("trusted-ca-file").is_some() {
+        (config.cert_file, config.key_file) =
+            (first(&["client-cert-file", "cert-file"]), first(&["client-key-file", "key-file"]));
+    }
+    let etcd = ExternalEtcd::new(config);
+    etcd.check_files()?;
+    let source = first_serving(&etcd, &etcd.config.endpoints).await?;
+    if source.status.report.cluster_id != running.identity.cluster_id {
+        let why = format!("{} belongs to another cluster than the etcd on this host", source.url);
+        return Err(AdoptionRefusal::new(why, "remove --endpoints and ETCDCTL_ENDPOINTS").into());
+    }
+    Ok((etcd, source))
+}
+
+/// Returns the first of `urls` that serves a linearizable read.
+pub(super) async fn first_serving(etcd: &ExternalEtcd, urls: &[EtcdUrl]) -> Result<ExternalSource, ExternalError> {
+    let mut failures = Vec::new();
+    for url in urls {
+        match etcd.probe(url).await {
+            Ok(source) if source.has_quorum => return Ok(source),
+            Ok(_) => failures.push(ExternalError::NoQuorum(url.clone())),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    Err(most_useful(failures))
+}
+
+pub(super) fn parse_urls(urls: &[String]) -> Vec<EtcdUrl> {
+    urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()).collect()
+}
+
+/// Returns the addresses of a DNS name, or none if it cannot be resolved.
+pub(super) async fn resolve(host: &str) -> Vec<std::net::IpAddr> {
+    let found = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
+    found.into_iter().flatten().flatten().map(|address| address.ip()).collect()
+}
+
+/// Queries every member as an adopted member would, with the certificates in `trial`. `launcher` uses them too.
+pub(super) async fn observe(
+    listed: Vec<ListedMember>,
+    client: &EtcdClient,
+    launcher: &ExternalEtcd,
+    trial: &DataDir,
+) -> Result<Vec<ObservedMember>, ClientError> {
+    let observe = async |listed: ListedMember| {
+        let found = match first_serving(launcher, &parse_urls(&listed.client_urls)).await {
+            Ok(source) if source.status.report.member_id == listed.number() => Ok(source.status),
+            Ok(source) => Err(format!("another member responds at {}", source.url)),
+            Err(_) if listed.client_urls.is_empty() => Err("it has never started".to_owned()),
+            Err(failure) => Err(failure.to_string()),
+        };
+        let mut peer_failure = None;
+        if let Some(url) = listed.peer_urls.first().filter(|url| url.starts_with("https://") && found.is_ok()) {
+            peer_failure =
+                peer::probe_etcd(trial, url).await.err().map(|why| ErrorReport::of(&why).message_with_causes());
+        }
+        let mut client = client.clone();
+        let mark = client.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", listed.id)).await?;
+        Ok(ObservedMember {
+            is_adopted: client.own_value(&format!("{SERVER_KEY_PREFIX}{}", listed.id)).await?.is_some(),
+            mark: mark.map(|value| serde_json::from_slice(&value).unwrap_or_default()),
+            alarms: found.as_ref().map(|status| status.alarms.clone()).unwrap_or_default(),
+            serving: found
+                .and_then(|status| status.report.version.parse().map_err(|_| "its version is unknown".into())),
+            peer_failure,
+            listed,
+        })
+    };
+    join_all(listed.into_iter().map(observe)).await.into_iter().collect()
+}
+
+/// Tells the servers that quorate does not run the member `id`.
+pub(super) async fn mark_unmanaged(writer: &mut EtcdClient, id: &str, mark: UnmanagedMark) -> Result<(), ClientError> {
+    writer.put_own(&format!("{UNMANAGED_KEY_PREFIX}{id}"), &json_file(&mark)).await
+}
+
+/// Like [`mark_unmanaged`], and also deletes the entry that this host's server has published.
+pub(super) async fn mark_own(writer: &mut EtcdClient, id: &str, mark: UnmanagedMark) -> Result<(), ClientError> {
+    mark_unmanaged(writer, id, mark).await?;
+    writer.delete_own(&format!("{SERVER_KEY_PREFIX}{id}")).await
+}

@@ -1,0 +1,287 @@
+//! Checks everything that could prevent an adoption, while the previous service is still serving. It changes neither
+//! the cluster nor the data directory.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use futures_util::future::BoxFuture;
+use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
+use quorate_base::durable::{self, PendingDir};
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::host;
+use quorate_base::version::EtcdVersion;
+use quorate_config::external::ExternalEtcdConfig;
+use quorate_config::{Config, RawOptions, adopted, reserved_flag_hint};
+use quorate_etcd::binary::{self, InstalledEtcd};
+use quorate_etcd::cluster::record_file;
+use quorate_etcd::external::ExternalEtcd;
+use quorate_etcd::rehearsal;
+use quorate_pki::import::certificate_names;
+use quorate_pki::{CaBundle, CaKeyPair};
+use quorate_plan::adoption::members::{self, ObservedMember};
+use quorate_plan::adoption::record::{AdoptionState, DataPlace, EtcdService};
+use quorate_plan::adoption::settings::{self, KeptMember, KeptSetting, MemberFacts};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT};
+use quorate_plan::membership::ListedMember;
+use serde::Serialize;
+
+use crate::adopt::process::RunningEtcd;
+use crate::adopt::trust::CaOrigin;
+use crate::adopt::{cluster, data, options, trust};
+
+/// The files in etcd's data directory with which a plain etcd connects to adopted members, and the flag for each.
+pub(super) const PEER_FILES: [(&str, &str); 3] =
+    [("peer-cert-file", "peer.crt"), ("peer-key-file", "peer.key"), ("peer-trusted-ca-file", "peer-ca.crt")];
+
+/// What the operator has given to `quorate adopt`.
+#[derive(Debug)]
+pub struct AdoptRequest {
+    pub given: RawOptions,
+    pub ca_keys: Vec<PathBuf>,
+    /// The credentials for etcd. Whatever is missing is taken from the running etcd's flags.
+    pub access: ExternalEtcdConfig,
+}
+
+/// What `quorate adopt` is about to do.
+#[derive(Clone, Debug, Serialize)]
+pub struct AdoptionPlan {
+    /// The state that this host will be in afterwards.
+    pub state: AdoptionState,
+    pub member: String,
+    pub pid: i32,
+    pub service: EtcdService,
+    /// The other members that quorate already runs.
+    pub adopted: Vec<String>,
+    /// The other members that quorate does not run.
+    pub unmanaged: Vec<String>,
+    pub etcd_version: EtcdVersion,
+    pub new_etcd_version: EtcdVersion,
+    pub data_dir: PathBuf,
+    pub new_data_dir: PathBuf,
+    pub cas: CaOrigin,
+    pub snapshot_dir: PathBuf,
+    pub config_file: PathBuf,
+    pub config_lines: Vec<String>,
+    pub warnings: Vec<AdoptionWarning>,
+}
+
+/// An adoption that has passed its checks.
+#[derive(Debug)]
+pub struct PlannedAdoption {
+    pub plan: AdoptionPlan,
+    /// The configuration with which the server will run.
+    pub config: Config,
+    /// Set if the members need peer certificates first. The command reports it after it has done its part.
+    pub obstacle: Option<AdoptionRefusal>,
+    pub(super) running: RunningEtcd,
+    pub(super) members: Vec<ObservedMember>,
+    pub(super) settings: Vec<KeptSetting>,
+    pub(super) bundle: CaBundle,
+    /// True if the running etcd can connect to a peer URL with TLS.
+    pub(super) has_peer_certificate: bool,
+    /// Access to the members with a launcher's certificate, which is in `_trial`.
+    pub(super) launcher: ExternalEtcd,
+    /// A revision from before the stored CAs were read.
+    pub(super) revision: i64,
+    _trial: PendingDir,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a token is required, because quorate seals the cluster's CAs with it")]
+struct NoToken;
+
+diagnostic!(NoToken => TokenRequired(
+    "save the same token in a file on every host, and set token-file to that file. To generate it: openssl rand -hex 16"
+));
+
+/// Checks whether the etcd on this host can be adopted, and returns the plan.
+pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, AppError>> {
+    Box::pin(async move {
+        let base = options::load(&request.given, &[])?;
+        let (config, data) = (&base.0, base.0.data());
+        check_server(config, &data)?;
+        let password = quorate_pki::token::password_in(config.token.as_ref().ok_or(NoToken)?)?;
+        let running = RunningEtcd::find(config, base.1.is_set(&quorate_config::options::NODE_IP))?;
+        settings::check_flags(&running.flags)?;
+        check_no_other_cluster(&data, &running)?;
+        running.require_same_file_system(&data)?;
+
+        let (etcd, mut source) = cluster::connect(&running, &request.access).await?;
+        let listed = etcd.members(&source.url).await?;
+        let own = listed.iter().find(|member| member.id == running.identity.member_id).cloned();
+        let own =
+            own.ok_or_else(|| AdoptionRefusal::new("this host's etcd has been removed from its cluster", "stop it"))?;
+        let (bundle, cas) = trust::find(&running, &mut source.client, &data, &password, &request.ca_keys).await?;
+        let is_auth_enabled = source.client.is_auth_enabled().await?;
+        let version = source.status.report.version.parse().unwrap_or(EtcdVersion::OLDEST);
+        let (program, program_setting) = options::find_etcd(config, &running, version).await?;
+        let mut kept = keep_member(config, &running, &own, &program, is_auth_enabled).await?;
+        kept.settings.extend(program_setting);
+        let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
+        kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);
+        kept.warnings.push(members::restart_warning(listed.len()));
+        check_etcd_starts(&config, &program).await?;
+
+        let trial = durable::create_pending_dir(&host::temp_dir().join("quorate-adopt"))?;
+        let trial_data = DataDir::new(trial.path());
+        trial_data.prepare()?;
+        trust::install(&config, &trial_data, &bundle)?;
+        let launcher = ExternalEtcd::as_launcher(&trial_data, request.access.login.clone());
+        let members = cluster::observe(listed, &source.client, &launcher, &trial_data).await?;
+        members::check(&members)?;
+        if running.flags.is_on("enable-v2") {
+            check_v2_is_empty(&etcd, &source.url).await?;
+        }
+        let has_peer_certificate = has_peer_certificate(&running, &bundle.peer)?;
+        let obstacle = if has_peer_certificate || members.len() == 1 {
+            members::check_peer_certificates(&members, &own.id).err()
+        } else {
+            Some(needs_peer_certificate(&running))
+        };
+
+        let others = |is_adopted: bool| {
+            let others = members.iter().filter(|one| one.listed.id != own.id && one.is_adopted == is_adopted);
+            others.map(|member| member.name().to_owned()).collect()
+        };
+        let own_version = members.iter().find(|one| one.listed.id == own.id).and_then(|own| own.serving.clone().ok());
+        let plan = AdoptionPlan {
+            state: if obstacle.is_some() { AdoptionState::AwaitingPeers } else { AdoptionState::Prepared },
+            member: own.name.clone(),
+            pid: running.pid,
+            service: running.service(),
+            adopted: others(true),
+            unmanaged: others(false),
+            etcd_version: own_version.unwrap_or(version),
+            new_etcd_version: program.version,
+            data_dir: running.data_dir.clone(),
+            new_data_dir: data.etcd(),
+            cas,
+            snapshot_dir: config.snapshot.place(&data),
+            config_file: adopted::path(&request.given),
+            config_lines,
+            warnings: kept.warnings,
+        };
+        Ok(PlannedAdoption {
+            plan,
+            config,
+            obstacle,
+            running,
+            members,
+            settings: kept.settings,
+            bundle,
+            has_peer_certificate,
+            launcher,
+            revision: source.status.report.revision,
+            _trial: trial,
+        })
+    })
+}
+
+/// Checks that the server is meant to run etcd, and has no data of its own.
+pub(super) fn check_server(config: &Config, data: &DataDir) -> Result<(), AppError> {
+    if config.external.is_some() || !config.datastore.is_etcd() {
+        let why = "datastore-endpoint keeps quorate from running an etcd member";
+        return Err(AdoptionRefusal::new(why, "stop quorate, and remove the datastore options").into());
+    }
+    data.check_owners()?;
+    data.check_etcd_user()?;
+    let is_adopted = data::load_record(data)?.map(|record| record.state == AdoptionState::Adopted);
+    match (data::locate(data)?, is_adopted) {
+        (DataPlace::Elsewhere, None | Some(false)) => Ok(()),
+        (_, Some(_)) => {
+            let next = "start the server if it is not running, and check it: quorate status";
+            Err(AdoptionRefusal::new("quorate has already taken over this host's member", next).into())
+        }
+        (_, None) => Err(has_other_data(data).into()),
+    }
+}
+
+fn check_no_other_cluster(data: &DataDir, running: &RunningEtcd) -> Result<(), AppError> {
+    let is_other =
+        record_file::load(data)?.is_some_and(|own| own.was_healthy() && own.cluster_id != running.identity.cluster_id);
+    if is_other { Err(has_other_data(data).into()) } else { Ok(()) }
+}
+
+fn has_other_data(data: &DataDir) -> AdoptionRefusal {
+    let why = format!("quorate has already run a server in {}", data.root().display());
+    AdoptionRefusal::new(why, "stop that server and move the directory aside, or set another data-dir")
+}
+
+async fn keep_member(
+    config: &Config,
+    running: &RunningEtcd,
+    own: &ListedMember,
+    etcd: &InstalledEtcd,
+    is_auth_enabled: bool,
+) -> Result<KeptMember, AppError> {
+    let mut addresses = BTreeMap::new();
+    for EtcdUrl { host, .. } in cluster::parse_urls(&[own.peer_urls.as_slice(), &own.client_urls].concat()) {
+        addresses.insert(host.clone(), cluster::resolve(&host).await);
+    }
+    // etcd ignores unknown variables and unknown keys in its file, but rejects unknown flags.
+    let mut passed_on = Vec::new();
+    for (key, value) in running.flags.iter().filter(|(key, _)| reserved_flag_hint(key).is_none()) {
+        if binary::has_flag(&etcd.program, key, value).await? {
+            passed_on.push(key);
+        }
+    }
+    let facts = MemberFacts {
+        listed: own.clone(),
+        addresses,
+        certificate_names: [running.read("cert-file")?, running.read("peer-cert-file")?]
+            .iter()
+            .flat_map(|pem| certificate_names(pem))
+            .collect(),
+        is_auth_enabled,
+        configured_ip: config.node_ip(),
+        configured_port: config.etcd.client_port,
+    };
+    Ok(settings::keep(&running.flags, &facts, |key| passed_on.contains(&key))?)
+}
+
+/// Starts `etcd` briefly on empty data, with the flags that it will get.
+async fn check_etcd_starts(config: &Config, etcd: &InstalledEtcd) -> Result<(), AppError> {
+    binary::check_arguments(&etcd.program, etcd.version, &config.etcd.args, config.etcd.user.as_ref()).await?;
+    // etcd knows every flag by now, so a rehearsal that cannot be run is no reason to refuse.
+    Ok(rehearsal::check_start(config, &config.data(), etcd).await.unwrap_or(Ok(()))?)
+}
+
+async fn check_v2_is_empty(etcd: &ExternalEtcd, url: &EtcdUrl) -> Result<(), AdoptionRefusal> {
+    let listing: Option<serde_json::Value> =
+        etcd.page(url, "/v2/keys").await.and_then(|page| serde_json::from_str(&page).ok());
+    if listing.is_some_and(|listing| listing["node"].is_object() && listing["node"]["nodes"].is_null()) {
+        return Ok(());
+    }
+    let next =
+        format!("move its clients to the v3 API, and restart etcd without enable-v2. For Patroni, {USE_SNAPSHOT}");
+    Err(AdoptionRefusal::new(
+        "etcd's v2 API has keys or cannot be read, and quorate neither serves nor backs it up",
+        next,
+    ))
+}
+
+fn has_peer_certificate(running: &RunningEtcd, ca: &CaKeyPair) -> Result<bool, AppError> {
+    if settings::peer_urls(&running.flags)?.iter().any(|url| url.is_tls) {
+        return Ok(true);
+    }
+    let is_set = PEER_FILES.iter().all(|(flag, _)| running.flags.get(flag).is_some());
+    if !is_set
+        || !ca.is_trusted_with(&running.read("peer-cert-file")?)
+        || !ca.covers(&running.read("peer-trusted-ca-file")?)
+    {
+        return Ok(false);
+    }
+    running.require_loaded("peer-trusted-ca-file")?;
+    Ok(true)
+}
+
+fn needs_peer_certificate(running: &RunningEtcd) -> AdoptionRefusal {
+    let flags = PEER_FILES.map(|(flag, name)| (flag, running.data_dir.join(name).display().to_string()));
+    AdoptionRefusal::new(
+        "etcd's peers use plain HTTP, so every member needs a peer certificate before any member is adopted",
+        "add these settings to etcd's configuration, and leave its URLs as they are. Then restart etcd, and run this \
+         command again:",
+    )
+    .with_lines(&running.flags.peer_lines(&flags))
+}

@@ -1,0 +1,196 @@
+//! Implements `quorate adopt`, which prepares the takeover of this host's etcd member, or gives the member back.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use quorate_base::error::{AppError, AppExitCode};
+use quorate_base::job::JobControl;
+use quorate_base::text::escape_control;
+use quorate_config::RawOptions;
+use quorate_plan::adoption::record::AdoptionState;
+use quorate_plan::command::listed;
+use quorate_recovery::adopt::{self, AdoptRequest, AdoptionPlan, CaOrigin, UndoPlan};
+use quorate_server::launcher;
+use serde::Serialize;
+
+use crate::cli::command_config::{CommandAccess, load_config};
+use crate::cli::confirm::confirm;
+use crate::cli::external_access::EtcdctlFlags;
+use crate::cli::interrupt;
+use crate::cli::output::{self, DEFAULT_WIDTH, OutputFormat, labelled_row, wrap_text};
+use crate::cli::progress::ProgressDisplay;
+use crate::cli::request::block_on;
+
+/// Take over this host's member of a running etcd cluster, or give it back
+///
+/// Run this on one host at a time, while etcd is running. It checks the member and its cluster, saves a snapshot, and
+/// writes the options that keep etcd's addresses and settings. It never stops etcd. When you then stop etcd and start
+/// quorate, the server takes the member's data, and clients notice no more than a restart of that member.
+///
+/// Every host needs the same token. If etcd uses TLS, the first host also needs the private key of etcd's CA. Without
+/// any flags for etcd, the command connects with etcd's own URLs and certificate.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  # Take over a member
+  quorate adopt --ca-key /etc/kubernetes/pki/etcd/ca.key
+  systemctl disable --now etcd
+  systemctl enable --now quorate-server
+
+  # Give it back
+  systemctl disable --now quorate-server
+  quorate adopt --undo
+  systemctl enable --now etcd")]
+pub(super) struct AdoptArgs {
+    /// Private key of the CA that signed etcd's certificates. Repeat it if the peers have another CA
+    #[arg(long, value_name = "FILE", conflicts_with = "undo")]
+    ca_key: Vec<PathBuf>,
+    /// Give the member back to its previous service, with its current data
+    #[arg(long)]
+    undo: bool,
+    /// Only run the checks, and print the plan
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
+    #[command(flatten)]
+    etcd: EtcdctlFlags,
+}
+
+/// The structured output of the command.
+#[derive(Serialize)]
+struct AdoptOutput<'a, P> {
+    #[serde(flatten)]
+    plan: &'a P,
+    dry_run: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    snapshot: Option<PathBuf>,
+    /// The commands that finish the move. A command for the previous service is left out if that service is unknown.
+    next: Vec<String>,
+}
+
+pub(super) fn run(given: &RawOptions, args: &AdoptArgs) -> Result<AppExitCode, AppError> {
+    let config = load_config(given, CommandAccess::Write)?;
+    let access = args.etcd.credentials(&config)?;
+    if args.undo {
+        block_on(give_back(args, &config, access.login))??;
+    } else {
+        block_on(prepare(args, &AdoptRequest { given: given.clone(), ca_keys: args.ca_key.clone(), access }))??;
+    }
+    Ok(AppExitCode::Done)
+}
+
+async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppError> {
+    let planned = adopt::plan(request).await?;
+    let plan = &planned.plan;
+    launcher::check_ports_beside(&planned.config, plan.pid)?;
+    let mut snapshot = None;
+    if args.dry_run && planned.obstacle.is_some() {
+        output::print_stderr(&format!("{}\nThis is a dry run, so no files were written.\n", format_plan(plan)));
+    } else if !args.dry_run {
+        output::print_stderr(&format!("{}\n", format_plan(plan)));
+        confirm("Continue? etcd keeps running.", args.yes)?;
+        let (job, mut progress) = (JobControl::default(), ProgressDisplay::new("saving"));
+        interrupt::cancel_on_first_signal(&job);
+        snapshot = planned.prepare(&job, |done, all| progress.set(done, all)).await?;
+    }
+    if let Some(obstacle) = &planned.obstacle {
+        return Err(obstacle.clone().into());
+    }
+    let stop = plan.service.disable_command();
+    let text = match &snapshot {
+        None => format!("{}\nThis is a dry run, so nothing was changed.\n", format_plan(plan)),
+        Some(path) => format!(
+            "saved {}\n{} is prepared, and etcd is still running. To finish, {}:\n",
+            path.display(),
+            escape_control(&plan.member),
+            if stop.is_some() { "run" } else { "stop and disable etcd, and then run" }
+        ),
+    };
+    let next = stop.into_iter().chain(["systemctl enable --now quorate-server".to_owned()]).collect();
+    print(args, &text, &AdoptOutput { plan, dry_run: args.dry_run, snapshot, next })
+}
+
+async fn give_back(
+    args: &AdoptArgs,
+    config: &quorate_config::Config,
+    login: Option<quorate_config::external::EtcdLogin>,
+) -> Result<(), AppError> {
+    let planned = adopt::plan_undo(config, login, args.dry_run).await?;
+    let (plan, start) = (&planned.plan, planned.plan.service.enable_command());
+    let text = if args.dry_run {
+        format!("{}\nThis is a dry run, so nothing was changed.\n", format_undo(plan))
+    } else {
+        // The member is already down, and `quorate adopt` reverses this, so a prompt would only prolong that.
+        output::print_stderr(&format!("{}\n", format_undo(plan)));
+        planned.run().await?;
+        let then =
+            if start.is_some() { ". If etcd is not running, run:" } else { ". Start etcd if it is not running." };
+        format!("{} belongs to its previous service again{then}\n", escape_control(&plan.member))
+    };
+    print(args, &text, &AdoptOutput { plan, dry_run: args.dry_run, snapshot: None, next: start.into_iter().collect() })
+}
+
+fn print(args: &AdoptArgs, text: &str, result: &AdoptOutput<'_, impl Serialize>) -> Result<(), AppError> {
+    if !output::print_structured(result, args.output)? {
+        let commands: String = result.next.iter().filter(|_| !args.dry_run).map(|line| format!("  {line}\n")).collect();
+        output::print_result(&format!("{text}{commands}"))?;
+    }
+    Ok(())
+}
+
+fn format_plan(plan: &AdoptionPlan) -> String {
+    let row = |label, value: String| labelled_row(label, &escape_control(&value));
+    let names = |names: &[String]| listed(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let member = format!("member {} (pid {})", escape_control(&plan.member), plan.pid);
+    let cas = match plan.cas {
+        CaOrigin::Cluster => "read from etcd with the token",
+        CaOrigin::Imported => {
+            "imported, and stored in etcd and in backups, encrypted with the token. Anyone who has the token can issue certificates"
+        }
+        CaOrigin::Created => "created, and stored in etcd and in backups, encrypted with the token",
+    };
+    if plan.state == AdoptionState::AwaitingPeers {
+        let certificate = format!("quorate keeps a peer certificate for this etcd in {}", plan.data_dir.display());
+        return format!(
+            "Prepare {member} for peers that use TLS:\n{}{}",
+            row("CAs", cas.into()),
+            row("files", certificate)
+        );
+    }
+    let mut text = format!("Take over {member} when quorate next starts:\n");
+    text += &row("data", format!("moves from {} to {}", plan.data_dir.display(), plan.new_data_dir.display()));
+    text += &row("etcd", format!("{} now, and {} afterwards", plan.etcd_version, plan.new_etcd_version));
+    for (label, members) in [("adopted", &plan.adopted), ("remaining", &plan.unmanaged)] {
+        if !members.is_empty() {
+            text += &row(label, names(members));
+        }
+    }
+    text += &row("CAs", cas.into());
+    text += &row("snapshot", format!("saved in {} first", plan.snapshot_dir.display()));
+    if !plan.config_lines.is_empty() {
+        text += &row("options", format!("written to {}:", plan.config_file.display()));
+        for line in &plan.config_lines {
+            let _ = writeln!(text, "{:14}{}", "", escape_control(line));
+        }
+    }
+    text + &format_warnings(plan.warnings.iter().map(|warning| &warning.message))
+}
+
+fn format_undo(plan: &UndoPlan) -> String {
+    let (member, dir) = (escape_control(&plan.member), plan.data_dir.display());
+    let action = if plan.moves_data {
+        format!("Give member {member} back, and move its data to {dir}.\n")
+    } else {
+        format!("Leave member {member} with its previous service, which has its data in {dir}.\n")
+    };
+    action + &format_warnings(plan.warnings.iter())
+}
+
+fn format_warnings<'a>(warnings: impl Iterator<Item = &'a String>) -> String {
+    warnings.map(|warning| wrap_text(&format!("warning: {warning}"), 2, DEFAULT_WIDTH) + "\n").collect()
+}

@@ -1,0 +1,101 @@
+//! The refusals that depend on a running cluster or on the disk. The rules themselves have table tests.
+
+use std::process::Command;
+
+use super::*;
+use crate::kit::TOKEN;
+
+const PAGE: &str = include_str!("../../../docs/migrate/etcd.md");
+
+#[test]
+fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
+    let mut plain = PlainCluster::new(&Etcd::usual(), Layout::Kubeadm, 3).started();
+    let key = format!("--ca-key={}", plain.file("ca.key"));
+    let adopt_with = |plain: &PlainCluster, member: usize, variable| {
+        plain.servers[member].quorate_with(&[variable], &["adopt", "--yes", &key])
+    };
+    plain.adopt(0, &["--ca-key", &plain.file("client.key")]).fails(ErrorCode::AdoptionRefused, &["ca.crt"]);
+    adopt_with(&plain, 0, ("QUORATE_ETCD_ELECTION_TIMEOUT", "1000"))
+        .fails(ErrorCode::AdoptionRefused, &["etcd-election-timeout: 2000"]);
+    adopt_with(&plain, 0, ("QUORATE_ETCD_QUOTA_BACKEND_BYTES", "1GiB"))
+        .fails(ErrorCode::AdoptionRefused, &["etcd-quota-backend-bytes: 2147483648"]);
+    plain.servers[0].quorate(&["adopt", &key]).fails(ErrorCode::Usage, &["--yes"]);
+    plain.stop(2);
+    plain.wait_serving(0);
+    plain.adopt(0, &[&key]).fails(ErrorCode::AdoptionRefused, &["old3"]);
+    plain.adopt(2, &[&key]).fails(ErrorCode::AdoptionRefused, &["etcd-peer-port"]);
+    plain.start(2);
+    assert!(!plain.servers[0].data_dir.exists());
+
+    plain.adopt(0, &[&key]).succeeds();
+    adopt_with(&plain, 1, ("QUORATE_TOKEN", "another-token")).fails(ErrorCode::WrongToken, &["token-file"]);
+    assert!(!plain.servers[1].data_dir.exists());
+    let start_with =
+        |variable: (&str, &str)| Ran::of(&plain.servers[0].server_command().envs([variable]).output().unwrap());
+    start_with(("QUORATE_TEST_GRACE_MS", "200")).fails(ErrorCode::EtcdDataInUse, &[]);
+    start_with(("QUORATE_ETCD_ELECTION_TIMEOUT", "3000")).fails(ErrorCode::AdoptionRefused, &["timeout: 2000"]);
+    plain.servers[0].quorate(&["restore", "--yes"]).fails(ErrorCode::MemberUnmanaged, &[]);
+
+    // A server that is started too early waits for the previous service.
+    plain.servers[0].start();
+    plain.servers[0].wait_event("adoption-waiting", &[]);
+    plain.stop(0);
+    plain.servers[0].wait_ready();
+
+    // The other members have a quorum, although no launcher says so.
+    plain.servers[0].stop();
+    plain.servers[0].run_server_with(&["--cluster-reset"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);
+    plain.servers[0].quorate(&["restore", "--yes"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);
+    plain.stop(1);
+    plain.stop(2);
+    plain.servers[0].run_server_with(&["--cluster-reset"]).succeeds();
+    plain.adopt(0, &["--undo"]).fails(ErrorCode::AdoptionRefused, &["docs/migrate/etcd.md"]);
+}
+
+/// A server without a cluster record used to create its own CAs, after which the right token no longer worked.
+#[test]
+fn data_that_was_moved_by_hand_never_gets_new_cas() {
+    let mut plain = PlainCluster::new(&Etcd::usual(), Layout::Kubeadm, 3).started();
+    plain.take_over(0, &[&format!("--ca-key={}", plain.file("ca.key"))]);
+    plain.wait_serving(1);
+    plain.stop(1);
+    let (from, node) = (plain.data_dir(1).join("member"), &mut plain.servers[1]);
+    fs::create_dir_all(node.etcd_dir()).unwrap();
+    fs::rename(from, node.etcd_dir().join("member")).unwrap();
+    let args = node.args.clone();
+    node.args.iter_mut().for_each(|arg| *arg = arg.replace(TOKEN, "another-token"));
+    node.run_server().fails(ErrorCode::WrongToken, &["token-file"]);
+    assert!(!node.server_dir().join("tls/etcd/peer-ca.key").exists() && !node.server_dir().join("token").exists());
+    node.args = args;
+    node.start_ready();
+}
+
+#[test]
+fn cluster_leaves_quorate_by_hand_without_losing_a_write() {
+    let mut plain = PlainCluster::new(&Etcd::usual(), Layout::Kubeadm, 3);
+    // The relay's socket is the only flag that plain etcd cannot keep.
+    for node in plain.servers.nodes_mut() {
+        node.args.push(format!("--client-urls-open=http://{}:{}", node.host.address, node.ports.dashboard()));
+    }
+    plain.servers.start_ready();
+    let access: Vec<_> = plain.servers.nodes().iter().map(Node::access).collect();
+    let writer = Writer::start(access.clone(), 89);
+    let line = PAGE.lines().find(|line| line.contains("xargs")).unwrap();
+    for member in ALL {
+        writer.wait_for_more(20);
+        let node = &mut plain.servers[member];
+        node.stop();
+        // Let the command print etcd's arguments, so that the test owns the process.
+        let line = line.replace("/var/lib/quorate", &node.data_dir.to_string_lossy());
+        let script = format!("{} printf '%s\\n'", line.strip_suffix(" etcd").unwrap());
+        let flags = Ran::of(&Command::new("sh").args(["-c", &script]).output().unwrap());
+        let mut command = Command::new(plain.etcd.binary());
+        plain.spawn_command(member, command.env_clear().args(flags.succeeds().lines()));
+        eventually("the plain member to serve", || access[member].put("probe"));
+    }
+    writer.wait_for_more(20);
+    let ledger = writer.stop();
+    for access in &access {
+        ledger.verify(access);
+    }
+}
