@@ -133,7 +133,7 @@ bench: $(if $(filter target/release/quorate,$(MEASURED)),build) pinned-etcd etcd
 	[ -z "$$failed" ] || { echo "bench: FAILED:$$failed" >&2; exit 1; }
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients sql databases versions pods compose release repeat)
+SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients adopt sql databases versions pods compose release repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -177,6 +177,11 @@ soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
 	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	scripts/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output datastore::kine:: coredns
+
+soak-adopt: $(SOAK_TOOLS) test-root dist-test ## Adopt etcd under Kubernetes, Patroni, passwords and kills, and report the pauses
+	scripts/test-packages.sh target/tools/test-root target/tools/test-packages \
+	    etcd-server etcd-client patroni python3-etcd postgresql || [ $$? = 3 ]
+	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 adopt::soak::
 
 soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
 	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it --show-output datastore::

@@ -4,7 +4,7 @@
 mod ansible;
 mod container;
 mod disasters;
-mod machine;
+pub mod machine;
 mod package;
 mod readme;
 mod script;

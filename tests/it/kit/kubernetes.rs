@@ -16,6 +16,16 @@ impl Drop for Component {
     }
 }
 
+/// Returns the directory with the programs of Kubernetes. Skips the test and returns `None` if they are missing.
+pub fn find_programs() -> Option<PathBuf> {
+    let installed = target().join("tools/kubernetes");
+    if !installed.join(".complete").exists() {
+        skip_without_conda("kubernetes is not in target/tools (make conda installs it with micromamba)");
+        return None;
+    }
+    Some(installed.join("bin"))
+}
+
 /// The files and ports of a control plane, whose components are started separately.
 pub struct ControlPlane {
     programs: PathBuf,
@@ -26,12 +36,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Writes the keys and the kubeconfig. Reports the test as skipped if the programs are missing.
     pub fn prepare() -> Option<Self> {
-        let installed = target().join("tools/kubernetes");
-        if !installed.join(".complete").exists() {
-            skip_without_conda("kubernetes is not in target/tools (make conda installs it with micromamba)");
-            return None;
-        }
-        let plane = Self { programs: installed.join("bin"), dir: tempfile::tempdir().unwrap(), ports: Ports::claim() };
+        let plane = Self { programs: find_programs()?, dir: tempfile::tempdir().unwrap(), ports: Ports::claim() };
         let serving = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let kubeconfig = serde_json::json!({
             "apiVersion": "v1",

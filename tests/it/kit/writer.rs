@@ -16,6 +16,10 @@ use super::{Access, eventually, network};
 const SHORT_PAUSE: Duration = Duration::from_millis(2);
 /// The pause at all other times, which leaves the CPUs to the tests that run concurrently.
 const LONG_PAUSE: Duration = Duration::from_millis(40);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A user's name and password.
+type Login = (&'static str, &'static str);
 
 /// A background thread that writes to etcd until it is stopped.
 pub struct Writer {
@@ -54,11 +58,20 @@ pub struct Ledger {
 impl Writer {
     /// Starts writing to the first endpoint in `accesses`, and moves on to the next endpoint whenever a write fails.
     pub fn start(accesses: Vec<Access>, seed: u64) -> Self {
-        Self::with_timeout(accesses, seed, Duration::from_secs(2))
+        Self::with_timeout(accesses, seed, WRITE_TIMEOUT)
     }
 
     /// Starts writing, and treats a write that takes longer than `timeout` as failed.
     pub fn with_timeout(accesses: Vec<Access>, seed: u64, timeout: Duration) -> Self {
+        Self::spawn(accesses, seed, timeout, None)
+    }
+
+    /// Starts writing as a user with this name and password, and logs in again on each new connection.
+    pub fn with_login(accesses: Vec<Access>, seed: u64, login: Login) -> Self {
+        Self::spawn(accesses, seed, WRITE_TIMEOUT, Some(login))
+    }
+
+    fn spawn(accesses: Vec<Access>, seed: u64, timeout: Duration, login: Option<Login>) -> Self {
         let gaps = Mutex::new(Gaps { last: Instant::now(), longest: Duration::ZERO });
         let no = || AtomicBool::new(false);
         let (acknowledged, hurry_until) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -76,7 +89,8 @@ impl Writer {
                 if attempt > 0 {
                     std::thread::sleep(for_thread.retry_pause());
                 }
-                network::inside(access.namespace.as_deref(), || write_through(access, seed, &for_thread, timeout));
+                let write = || write_through(access, login, seed, &for_thread, timeout);
+                network::inside(access.namespace.as_deref(), write);
             }
         };
         let thread = Some(std::thread::spawn(write));
@@ -168,10 +182,14 @@ impl Shared {
 }
 
 /// Writes over one connection until a write fails or the writer is paused or stopped.
-fn write_through(access: &Access, seed: u64, shared: &Shared, timeout: Duration) {
+fn write_through(access: &Access, login: Option<Login>, seed: u64, shared: &Shared, timeout: Duration) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let Ok(Ok(mut client)) = tokio::time::timeout(timeout, access.connect()).await else { return };
+        let connect = async {
+            let Some((name, password)) = login else { return access.connect().await };
+            access.connect_with(etcd_client::ConnectOptions::new().with_user(name, password)).await
+        };
+        let Ok(Ok(mut client)) = tokio::time::timeout(timeout, connect).await else { return };
         while !shared.is_over.load(Ordering::Relaxed) && !shared.is_paused.load(Ordering::SeqCst) {
             let number = shared.acknowledged.load(Ordering::Relaxed);
             let (key, value) = write(seed, number);

@@ -1,0 +1,7 @@
+//! The slow scenarios of `make soak-adopt`, with real clients, real packages, passwords and kills.
+
+mod kills;
+mod kubeadm;
+mod passwords;
+mod patroni;
+mod pauses;
