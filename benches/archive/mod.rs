@@ -1,8 +1,8 @@
 //! Measures the archive of changes. `replay` compares a point-in-time restore with Gardener's method, which restores a
 //! snapshot and then sends each revision as a client transaction. `writes` compares etcd with the archive on and off,
 //! `catch-up` measures the memory for a backlog of large values, `year` compares lookups in a year and in a week of
-//! segments, `idle` counts what an idle server writes and uploads, `loss` measures how far the bucket falls behind, and
-//! `undelete` brings back a million keys.
+//! segments, `idle` counts what an idle server writes and uploads, `loss` measures how far the bucket falls behind,
+//! `undelete` brings back a million keys, and `repair` undoes one mistake in a small and in a large database.
 //!
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database, and `QUORATE_BENCH_CHANGES` the number
 //! of changes. It prints medians and ratios, and sets no pass or fail limits.
@@ -10,6 +10,7 @@
 #![allow(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
 
 mod loss;
+mod repair;
 mod undelete;
 
 use std::fs;
@@ -49,6 +50,9 @@ pub fn run() {
     }
     if is_wanted("loss") {
         loss::run(&etcd);
+    }
+    if is_wanted("repair") {
+        repair::run(&etcd);
     }
     if is_wanted("undelete") {
         undelete::run(&etcd);

@@ -1,7 +1,7 @@
-//! Reads users' keys from a running etcd, for the key browser. Only `Range` requests are sent, so this also works on
-//! the read-only connection to an external etcd.
+//! Reads users' keys from a running etcd, for the key browser and for repairs. The key browser only sends `Range`
+//! requests, so it also works on the read-only connection to an external etcd.
 
-use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader};
+use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnOp, TxnOpResponse};
 
 use crate::client::{ClientError, EtcdClient, with_request_timeout};
 
@@ -27,7 +27,41 @@ pub enum KeyAtRevision {
     Compacted,
 }
 
+/// Keys as they were at an earlier revision.
+#[derive(Debug)]
+pub struct PastKeys {
+    /// The cluster that has answered.
+    pub cluster_id: String,
+    pub pairs: Vec<KeyValue>,
+    /// True if the range has further keys.
+    pub has_more: bool,
+}
+
+fn cluster_id_in(header: Option<&ResponseHeader>) -> String {
+    format!("{:x}", header.map_or(0, ResponseHeader::cluster_id))
+}
+
 impl EtcdClient {
+    /// Reads `keys` at `revision`, in one transaction.
+    pub async fn keys_at(&self, keys: &[&[u8]], revision: i64) -> Result<PastKeys, ClientError> {
+        let read = |key: &&[u8]| TxnOp::get(*key, Some(GetOptions::new().with_revision(revision)));
+        let mut client = self.client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let answer =
+            with_request_timeout(client.txn(Txn::new().and_then(keys.iter().map(read).collect::<Vec<_>>()))).await?;
+        let pairs = answer.op_responses().into_iter().flat_map(|response| match response {
+            TxnOpResponse::Get(mut found) => found.take_kvs(),
+            _ => Vec::new(),
+        });
+        Ok(PastKeys { cluster_id: cluster_id_in(answer.header()), pairs: pairs.collect(), has_more: false })
+    }
+
+    /// Reads the first `limit` keys from `first` up to `end` at `revision`.
+    pub async fn page_at(&self, first: &[u8], end: &[u8], revision: i64, limit: i64) -> Result<PastKeys, ClientError> {
+        let options = GetOptions::new().with_range(end).with_revision(revision).with_limit(limit);
+        let mut answer = self.range(first, options).await?;
+        Ok(PastKeys { cluster_id: cluster_id_in(answer.header()), has_more: answer.more(), pairs: answer.take_kvs() })
+    }
+
     async fn range(&self, key: &[u8], options: GetOptions) -> Result<GetResponse, ClientError> {
         let mut client = self.client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
         with_request_timeout(client.get(key, Some(options))).await

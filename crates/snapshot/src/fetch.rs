@@ -409,7 +409,7 @@ impl ResolvedBackup {
             ResolvedData::Snapshot { located, manifest, .. } => (located, manifest.map(|manifest| *manifest)),
             ResolvedData::Moment { mut reader, point } => {
                 let scratch = scratch(FetchStep::Replay)?;
-                let replay = ReplayOptions { dir: scratch.path.clone(), history: options.history, job: job.clone() };
+                let replay = ReplayOptions::new(scratch.path.clone(), options.history, job.clone());
                 let progress = &mut |step: FetchStep, done, all| job.report(step.label(), done, all);
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
                     replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,

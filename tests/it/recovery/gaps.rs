@@ -100,6 +100,32 @@ fn unreadable_or_missing_segment_is_refused_until_it_is_accepted() {
 }
 
 #[test]
+fn repair_needs_no_snapshot_until_etcd_has_compacted_the_values() {
+    let mut node = Node::new(&Etcd::usual());
+    start_archiving(&mut node);
+    put(&node, "config", "good");
+    put(&node, "key", "value");
+    let saved = super::json(&node.quorate(&["backup", "-ojson"]));
+    put(&node, "config", "bad");
+    node.etcdctl(&["del", "key"]);
+    let to = (revision(&node) - 2).to_string();
+    let repairs = [vec!["undelete", "key"], vec!["revert", "config", "--to", &to], vec!["revert", "config"]];
+    let reads_snapshot = |args: &[&str]| {
+        let (plain, mut strace) = (node.quorate_command(args), Command::new("strace"));
+        strace.args(["-f", "-qq", "-etrace=openat"]).arg(plain.get_program()).args(plain.get_args());
+        strace.envs(plain.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let ran = crate::kit::Ran::of(&strace.args(["--dry-run", "--show-values"]).output().unwrap());
+        assert!(ran.succeeds().contains(if args[0] == "revert" { "good" } else { "value" }), "{ran:?}");
+        ran.err.contains(&format!("{}\", O_RDONLY", saved["name"].as_str().unwrap()))
+    };
+    assert_eq!(repairs.each_ref().map(|args| reads_snapshot(args)), [false; 3]);
+    flush(&node);
+    node.etcdctl(&["compact", "--physical", &revision(&node).to_string()]);
+    assert_eq!(repairs.each_ref().map(|args| reads_snapshot(args)), [true; 3]);
+    node.stop();
+}
+
+#[test]
 fn reset_archives_the_writes_before_a_crash() {
     let mut node = archiving(Node::new(&Etcd::usual()).config("etcd-archive-interval: 1h\n"));
     start_archiving(&mut node);

@@ -1,5 +1,5 @@
-//! Compares `undelete` and `revert` with a model that keeps every state, over random writes, pauses, restores and gaps.
-//! `QUORATE_TEST_SEED` and `QUORATE_TEST_OPERATIONS` vary it.
+//! Compares `undelete` and `revert` with a model that keeps every state, over random writes, pauses, restores and gaps,
+//! and from each source of values. `QUORATE_TEST_SEED` and `QUORATE_TEST_OPERATIONS` vary it.
 
 use std::collections::BTreeMap;
 
@@ -44,6 +44,11 @@ struct Model {
     has_gap: bool,
     /// The number of commands that have changed keys.
     repairs: usize,
+}
+
+fn without_notes(mut plan: Value) -> Value {
+    plan.as_object_mut().unwrap().remove("notes");
+    plan
 }
 
 impl Model {
@@ -93,6 +98,21 @@ impl Model {
         self.record();
     }
 
+    /// Checks that a repair has the same plan if the datastore's history ends at its first or second read, as it does
+    /// after a compaction. Only the archive can have a gap.
+    fn compare_sources(&self, args: &[&str]) {
+        let plan = |fault: &str| {
+            let args = [args, &["--dry-run", "--show-values", "-ojson"]].concat();
+            let ran = self.node.quorate_with(&[("FAILPOINTS", &format!("repair::live={fault}"))], &args);
+            ran.error_code().map_or_else(|| Ok(without_notes(json(&ran))), Err)
+        };
+        let live = plan("off");
+        for fault in ["return", "1*off->return"] {
+            let other = plan(fault);
+            assert!(other == live || (self.has_gap && other == Err(ErrorCode::ArchiveGap)), "{other:#?}\n{live:#?}");
+        }
+    }
+
     /// Runs a command, and returns its result or its error code. A gap is only a valid excuse if there is one.
     fn run(&mut self, args: &[&str]) -> Result<Value, ErrorCode> {
         println!("quorate {}", args.join(" "));
@@ -128,6 +148,7 @@ impl Model {
         deleted.retain(|_, (entry, _)| !entry.is_leased);
         let last = deleted.values().map(|(_, state)| state).max_by_key(|state| state.revision).cloned();
         let mut expected = self.now();
+        self.compare_sources(&["undelete", prefix]);
         match (self.run(&["undelete", prefix]), last) {
             (Ok(result), Some(last)) => {
                 let first = result["deletion"]["first_revision"].as_i64().unwrap();
@@ -152,8 +173,10 @@ impl Model {
         let (at, deletes) = (self.pick(self.history.len()), self.pick(2) == 0);
         let (target, mut expected) = (self.history[at].clone(), self.now());
         let to = format!("--to={}", target.revision);
-        let result =
-            self.run(&[&["revert", prefix, &to][..], if deletes { &["--delete-created"] } else { &[] }].concat());
+        let args = [&["revert", prefix, &to][..], if deletes { &["--delete-created"] } else { &[] }].concat();
+        self.compare_sources(&args);
+        self.compare_sources(&["revert", prefix]);
+        let result = self.run(&args);
         if result != Err(ErrorCode::ArchiveGap) {
             let is_kept =
                 |key: &String, now: &Entry| !key.starts_with(prefix) || now.is_leased || target.keys.contains_key(key);

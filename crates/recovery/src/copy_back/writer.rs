@@ -142,6 +142,8 @@ pub struct KeyWriter<'a> {
     pub job: &'a JobControl,
     /// Describes the cluster, if it is an external etcd.
     pub external_cluster: Option<String>,
+    /// The local URL, if the cluster is this server's own.
+    pub own_url: Option<String>,
     pub(super) written: WrittenRevisions,
 }
 
@@ -174,6 +176,7 @@ impl<'a> KeyWriter<'a> {
                     config,
                     job,
                     external_cluster,
+                    own_url: None,
                     written: WrittenRevisions::default(),
                 });
             }
@@ -187,10 +190,11 @@ impl<'a> KeyWriter<'a> {
             .identity(Identity::from_pem(read(&launcher.certificate)?, read(&launcher.key)?));
         let options =
             ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
+        let own_url = endpoints.first().cloned();
         let connected = runtime.block_on(Client::connect(endpoints, Some(options)));
         let client = connected.map_err(|source| request_error(config, false, source))?;
         let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(Self { runtime, client, config, job, external_cluster: None, written: WrittenRevisions::default() })
+        Ok(Self { runtime, client, config, job, external_cluster: None, own_url, written: WrittenRevisions::default() })
     }
 
     fn get(&mut self, key: &[u8]) -> Result<GetResponse, KeyRequestFailed> {

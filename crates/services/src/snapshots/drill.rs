@@ -255,7 +255,7 @@ async fn drill_archive(
     moments::flush(service).await;
     let reproduced = {
         let scratch = ScratchDir::temporary(drill.dir, DOWNLOAD_DIR)?;
-        let options = ReplayOptions { dir: scratch.path.clone(), history: ReplayHistory::Dropped, job: job.clone() };
+        let options = ReplayOptions::new(scratch.path.clone(), ReplayHistory::Dropped, job.clone());
         ArchiveReader::open(places).await?.reproduce_snapshot(&options, &mut |_, _| {}).await?
     };
     let replayed =

@@ -1,7 +1,8 @@
 //! Finds the last deletion in the current history, and the value that each of its keys had, in one walk.
 //!
 //! A deletion only records its key. The walk therefore continues until it has passed each key's last write, or has
-//! reached a base. Only that write shows whether the key had a lease, so deletions are grouped as it becomes known.
+//! reached a base, unless the running datastore still has that write. Only that write shows whether the key had a
+//! lease, so deletions are grouped as it becomes known.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -17,18 +18,23 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use crate::archive::base::{OpenBase, read_error};
 use crate::archive::changes::ChangeFilter;
 use crate::archive::gap::{GapKind, HistoryGap};
+use crate::archive::live::{KEYS_PER_REQUEST, LiveHistory, as_change};
 use crate::archive::namespace_search::{NamespaceSearch, namespace_named_by};
 use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::{ArchivedRevision, RevisionTime};
 use crate::archive::spool::ValueSpool;
 use crate::archive::walk::{BaseAccess, ChangeChunk, HistoryWalk, WalkStep};
-use crate::browse::{self, BrowseError, SnapshotValue};
+use crate::browse::{self, BrowseError, SnapshotValue, ValueDetail};
 use crate::inspect::key_tracking::KeyHasher;
 use crate::kubernetes;
 
 /// If the period has no start, the other deletions are counted for this many milliseconds before the selected one.
 const RELATED_DELETION_MS: u64 = 3_600_000;
+/// The size of the segments that are read only for that count, so that it does not delay the repair of a busy cluster.
+const MAX_RELATED_BYTES: u64 = 2 << 20;
+/// The number of keys that are looked up in the running datastore. The archive is faster for more keys.
+const MAX_LIVE_KEYS: usize = 100_000;
 
 /// How long a hint searches for the writes that show which of the deleted keys had leases.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +45,7 @@ pub struct HistoryQuery<'a> {
     pub filter: &'a ChangeFilter,
     /// The revision that etcd had before the archive was flushed.
     pub live: Option<&'a ClusterHead>,
+    pub datastore: Option<&'a LiveHistory>,
     /// Whether to continue past missing revisions.
     pub accepts_gaps: bool,
 }
@@ -76,6 +83,8 @@ pub struct DeletedKeys {
     pub others: Vec<Deletion>,
     /// True if a gap has kept `others` from being complete.
     pub may_have_others: bool,
+    /// Set if `others` only reaches back to this time in Unix milliseconds, because the archive is large.
+    pub others_from_ms: Option<u64>,
     /// True if later deletions were passed over, because all of their keys had leases.
     pub has_later_expiries: bool,
     /// The gaps that can affect the result. Unless gaps are accepted, the search has stopped at the first gap.
@@ -101,7 +110,7 @@ impl DeletedKeys {
 
     /// Returns the keys of the selected deletion, including those that had a lease.
     pub fn keys(&self) -> Result<BTreeMap<Vec<u8>, SnapshotValue>, BrowseError> {
-        self.values.keys(|deleted_in| self.listed.contains(deleted_in))
+        self.values.keys(|_, deleted_in| self.listed.contains(deleted_in), ValueDetail::Length)
     }
 }
 
@@ -169,6 +178,8 @@ struct DeletionSearch<'a> {
     last_write: Option<FoundChange>,
     /// For that goal, the oldest write so far that has overwritten each key with a leased value.
     leasing: HashMap<KeyId, FoundChange>,
+    /// The number of keys that may still be looked up in the running datastore.
+    live_keys_left: usize,
     values: ValueSpool,
 }
 
@@ -225,12 +236,14 @@ impl DeletionSearch<'_> {
         !self.is_closed && (is_unfinished || has_more)
     }
 
+    /// Checks whether those changes can affect how the deletions that have been found are described.
+    fn is_unsettled(&self, walk: &HistoryWalk<'_>) -> bool {
+        self.pending > 0 || self.namespace.is_open(walk.latest_ms) || self.late.last().is_some_and(|run| run.is_open)
+    }
+
     /// Checks whether those changes can affect anything else in the result.
     fn wants(&self, walk: &HistoryWalk<'_>) -> bool {
-        self.pending > 0
-            || (self.is_in_period(walk) && self.counts(walk.latest_ms))
-            || self.namespace.is_open(walk.latest_ms)
-            || self.late.last().is_some_and(|run| run.is_open)
+        self.is_unsettled(walk) || (self.is_in_period(walk) && self.counts(walk.latest_ms))
     }
 
     /// `began_ms` is when the chunk's timeline began.
@@ -322,6 +335,33 @@ impl DeletionSearch<'_> {
         if !self.is_closed {
             self.values.push(deleting.revision, change)?;
         }
+        Ok(())
+    }
+
+    /// Looks up the keys that `chunk` has deleted without having written them. `before` is the point before the chunk.
+    async fn add_live(
+        &mut self,
+        live: &LiveHistory,
+        chunk: &ChangeChunk,
+        before: &ArchivePoint,
+    ) -> Result<(), AppError> {
+        let is_pending = |change: &KeyChange<'_>| {
+            change.record.is_tombstone
+                && self.keys.get(&self.id(change)).is_some_and(|(at, state)| {
+                    *state == LastWrite::Pending && self.revisions[*at as usize].revision == change.record.revision.main
+                })
+        };
+        let changes = chunk.revisions().flat_map(|revision| revision.changes());
+        let keys: Vec<&[u8]> = changes.filter(is_pending).map(|change| change.record.key).collect();
+        for batch in keys.chunks(KEYS_PER_REQUEST) {
+            let Some(pairs) = live.keys_at(before, batch).await else {
+                self.live_keys_left = 0;
+                break;
+            };
+            pairs.iter().try_for_each(|pair| self.add_write(&as_change(pair), LastWrite::Pending))?;
+            self.live_keys_left = self.live_keys_left.saturating_sub(batch.len());
+        }
+        self.advance();
         Ok(())
     }
 
@@ -426,6 +466,7 @@ impl DeletionSearch<'_> {
             values: self.values,
             others,
             may_have_others,
+            others_from_ms: None,
             gaps,
             listed,
         })
@@ -436,7 +477,7 @@ impl ArchiveReader {
     /// Returns the deletion that `undelete` would select and its timeline, if its keys can be brought back. This is
     /// only a hint, so it opens no base and never fails.
     pub async fn last_deletion(&mut self, filter: &ChangeFilter) -> Option<(Timeline, DeletedKeys)> {
-        let query = HistoryQuery { filter, live: None, accepts_gaps: true };
+        let query = HistoryQuery { filter, live: None, datastore: None, accepts_gaps: true };
         let found = Box::pin(self.search_history(query, SearchGoal::LastDeletion, None, &mut |_, _| {})).await.ok()?;
         let deletion = found.selected.filter(|deletion| deletion.keys > 0 || found.namespace.is_some())?;
         let timeline = found.timeline_of(deletion.last_revision)?.clone();
@@ -473,6 +514,7 @@ impl ArchiveReader {
             last_update: None,
             last_write: None,
             leasing: HashMap::new(),
+            live_keys_left: MAX_LIVE_KEYS,
             values: ValueSpool::create()?,
         };
         let is_wanted = &|change: &KeyChange<'_>| {
@@ -484,6 +526,7 @@ impl ArchiveReader {
         let access = options.map(|options| BaseAccess { options, is_wanted, progress });
         let mut walk = HistoryWalk::new(self, filter, query.live, access)?;
         let (mut gaps, mut may_have_others) = (Vec::new(), false);
+        let (mut related_bytes, mut others_from_ms) = (0, None);
         loop {
             let is_needed = search.needs(&walk);
             let is_done = if options.is_some() {
@@ -499,8 +542,23 @@ impl ArchiveReader {
             }
             let base = match walk.next().await? {
                 None => break,
+                Some(WalkStep::Upcoming(size)) => {
+                    let is_optional = !search.needs(&walk) && !search.is_unsettled(&walk) && !filter.has_start();
+                    related_bytes += if is_optional && search.wants(&walk) { size } else { 0 };
+                    if related_bytes > MAX_RELATED_BYTES {
+                        others_from_ms = Some(walk.latest_ms);
+                        break;
+                    }
+                    None
+                }
                 Some(WalkStep::Changes(chunk)) => {
                     chunk.revisions().try_for_each(|revision| search.visit(&chunk, walk.began_ms(), &revision))?;
+                    if let Some(live) = query.datastore
+                        && !chunk.is_from_base()
+                        && (1..=search.live_keys_left).contains(&search.pending)
+                    {
+                        Box::pin(search.add_live(live, &chunk, &walk.position)).await?;
+                    }
                     // The chunk lacks the writes, so the walk must not get past them before they have been looked up.
                     walk.opened_base().filter(|_| chunk.is_from_base())
                 }
@@ -524,6 +582,6 @@ impl ArchiveReader {
                 search.add_base(base)?;
             }
         }
-        search.finish(gaps, may_have_others)
+        Ok(DeletedKeys { others_from_ms, ..search.finish(gaps, may_have_others)? })
     }
 }

@@ -13,6 +13,7 @@
 //! | List what changed, and suggest how to undo a deletion | `changes`, `namespace_search` |
 //! | Go back through the current history, and report its gaps | `walk`, `base`, `gap` |
 //! | Find deleted keys with their last values, or the last change | `deleted`, `spool` |
+//! | Take earlier values from the running datastore instead | `live` |
 //! | Sum up the changes since a revision | `recent` |
 //! | Archive the last revisions of a stopped etcd | `tail` |
 //! | Check the archive against the snapshots | `check` |
@@ -25,6 +26,7 @@ pub mod describe;
 pub mod error;
 pub mod gap;
 pub mod listing;
+pub mod live;
 pub mod local_moment;
 mod lookup;
 pub mod namespace_search;

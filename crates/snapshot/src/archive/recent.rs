@@ -54,7 +54,7 @@ impl ArchiveReader {
                     }
                 }
                 Some(WalkStep::Gap(gap)) => complete &= gap.last <= revision,
-                Some(WalkStep::Base) => {}
+                Some(WalkStep::Base | WalkStep::Upcoming(_)) => {}
             }
         }
         complete &= walk.position.revision <= revision;

@@ -67,6 +67,8 @@ pub(super) struct Replay<'a> {
     pub digest: Option<&'a RevisionDigest>,
     /// The revision up to which the history is compacted. It is between the base's compact revision and `target`.
     pub compact: Option<i64>,
+    /// Up to that revision, only the keys with this prefix are kept.
+    pub prefix: &'a [u8],
     /// Its `done` counts the bytes that have been read, in all passes.
     pub job: &'a JobControl,
 }
@@ -210,7 +212,7 @@ impl Replay<'_> {
         while let Some(current) = shard {
             let mut newest = NewestRecords::new(MAX_TRACKED_KEYS, current);
             self.each_record(|position, change, _, _| {
-                if Some(change.record.revision.main) <= self.compact {
+                if Some(change.record.revision.main) <= self.compact && change.record.key.starts_with(self.prefix) {
                     newest.add(hasher.hash(change.record.key), position, change.record.is_put(), &mut superseded);
                 }
                 Ok(())
@@ -240,8 +242,9 @@ impl Replay<'_> {
                         && change.version != 1
                         && change.record.key.starts_with(BOOTSTRAP_KEY_PREFIX.as_bytes());
                     // Like etcd, keep a deletion at the compact revision, because it may be the newest record.
-                    let is_current =
-                        !superseded.contains(position) && (change.record.is_put() || revision == self.compact);
+                    let is_current = change.record.key.starts_with(self.prefix)
+                        && !superseded.contains(position)
+                        && (change.record.is_put() || revision == self.compact);
                     if !is_current && revision <= self.compact {
                         return Ok(());
                     }

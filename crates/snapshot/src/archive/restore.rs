@@ -72,7 +72,17 @@ pub struct ReplayOptions {
     /// An existing private directory for the result and for downloads. The caller removes it.
     pub dir: PathBuf,
     pub history: ReplayHistory,
+    /// If this is not empty, the result may lack all keys without this prefix, so it must never be restored.
+    pub prefix: Vec<u8>,
     pub job: JobControl,
+}
+
+impl ReplayOptions {
+    /// Returns the options for a replay of all keys.
+    #[must_use]
+    pub const fn new(dir: PathBuf, history: ReplayHistory, job: JobControl) -> Self {
+        Self { dir, history, prefix: Vec::new(), job }
+    }
 }
 
 /// A verified snapshot of a moment. Its manifest is also stored beside it.
@@ -361,6 +371,7 @@ impl ArchiveReader {
             target: point.revision,
             digest: timed.map(|timed| timed.digest.clone()),
             history: options.history,
+            prefix: options.prefix.clone(),
         };
         let (to, worker_job, revision) = (path.clone(), job.0.clone(), base.revision);
         let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
@@ -450,6 +461,7 @@ struct ReplayRequest {
     target: i64,
     digest: Option<RevisionDigest>,
     history: ReplayHistory,
+    prefix: Vec<u8>,
 }
 
 /// The result of a [`ReplayRequest`].
@@ -524,6 +536,7 @@ impl ReplayRequest {
             target: self.target,
             digest: self.digest.as_ref(),
             compact,
+            prefix: &self.prefix,
             job,
         };
         durable::remove_file(to)?;

@@ -1,5 +1,4 @@
-//! Keeps the last values of deleted keys in an unnamed temporary file, so that memory use does not depend on their
-//! size.
+//! Keeps the earlier values of keys in an unnamed temporary file, so that memory use does not depend on their size.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -69,17 +68,18 @@ impl ValueSpool {
         Ok(read().map_err(|source| ReadError::Io { offset: 0, source })?)
     }
 
-    /// Returns the keys that were deleted in a revision that `is_selected` accepts.
-    pub(super) fn keys(
+    /// Returns the keys that `is_selected` accepts. It also receives the revision that has deleted the key.
+    pub fn keys(
         &self,
-        is_selected: impl Fn(i64) -> bool,
+        is_selected: impl Fn(&[u8], i64) -> bool,
+        detail: ValueDetail,
     ) -> Result<BTreeMap<Vec<u8>, SnapshotValue>, BrowseError> {
         // Appending fills the map's nodes, which inserting would leave half empty. The batches grow with the map,
         // because each append rebuilds it.
         let (mut keys, mut batch) = (BTreeMap::new(), BTreeMap::new());
         self.each(|deleted_in, change| {
-            if is_selected(deleted_in) {
-                batch.insert(change.record.key.to_vec(), SnapshotValue::from_change(change, ValueDetail::Length));
+            if is_selected(change.record.key, deleted_in) {
+                batch.insert(change.record.key.to_vec(), SnapshotValue::from_change(change, detail));
             }
             if batch.len() > keys.len() / 8 {
                 keys.append(&mut batch);

@@ -23,9 +23,13 @@ use crate::archive::segment::{ArchivedRevision, RevisionDigest, RevisionTime, Se
 
 /// The number of timelines that a walk follows. Forged records could otherwise lead it in a circle.
 const MAX_TIMELINES: usize = 10_000;
+/// A walk reads ahead by this many bytes, or by as many as it has already read. Most walks end after a few segments.
+const MIN_READ_AHEAD_BYTES: u64 = 1 << 20;
 
 /// What a walk has come to.
 pub(super) enum WalkStep {
+    /// The next step reads a segment of this many bytes. [`HistoryWalk::latest_ms`] already has its time.
+    Upcoming(u64),
     Changes(ChangeChunk),
     /// [`HistoryWalk::open_base`] may have the values that the keys had at this point.
     Base,
@@ -99,6 +103,8 @@ pub(super) struct HistoryWalk<'a> {
     opened: Option<OpenBase>,
     /// Where [`WalkStep::Base`] was last delivered.
     offered_at: Option<ArchivePoint>,
+    /// Where [`WalkStep::Upcoming`] was last delivered.
+    announced_at: Option<ArchivePoint>,
     behind: Option<HistoryGap>,
     timelines_left: usize,
     bytes_read: u64,
@@ -143,6 +149,7 @@ impl<'a> HistoryWalk<'a> {
             later_base: None,
             opened: None,
             offered_at: None,
+            announced_at: None,
             behind,
             timelines_left: MAX_TIMELINES,
             bytes_read: 0,
@@ -195,6 +202,8 @@ impl<'a> HistoryWalk<'a> {
             }
             if self.position.revision <= self.floor() {
                 self.leave_timeline();
+            } else if let Some(size) = Box::pin(self.announce_segment()).await? {
+                return Ok(Some(WalkStep::Upcoming(size)));
             } else if let Some(chunk) = Box::pin(self.next_segment()).await? {
                 return Ok(Some(WalkStep::Changes(chunk)));
             } else if self.offer_base() {
@@ -223,25 +232,53 @@ impl<'a> HistoryWalk<'a> {
         }
     }
 
+    /// Finds the segments that lead down from the current position, and returns the revision at which they end.
+    async fn plan_segments(&mut self) -> Result<i64, AppError> {
+        let ArchivePoint { timeline, revision: last } = self.position.clone();
+        let interval = self.reader.catalog.intervals(&timeline).ending_with(last);
+        let floor = self.floor().max(*interval.start());
+        let start = ArchivePoint { timeline: timeline.clone(), revision: *interval.start() };
+        // Listing an interval again would bring back the segments that have been dropped.
+        if self.listed_from.replace(start.clone()) != Some(start) {
+            self.reader.catalog.forget_older_segments(&timeline);
+            self.reader.catalog.list_range(&timeline, &interval).await?;
+        }
+        if self.fetched.is_empty() && self.planned.is_empty() {
+            self.planned =
+                self.reader.index().cover(&timeline, floor + 1, last).segments.into_iter().cloned().collect();
+        }
+        Ok(floor)
+    }
+
+    /// Returns the size of the segment at the current position, unless there is none or it has been announced.
+    async fn announce_segment(&mut self) -> Result<Option<u64>, AppError> {
+        if self.announced_at.replace(self.position.clone()).as_ref() == Some(&self.position) {
+            return Ok(None);
+        }
+        self.plan_segments().await?;
+        let next = self.fetched.last().map(|(stored, _)| stored).or(self.planned.last());
+        let Some(next) = next.filter(|next| (next.name.first..=next.name.last).contains(&self.position.revision))
+        else {
+            return Ok(None);
+        };
+        self.latest_ms = self.latest_ms.min(next.name.last_ms);
+        Ok(Some(next.size))
+    }
+
     /// Reads the segment that has the revision at the current position, if there is one.
     async fn next_segment(&mut self) -> Result<Option<ChangeChunk>, AppError> {
-        let ArchivePoint { timeline, revision: last } = self.position.clone();
+        let last = self.position.revision;
         // Each round drops one segment from the index, so this loop ends.
         loop {
-            let interval = self.reader.catalog.intervals(&timeline).ending_with(last);
-            let floor = self.floor().max(*interval.start());
-            let start = ArchivePoint { timeline: timeline.clone(), revision: *interval.start() };
-            // Listing an interval again would bring back the segments that have been dropped.
-            if self.listed_from.replace(start.clone()) != Some(start) {
-                self.reader.catalog.forget_older_segments(&timeline);
-                self.reader.catalog.list_range(&timeline, &interval).await?;
-            }
-            if self.fetched.is_empty() && self.planned.is_empty() {
-                self.planned =
-                    self.reader.index().cover(&timeline, floor + 1, last).segments.into_iter().cloned().collect();
-            }
+            let floor = self.plan_segments().await?;
             if self.fetched.is_empty() {
-                let batch = self.planned.split_off(self.planned.len().saturating_sub(MAX_CONCURRENT_READS));
+                let (limit, mut bytes) = (self.bytes_read.max(MIN_READ_AHEAD_BYTES), 0);
+                let fitting = self.planned.iter().rev().take(MAX_CONCURRENT_READS).take_while(|stored| {
+                    bytes += stored.size;
+                    bytes <= limit
+                });
+                let count = fitting.count().max(1);
+                let batch = self.planned.split_off(self.planned.len().saturating_sub(count));
                 let files = join_all(batch.iter().map(|stored| self.reader.fetch(stored))).await;
                 self.fetched = batch.into_iter().zip(files.into_iter().collect::<Result<Vec<_>, _>>()?).collect();
             }

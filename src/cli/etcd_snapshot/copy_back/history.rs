@@ -217,6 +217,7 @@ impl HistoryFlags {
             matching: KeyMatch::Prefix,
             accepts_gaps: self.accept_loss,
             live: writer.head(scope.prefix())?,
+            own_url: writer.own_url.clone(),
             config: &context.config,
             store_flags: &context.store_flags,
             etcd_flags: self.etcd.to_shell_options(),

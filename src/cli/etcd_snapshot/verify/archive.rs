@@ -64,7 +64,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
         let (segments, outline) = checked?;
         let mut opened = !reader.check_unopened_bases().await? && segments.unopened == 0;
         let (history, job) = (ReplayHistory::default(), JobControl::default());
-        let options = ReplayOptions { dir: dir.path().to_path_buf(), history, job };
+        let options = ReplayOptions::new(dir.path().to_path_buf(), history, job);
         let reproduced =
             match reader.reproduce_snapshot(&options, &mut |done, all| bar.set_step("replaying", done, all)).await {
                 Err(failure) if failure.code() == ErrorCode::SnapshotKeyMissing => {

@@ -181,7 +181,7 @@ fn has_end(filter: &ChangeFilter) -> bool {
 pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -> Result<ArchivedDeletion, AppError> {
     let mut filter = ChangeFilter { only_deletions: true, ..request.scope.filter() };
     options.period.apply(&mut filter)?;
-    let OpenArchive { reader, options: replay, .. } = &mut request.open().await?;
+    let OpenArchive { reader, datastore, options: replay, .. } = &mut request.open().await?;
     if options.period.is_given() {
         for warning in period_warnings(reader, &filter).await {
             request.frontend.warn(&warning);
@@ -189,7 +189,8 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
     }
     let goal = if options.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
     let progress = &mut request.frontend.show_progress("reading the archive");
-    let found = Box::pin(reader.search_history(request.query(&filter), goal, Some(replay), progress)).await?;
+    let query = request.query(&filter, datastore.as_ref());
+    let found = Box::pin(reader.search_history(query, goal, Some(replay), progress)).await?;
     // The start of the archive only hides something if a deletion or the period reaches it.
     let is_relevant =
         |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
@@ -243,6 +244,12 @@ fn related_notes(
             if options.period.has_start() { "in that period" } else { "in the hour before" },
             zoned_time(newest.last_ms),
             request.command(&format!("{limits} --dry-run"))
+        ));
+    }
+    if let Some(from) = found.others_from_ms {
+        notes.push(format!(
+            "the search for earlier deletions ended at {}. To search further back, add --since",
+            zoned_second(from)
         ));
     }
     if found.may_have_others && options.period.has_start() {

@@ -16,6 +16,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, HistoryQuery};
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
+use quorate_snapshot::archive::live::LiveHistory;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::archive::restore::{ReplayHistory, ReplayOptions};
 use quorate_snapshot::display::{escape_key, shortened_key};
@@ -108,6 +109,8 @@ pub struct RepairRequest<'a> {
     pub accepts_gaps: bool,
     /// etcd's revision when the command began.
     pub live: ClusterHead,
+    /// The URL of this server's own datastore, unless the keys are written to an external etcd.
+    pub own_url: Option<String>,
     pub config: &'a Config,
     /// The flags that a suggested command needs to use the same stores and the same etcd, each with a leading space.
     pub store_flags: &'a str,
@@ -118,6 +121,7 @@ pub struct RepairRequest<'a> {
 /// A reader of the archive, with a place for its downloads.
 pub(super) struct OpenArchive {
     pub reader: ArchiveReader,
+    pub datastore: Option<LiveHistory>,
     pub freshness: ArchiveFreshness,
     pub options: ReplayOptions,
     _scratch: PendingDir,
@@ -207,8 +211,12 @@ impl RepairRequest<'_> {
         }
     }
 
-    pub(super) const fn query<'q>(&'q self, filter: &'q ChangeFilter) -> HistoryQuery<'q> {
-        HistoryQuery { filter, live: Some(&self.live), accepts_gaps: self.accepts_gaps }
+    pub(super) const fn query<'q>(
+        &'q self,
+        filter: &'q ChangeFilter,
+        datastore: Option<&'q LiveHistory>,
+    ) -> HistoryQuery<'q> {
+        HistoryQuery { filter, datastore, live: Some(&self.live), accepts_gaps: self.accepts_gaps }
     }
 
     /// Has the server store its pending changes, and lists the archive.
@@ -225,9 +233,12 @@ impl RepairRequest<'_> {
             reader = ArchiveReader::open(&locator).await?;
         }
         let scratch = self.frontend.scratch_dir()?;
-        let (dir, history) = (scratch.path().to_path_buf(), ReplayHistory::Dropped);
-        let options = ReplayOptions { dir, history, job: JobControl::default() };
-        Ok(OpenArchive { reader, freshness, options, _scratch: scratch })
+        let options = ReplayOptions::new(scratch.path().to_path_buf(), ReplayHistory::Dropped, JobControl::default());
+        let mut datastore = None;
+        if let Some(url) = &self.own_url {
+            datastore = LiveHistory::connect(&reader, freshness, &self.config.data(), url, &self.live).await;
+        }
+        Ok(OpenArchive { reader, datastore, freshness, options, _scratch: scratch })
     }
 
     /// Returns the servers that have the changes in `gap`, as advice.

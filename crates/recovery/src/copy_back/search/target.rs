@@ -22,10 +22,10 @@ use quorate_snapshot::archive::gap::GapKind;
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::ArchiveReader;
 use quorate_snapshot::archive::restore::ReplayHistory;
-use quorate_snapshot::browse::{self, ValueDetail};
-use quorate_snapshot::browse_error::browse_error;
+use quorate_snapshot::browse::ValueDetail;
 use quorate_snapshot::display::{escape_key, shortened_key};
 
+use super::earlier::EarlierState;
 use super::request::{ArchiveGapError, KeyMatch, OpenArchive, RepairRequest};
 use crate::copy_back::deletion_check;
 use crate::copy_back::namespaces::SelectedKeys;
@@ -78,7 +78,7 @@ pub fn except_flags<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
 /// The moment that keys are returned to.
 pub struct RevertTarget {
     pub point: ArchivePoint,
-    pub state: ArchivedState,
+    pub state: EarlierState,
     /// If set, only the changes up to this point are reverted.
     pub until: Option<(ArchivePoint, SelectedKeys)>,
     pub description: String,
@@ -98,13 +98,14 @@ impl RevertTarget {
         args: &RevertOptions<'_>,
         writer: &mut KeyWriter<'_>,
     ) -> Result<(RepairPlan, String), AppError> {
-        let (ArchivedState { file, revision }, selection) = (&self.state, args.selection(request));
+        let selection = args.selection(request);
         let named = KeySelection { excepted: BTreeSet::new(), ..selection.clone() };
-        let earlier = browse::list_matching(file, |key| named.contains(key), *revision, ValueDetail::Digest);
-        let mut earlier = earlier.map_err(browse_error(&file.path))?;
-        let notes = deletion_check::check(file, file, &earlier, writer, &named, *revision);
-        self.notes
-            .extend(notes.map_err(|failure| request.with_guard_advice(failure, &self.point.to_string(), &named))?);
+        let mut earlier = self.state.list(&named, ValueDetail::Digest)?;
+        if let EarlierState::Archived(ArchivedState { file, revision }) = &self.state {
+            let notes = deletion_check::check(file, file, &earlier, writer, &named, *revision);
+            self.notes
+                .extend(notes.map_err(|failure| request.with_guard_advice(failure, &self.point.to_string(), &named))?);
+        }
         let until = self.until.as_ref().map(|(_, keys)| keys);
         let had_keys = !earlier.is_empty() || until.is_some_and(|keys| keys.keys().any(|key| named.contains(key)));
         if args.may_be_key && earlier.len() > 1 && earlier.contains_key(&request.scope.prefix) {
@@ -210,13 +211,17 @@ async fn before_last_change(
     args: &RevertOptions<'_>,
     archive: &mut OpenArchive,
 ) -> Result<FoundPoint, AppError> {
-    let (OpenArchive { reader, options, .. }, KeySelection { is_exact, excepted, .. }) =
+    let (OpenArchive { reader, datastore, options, .. }, KeySelection { is_exact, excepted, .. }) =
         (archive, args.selection(request));
     let filter = ChangeFilter { is_exact, excepted, ..request.scope.filter() };
     let progress = &mut request.frontend.show_progress("reading the archive");
-    let mut found =
-        Box::pin(reader.search_history(request.query(&filter), SearchGoal::LastChange, Some(options), progress))
-            .await?;
+    let mut found = Box::pin(reader.search_history(
+        request.query(&filter, datastore.as_ref()),
+        SearchGoal::LastChange,
+        Some(options),
+        progress,
+    ))
+    .await?;
     let is_searched = found.last_change.is_none() && reader.unusable_files().is_none();
     let start = found.gaps.pop_if(|gap| gap.kind == GapKind::Start && is_searched);
     let notes = request.check_gaps(reader, &found.gaps, &filter).await?;
@@ -307,33 +312,32 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
         None if args.to.is_some() => None,
         None => {
             // One replay then serves both revisions.
-            archive.options.history = ReplayHistory::Kept;
+            archive.options.history =
+                if point.revision > 1 { ReplayHistory::CompactedAt(point.revision) } else { ReplayHistory::Kept };
             Some(ArchivePoint { revision: point.revision + 1, ..point.clone() })
         }
     };
-    let OpenArchive { reader, options, .. } = &mut archive;
-    let mut progress = request.frontend.show_progress("replaying the archive");
-    let head = reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |history| history.head);
-    let mut open_state = async |point: &ArchivePoint| {
-        let shown = format!("revision {}", point.revision);
-        Box::pin(reader.open_state(point, &shown, options, &mut progress)).await
-    };
-    let (mut state, mut until, selection) = (None, None, request.scope.selection());
+    let mut progress = request.frontend.show_progress("reading the earlier values");
+    let head = archive.reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |found| found.head);
+    let selection = KeySelection { excepted: BTreeSet::new(), ..args.selection(request) };
+    let mut open_state =
+        async |point: &ArchivePoint| Box::pin(EarlierState::open(&mut archive, point, &selection, &mut progress)).await;
+    let (mut state, mut until) = (None, None);
     if let Some(end) = end {
         // The current timeline can have lower revisions than a timeline that it has replaced.
         if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
             return Err(TargetError::EmptyPeriod.into());
         }
-        let ArchivedState { file, revision } = open_state(&end).await?;
-        let keys = browse::list_matching(&file, |key| selection.contains(key), revision, ValueDetail::Length);
-        until = Some((end.clone(), keys.map_err(browse_error(&file.path))?));
+        let later = open_state(&end).await?;
+        until = Some((end.clone(), later.list(&selection, ValueDetail::Length)?));
         if args.to.is_some() {
             description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
-        } else if browse::revision_range(&file).is_ok_and(|range| range.compacted <= Some(point.revision)) {
-            state = Some(ArchivedState { file, revision: Some(point.revision) });
+        } else {
+            state = later.rewind(point.revision);
         }
     }
     let state = if let Some(state) = state { state } else { open_state(&point).await? };
+    let reader = &mut archive.reader;
     notes.extend(reader.notes());
     let mut has_later_changes = args.to.is_none();
     if args.delete_created && !has_later_changes {

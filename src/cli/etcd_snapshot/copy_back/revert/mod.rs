@@ -75,7 +75,7 @@ impl Revert {
     ) -> Result<Self, AppError> {
         let (plan, flags) = target.plan(request, &args.options(), writer)?;
         let summary = CopyBackSummary { dry_run: args.flags.dry_run, ..plan.summary() };
-        let values = args.flags.values(&plan, &target.state.file, writer)?;
+        let values = args.flags.values(&plan, target.state.values(), writer)?;
         Ok(Self { target, plan, values, summary, undo: None, undo_conflicts: BTreeSet::new(), flags })
     }
 
@@ -211,7 +211,7 @@ impl Revert {
         writer: &mut KeyWriter<'_>,
     ) -> Result<(), AppError> {
         let begun = writer.head(&request.scope.prefix)?;
-        let (values, resume) = (&self.target.state.file, request.command(&self.flags));
+        let (values, resume) = (self.target.state.values(), request.command(&self.flags));
         let written = transfer::write_keys(values, &self.plan, writer, &mut self.summary, resume);
         let may_have_written = self.reverted() + self.summary.unknown > 0;
         if may_have_written {

@@ -1,0 +1,120 @@
+//! Reads earlier values from the running datastore, which keeps every revision until its next compaction.
+//!
+//! This is only a shortcut. It answers for a point on the timeline that the cluster is serving, and checks the cluster
+//! ID in every response. After any failure, including a compaction, the caller reads the archive instead.
+
+use etcd_client::KeyValue;
+use quorate_base::datadir::DataDir;
+use quorate_base::faults;
+use quorate_boltdb::keyspace::{KeyChange, KeyRecord, Revision};
+use quorate_etcd::browse::PastKeys;
+use quorate_etcd::changes::ClusterHead;
+use quorate_etcd::client::{ClientError, EtcdClient};
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
+
+use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
+use crate::archive::spool::ValueSpool;
+
+/// The number of keys in one request, which is etcd's default limit for a transaction.
+pub(super) const KEYS_PER_REQUEST: usize = 128;
+const KEYS_PER_PAGE: i64 = 1000;
+
+/// The history in this server's own datastore.
+#[derive(Debug)]
+pub struct LiveHistory {
+    client: EtcdClient,
+    head: ClusterHead,
+    timeline: Timeline,
+}
+
+/// Returns the write that has created `pair`.
+pub(super) fn as_change(pair: &KeyValue) -> KeyChange<'_> {
+    let revision = Revision { main: pair.mod_revision(), sub: 0 };
+    KeyChange {
+        record: KeyRecord { revision, is_tombstone: false, key: pair.key() },
+        create_revision: pair.create_revision(),
+        version: pair.version(),
+        lease: pair.lease(),
+        value: pair.value(),
+    }
+}
+
+/// Checks whether a datastore at `head` that is serving `timeline` has passed through `point`. To etcd, the revision 0
+/// would mean the current revision.
+fn has_passed(timeline: &Timeline, head: &ClusterHead, point: &ArchivePoint) -> bool {
+    point.timeline == *timeline
+        && timeline.cluster_id == head.cluster_id
+        && (1..=head.revision).contains(&point.revision)
+}
+
+impl LiveHistory {
+    /// Connects to the server's datastore at `url`, which has reached `head`. Returns `None` unless the server has
+    /// just confirmed that its archive follows that datastore, because only then is its timeline known.
+    pub async fn connect(
+        reader: &ArchiveReader,
+        freshness: ArchiveFreshness,
+        data: &DataDir,
+        url: &str,
+        head: &ClusterHead,
+    ) -> Option<Self> {
+        if freshness != ArchiveFreshness::Current {
+            return None;
+        }
+        let timeline = reader.catalog.served.current.clone()?;
+        Some(Self { client: EtcdClient::connect(data, url).await.ok()?, head: head.clone(), timeline })
+    }
+
+    async fn read(
+        &self,
+        point: &ArchivePoint,
+        ask: impl Future<Output = Result<PastKeys, ClientError>>,
+    ) -> Option<PastKeys> {
+        if !has_passed(&self.timeline, &self.head, point) {
+            return None;
+        }
+        faults::point("repair::live").ok()?;
+        Box::pin(ask).await.ok().filter(|found| found.cluster_id == self.head.cluster_id)
+    }
+
+    /// Returns those of up to [`KEYS_PER_REQUEST`] `keys` that existed at `point`.
+    pub(super) async fn keys_at(&self, point: &ArchivePoint, keys: &[&[u8]]) -> Option<Vec<KeyValue>> {
+        Some(self.read(point, self.client.keys_at(keys, point.revision)).await?.pairs)
+    }
+
+    /// Returns all keys from `first` up to `end` as they were at `point`, or `None` if any of them cannot be read.
+    pub async fn range_at(&self, point: &ArchivePoint, first: &[u8], end: &[u8]) -> Option<ValueSpool> {
+        let (mut values, mut from) = (ValueSpool::create().ok()?, first.to_vec().max(vec![0]));
+        loop {
+            let page = self.read(point, self.client.page_at(&from, end, point.revision, KEYS_PER_PAGE)).await?;
+            page.pairs.iter().try_for_each(|pair| values.push(point.revision, &as_change(pair))).ok()?;
+            match page.pairs.last() {
+                Some(last) if page.has_more => from = [last.key(), b"\0"].concat(),
+                _ => return values.finish().ok().map(|()| values),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_past_revisions_of_the_served_timeline_are_read() {
+        let (own, forked): (Timeline, Timeline) = (Timeline::first("c1"), "c1-2".parse().unwrap());
+        for (served, cluster_id, timeline, revision, expected) in [
+            (&own, "c1", &own, 1, true),
+            (&own, "c1", &own, 50, true),
+            (&own, "c1", &own, 51, false),
+            (&own, "c1", &own, 0, false),
+            (&own, "c2", &own, 10, false),
+            (&forked, "c1", &own, 10, false),
+            (&own, "c1", &Timeline::first("c0"), 10, false),
+        ] {
+            let head = ClusterHead { cluster_id: cluster_id.into(), revision: 50 };
+            let point = ArchivePoint { timeline: timeline.clone(), revision };
+            assert_eq!(has_passed(served, &head, &point), expected, "{point} on {served} of {cluster_id}");
+        }
+    }
+}
