@@ -60,7 +60,7 @@ pages() { # DIR
     cp -r docs/. "$1/docs/"
     cp -r "$site" "$1/manual"
     cp tests/README.md "$1/tests/"
-    cp -r packaging/monitoring "$1/monitoring"
+    cp -rL packaging/monitoring "$1/monitoring"
     cp -rL packaging/helm packaging/kubernetes "$1/packaging/"
     mkdir "$1/packaging/container"
     cp packaging/container/compose*.yaml packaging/container/env.example "$1/packaging/container/"

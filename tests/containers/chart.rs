@@ -166,6 +166,7 @@ fn packaged_chart_contains_the_shipped_alerts() {
     let package = dir.path().join(format!("quorate-{}.tgz", env!("CARGO_PKG_VERSION")));
     let manifest =
         helm(&["template", "etcd", "--set=monitoring.alerts=true,token.existingSecret=mine"], &package).succeeds();
+    assert!(!repository("packaging/helm/alerts.yaml").is_symlink(), "Flux leaves links out of a chart from Git");
     let alerts = fs::read_to_string(repository("packaging/monitoring/alerts.yaml")).unwrap();
     assert_eq!(block(objects(&manifest, "PrometheusRule")[0], "spec:").trim(), alerts.trim());
 }
