@@ -158,7 +158,9 @@ fn no_value(command: &mut Command, argument: String) -> clap::Error {
 fn with_guidance<T: CommandFactory>(mut error: clap::Error, argv: &[OsString]) -> clap::Error {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            return help::arrange(T::command()).try_get_matches_from(argv).err().unwrap_or(error);
+            let arranged = help::arrange(T::command());
+            let shown = if argv.iter().any(|word| word == "-h") { arranged } else { help::abridge(arranged, "") };
+            return shown.try_get_matches_from(argv).err().unwrap_or(error);
         }
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand | ErrorKind::MissingRequiredArgument => {}
         _ => return error,

@@ -3,10 +3,11 @@
 //! Many commands inherit options that have no effect on them, or that they reject. [`arrange`] hides those options. It
 //! never changes what a command accepts, so existing scripts keep working.
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use quorate_config::options::{self, OptionScope};
 
-use crate::cli::help_topics::{DATASTORE_TOPIC, ETCD_TOPIC, SERVER_TOPICS, group_options, with_long_help};
+use crate::cli::help_topics::{DATASTORE_TOPIC, ETCD_TOPIC, S3_HEADING, SERVER_TOPICS, group_options, with_long_help};
+use crate::cli::key_options::KEYS_HEADING;
 
 /// The subcommands of `etcd-snapshot` that can be sent to a remote server.
 const REMOTE_SNAPSHOT_COMMANDS: [&str; 6] = ["save", "ls", "delete", "prune", "hold", "release"];
@@ -24,6 +25,43 @@ pub(super) fn arrange(command: Command) -> Command {
     // Building gives each subcommand its own copy of the global options, which can then be hidden separately.
     command.build();
     with_command_sections(hide_inapplicable(command, ""))
+}
+
+/// Shortens the `--help` of an arranged `command`, by listing the S3 options only for the server and for the commands
+/// of RKE2 and RKE1. The manual pages and the completion still have every option.
+pub(super) fn abridge(command: Command, path: &str) -> Command {
+    const RKE2_COMMANDS: [&str; 4] = ["save", "ls", "delete", "prune"];
+    let command = command.mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        abridge(subcommand, path.trim_start())
+    });
+    let lists_all = match path.split_once(' ') {
+        Some(("etcd-snapshot", name)) => RKE2_COMMANDS.contains(&name),
+        Some((parent, _)) => parent == "etcd",
+        None => ["server", "etcd-snapshot", "etcd"].contains(&path),
+    };
+    let is_s3 = |argument: &Arg| argument.get_help_heading() == Some(S3_HEADING);
+    if lists_all || !command.get_arguments().any(|argument| is_s3(argument) && !argument.is_hide_set()) {
+        return command;
+    }
+    let is_repair = ["undelete", "revert"].contains(&path);
+    let shared = if is_repair { "S3 and encrypted backups" } else { "S3" };
+    let after = command.get_after_help().map(|text| format!("{}\n\n", text.ansi())).unwrap_or_default();
+    let after = format!("{after}The options for {shared} are listed in `quorate etcd-snapshot --help`.");
+    let command = command.mut_args(|argument| {
+        let is_shared = is_s3(&argument) || (is_repair && argument.get_help_heading() == Some(KEYS_HEADING));
+        let is_hidden = is_shared || argument.is_hide_set();
+        argument.hide(is_hidden)
+    });
+    if !is_repair {
+        return command.after_long_help(after);
+    }
+    // These commands are used in a hurry, so their whole help has the compact layout of `-h`.
+    let about = command.get_long_about().cloned().unwrap_or_default();
+    command.about(about).after_help(after).mut_args(|argument| match argument.get_action() {
+        ArgAction::Help => argument.action(ArgAction::HelpShort).help("Print help"),
+        _ => argument.hide_short_help(false),
+    })
 }
 
 /// Lists the top-level commands in sections, which clap cannot do by itself.
@@ -110,6 +148,22 @@ mod tests {
             for fact in ["--cluster-init", "--token-file", "--cluster-reset-restore-path", "quorate server --help"] {
                 assert!(help.contains(fact), "{fact}: {help}");
             }
+        }
+    }
+
+    #[test]
+    fn shared_options_are_listed_once() {
+        let help = |path: &str| {
+            let line = format!("quorate {path} --help");
+            abridge(arrange(Cli::command()), "").try_get_matches_from(line.split(' ')).unwrap_err().to_string()
+        };
+        let undelete = help("undelete");
+        assert!(undelete.lines().count() <= 60 && undelete.contains("--accept-loss"), "{undelete}");
+        for (path, is_listed) in
+            [("etcd-snapshot", true), ("etcd-snapshot save", true), ("restore", false), ("etcd-snapshot hold", false)]
+        {
+            assert_eq!(help(path).contains("--s3-secret-key"), is_listed, "{path}");
+            assert_eq!(help(path).contains("`quorate etcd-snapshot --help`"), !is_listed, "{path}");
         }
     }
 

@@ -58,10 +58,10 @@ pub(super) struct EtcdSnapshotArgs {
 #[derive(Debug, clap::Args)]
 struct StoreOptions {
     /// Snapshot directory [default: the running server's etcd-snapshot-dir, or else the configured value]
-    #[arg(long, alias = "etcd-snapshot-dir", value_name = "DIR", global = true, display_order = 100)]
+    #[arg(long, alias = "etcd-snapshot-dir", value_name = "DIR", global = true, display_order = 100, help_heading = None)]
     dir: Option<PathBuf>,
     /// Print only results, warnings and errors
-    #[arg(long, short, global = true, display_order = 101)]
+    #[arg(long, short, global = true, display_order = 101, help_heading = None)]
     quiet: bool,
     #[command(flatten)]
     keys: KeyOptions,

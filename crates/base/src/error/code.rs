@@ -20,7 +20,7 @@ macro_rules! codes {
         }
 
         impl ErrorCode {
-            /// Every code, in the order in which `docs/reference/errors.md` lists them.
+            /// Every code, in the order of its declaration.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
             /// Returns the code as it is printed, in lower-case words that are joined by hyphens.
@@ -370,7 +370,7 @@ codes! {
         "Import an intact backup, or restore a snapshot of k3s's etcd. `--force` imports the file anyway.";
     ImportTargetNotEmpty "import-target-not-empty" Refused
         "This server already has keys, which an import from kine would replace.",
-        "To replace them, add `--replace`. You can return to the previous data with `quorate server --undo-reset`.";
+        "To replace them, add `--replace`. You can return to the previous data with `quorate restore --undo`.";
     EtcdUnsupported "etcd-unsupported" Usage
         "quorate does not support this version of etcd, or it is not the version in `etcd-version`.",
         "Select a supported version with `--etcd-binary`, or correct `etcd-version`.";
@@ -487,8 +487,8 @@ codes! {
         the servers belong to different clusters. Nothing was changed.",
         "Decide which data to keep. To compare the data, use `quorate etcd-snapshot diff`, which accepts both \
         snapshots and the old data that `quorate status -v` lists. To replace a server's data with the other servers' \
-        data, run `quorate server --rejoin` on it. If a server was reset by mistake, run `quorate server \
-        --undo-reset` on it. Both commands keep the data that they replace. For details, see docs/recover/restore.md.";
+        data, run `quorate server --rejoin` on it. If a server was reset by mistake, run `quorate restore --undo` \
+        on it. Both commands keep the data that they replace. For details, see docs/recover/restore.md.";
     MemberRemoved "member-removed" Refused
         "This server has left its cluster or was removed from it. Its data is kept, but etcd can no longer run on that \
         data.",
@@ -667,7 +667,7 @@ codes! {
         "Run `quorate etcd-snapshot ls` to list all snapshots. To use one of them anyway, specify it by name.";
     NoSnapshots "no-snapshots" NotFound
         "There are no snapshots in this directory.",
-        "Save a snapshot with `quorate etcd-snapshot save`, or specify the correct directory with `--dir`.";
+        "Save a snapshot with `quorate backup`, or specify the correct directory with `--dir`.";
     SnapshotCorrupt "snapshot-corrupt" Failed
         "The snapshot is corrupt. It has a wrong checksum or an invalid structure.",
         "Do not restore this file. Use another copy of the snapshot, or another snapshot.";
@@ -798,7 +798,7 @@ codes! {
     DatabaseDamaged "database-damaged" Failed
         "The database is damaged. This can be etcd's database file, the SQLite file, or the image (a checkpoint of all \
         the data) in a shared database.",
-        "Check the log, and run `quorate etcd-snapshot save`, which verifies the whole database. If it is damaged, \
+        "Check the log, and run `quorate backup`, which verifies the whole database. If it is damaged, \
         restore the newest good snapshot. With a shared database, first start any server that still has its local \
         copy, so that it can replace the damaged image.";
     DatabaseChanged "database-changed" Failed
@@ -1090,7 +1090,7 @@ codes! {
         raise `etcd-quota-backend-bytes`.";
     SnapshotOverdue "snapshot-overdue" Failed
         "The latest good snapshot is more than two schedule intervals old.",
-        "Run `quorate etcd-snapshot save`, which saves a snapshot or reports why it cannot. `quorate status` shows \
+        "Run `quorate backup`, which saves a snapshot or reports why it cannot. `quorate status` shows \
         when the next snapshot is due.";
     CertificateExpiring "certificate-expiring" Failed
         "A certificate or CA expires within 30 days. If it is a certificate, its automatic renewal is failing. If it \
@@ -1124,7 +1124,7 @@ codes! {
         etcdctl auth enable`.";
     SnapshotsFailing "snapshots-failing" Failed
         "The last three snapshots failed.",
-        "Fix the cause that the message reports, then retry with `quorate etcd-snapshot save`.";
+        "Fix the cause that the message reports, then retry with `quorate backup`.";
     UploadsFailing "uploads-failing" Failed
         "Snapshots are being saved on this server, but are not reaching S3. An upload or a bucket check failed, or the \
         S3 settings are unusable.",
