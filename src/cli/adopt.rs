@@ -38,8 +38,10 @@ Examples:
   systemctl enable --now quorate-server
 
   # Give it back
+  quorate adopt --undo --dry-run
   systemctl disable --now quorate-server
   quorate adopt --undo
+  systemctl unmask etcd
   systemctl enable --now etcd")]
 pub(super) struct AdoptArgs {
     /// Private key of the CA that signed etcd's certificates. Repeat it if the peers have another CA
@@ -90,13 +92,15 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
     launcher::check_ports_beside(&planned.config, plan.pid)?;
     let mut snapshot = None;
     if args.dry_run && planned.obstacle.is_some() {
-        output::print_stderr(&format!("{}\nThis is a dry run, so no files were written.\n", format_plan(plan)));
+        let caveat = "This is a dry run, so no files were written. Repeat it without --dry-run before you change etcd.";
+        output::print_stderr(&format!("{}\n{caveat}\n", format_plan(plan)));
     } else if !args.dry_run {
         output::print_stderr(&format!("{}\n", format_plan(plan)));
         confirm("Continue? etcd keeps running.", args.yes)?;
-        let (job, mut progress) = (JobControl::default(), ProgressDisplay::new("saving"));
+        let (job, mut bar) = (JobControl::default(), None);
         interrupt::cancel_on_first_signal(&job);
-        snapshot = planned.prepare(&job, |done, all| progress.set(done, all)).await?;
+        let progress = |done, all| bar.get_or_insert_with(|| ProgressDisplay::new("saving")).set(done, all);
+        snapshot = planned.prepare(&job, progress).await?;
     }
     if let Some(obstacle) = &planned.obstacle {
         return Err(obstacle.clone().into());
@@ -125,8 +129,11 @@ async fn give_back(
     let text = if args.dry_run {
         format!("{}\nThis is a dry run, so nothing was changed.\n", format_undo(plan))
     } else {
-        // The member is already down, and `quorate adopt` reverses this, so a prompt would only prolong that.
         output::print_stderr(&format!("{}\n", format_undo(plan)));
+        // The member is already down, and `quorate adopt` reverses this, so any other prompt would only prolong that.
+        if plan.exceeded_quota.is_some() {
+            confirm("Have you raised etcd's quota?", args.yes)?;
+        }
         planned.run().await?;
         let then =
             if start.is_some() { ". If etcd is not running, run:" } else { ". Start etcd if it is not running." };

@@ -114,7 +114,7 @@ impl EtcdctlSettings {
 /// Returns the client URLs of the other members, from the cluster record.
 fn recorded_client_urls(data: &DataDir) -> Vec<String> {
     let Ok(Some(record)) = record_file::load(data) else { return Vec::new() };
-    let others = record.servers.iter().filter(|server| server.member_id != record.member_id);
+    let others = record.servers.iter().filter(|server| server.member_id != record.member_id && !server.is_unmanaged);
     others.flat_map(|server| server.client_urls.clone()).collect()
 }
 

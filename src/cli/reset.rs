@@ -319,7 +319,7 @@ fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Recov
             let reset = report.invocation.server("--cluster-reset --yes");
             format!("This data has no quorum without the other servers. To make this server the only member: {reset}")
         } else {
-            let others = if has_others { " The other servers join it once they are running." } else { "" };
+            let others = if has_others { " The other servers join it once quorate is running there." } else { "" };
             format!("Done. The server has started again by itself.{others}")
         });
         return paragraphs;

@@ -182,7 +182,7 @@ diagnostic! { BinaryError {
     Self::Run { .. } | Self::VersionTimeout(_) | Self::NotEtcd { .. } => EtcdNotRunnable("select a different binary with --etcd-binary"),
     Self::Unsupported { .. } => EtcdUnsupported("select a different binary with --etcd-binary"),
     Self::NotRequested { requested, .. } => EtcdUnsupported(
-        "set etcd-binary to an etcd {} executable, or change or remove etcd-version", requested.minor_text()
+        "remove etcd-binary or set it to an etcd {} executable, or change or remove etcd-version", requested.minor_text()
     ),
     Self::Arguments { .. } => EtcdArgument("fix etcd-arg; `etcd --help` lists the settings that this version accepts"),
 }}

@@ -130,6 +130,13 @@ impl EtcdClient {
         with_request_timeout(self.client.put(key, value, None)).await.map(|_| ())
     }
 
+    /// Writes one of quorate's own keys, unless it exists.
+    pub async fn create_own(&mut self, key: &str, value: &[u8]) -> Result<(), ClientError> {
+        let is_missing = Compare::create_revision(key, CompareOp::Equal, 0);
+        let transaction = Txn::new().when([is_missing]).and_then([TxnOp::put(key, value, None)]);
+        with_request_timeout(self.client.txn(transaction)).await.map(|_| ())
+    }
+
     /// Deletes one of quorate's own keys.
     pub async fn delete_own(&mut self, key: &str) -> Result<(), ClientError> {
         with_request_timeout(self.client.delete(key, None)).await.map(|_| ())

@@ -393,7 +393,7 @@ impl CertificateAuthority {
 }
 
 /// Returns true if the issuer name of `below` matches any of the `authorities`.
-fn contains_issuer(authorities: &[Vec<u8>], below: &X509Certificate<'_>) -> bool {
+pub(super) fn contains_issuer(authorities: &[Vec<u8>], below: &X509Certificate<'_>) -> bool {
     let is_issuer = |der: &Vec<u8>| {
         X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.subject().as_raw() == below.issuer().as_raw())
     };

@@ -8,7 +8,7 @@ use quorate_base::secret::Secret;
 use rcgen::KeyPair;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::authority::{CaKeyPair, CaSource, CertificateAuthority, PEER_CA};
+use crate::authority::{CaKeyPair, CaSource, CertificateAuthority, PEER_CA, contains_issuer};
 use crate::error::PkiError;
 use crate::leaf::{LeafSubject, SubjectAltNames, alt_name_text, sign};
 use crate::tls::{der_certificates, pem_text, validity};
@@ -35,6 +35,9 @@ impl CaKeyPair {
         let trusted = der_certificates(trusted);
         let mut with_own = der_certificates(key_file.reveal());
         with_own.retain(|der| !trusted.contains(der));
+        if !trusted.is_empty() {
+            with_own = issued_below(&trusted, with_own);
+        }
         with_own.extend(trusted.clone());
         let ca =
             |all: Vec<Vec<u8>>| Self { certificate: all.iter().map(|der| pem_text(der)).collect(), key: key.clone() };
@@ -55,6 +58,19 @@ impl CaKeyPair {
         let (own, trusted) = (der_certificates(&self.certificate), der_certificates(trusted));
         !trusted.is_empty() && trusted.iter().all(|der| own.contains(der))
     }
+}
+
+/// Returns the `candidates` that a certificate in `trusted` has issued, directly or through other candidates. A file
+/// with a full chain also has the CAs above them, which would let in clients that etcd rejects today.
+fn issued_below(trusted: &[Vec<u8>], candidates: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    let is_issued = |issuers: &[Vec<u8>], der: &Vec<u8>| {
+        X509Certificate::from_der(der).is_ok_and(|(_, parsed)| contains_issuer(issuers, &parsed))
+    };
+    let mut issuers = trusted.to_vec();
+    while let Some(der) = candidates.iter().find(|der| !issuers.contains(der) && is_issued(&issuers, der)) {
+        issuers.push(der.clone());
+    }
+    candidates.into_iter().filter(|der| issuers.contains(der)).collect()
 }
 
 /// Returns the DNS names and IP addresses of the first certificate in `pem`.
@@ -118,6 +134,12 @@ mod tests {
             assert_eq!(imported.is_some(), is_imported, "{case}");
             assert!(imported.is_none_or(|ca| ca.covers(&root.pem())), "{case}");
         }
+        // etcd only trusts `below`, so the root of a full chain must not become trusted.
+        let own = CertifiedIssuer::signed_by(parameters("own", true), KeyPair::generate().unwrap(), &below).unwrap();
+        let chain = Secret::new(own.key().serialize_pem() + &own.pem() + &below.pem() + &root.pem());
+        let leaf = parameters("db1", false).signed_by(&KeyPair::generate().unwrap(), &below).unwrap().pem();
+        let imported = CaKeyPair::import(&chain, &below.pem(), &leaf).unwrap();
+        assert!(imported.covers(&below.pem()) && !imported.covers(&root.pem()));
         assert_eq!(certificate_names(&served), ["db1.example", "10.0.0.1"]);
     }
 }

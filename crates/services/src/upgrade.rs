@@ -135,6 +135,7 @@ pub async fn check_all(
     after_restart: Option<EtcdConfig>,
     request: UpgradeCheckRequest,
 ) -> Result<Vec<UpgradeCheckResult>, AppError> {
+    cluster.context.require_all_managed("upgrade etcd").await?;
     let facts = cluster.facts()?;
     let others = || facts.member_list.iter().filter(|member| member.id != facts.member_id);
     let mut answers =

@@ -204,7 +204,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         paragraphs.push(format!("Before you start it, make sure that the server uses `etcd-binary: {etcd}`."));
     }
     if context.found.situation.has_peers && report.serving.is_empty() {
-        paragraphs.push("The other servers join it by themselves once they are running.".to_owned());
+        paragraphs.push("The other servers join it by themselves once quorate is running there.".to_owned());
     }
     // After an undo and a reset, the last operation is the reset.
     if report.old.is_some() && plan.method != RestoreMethod::OfflineUndoAndReset {

@@ -9,8 +9,8 @@ use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{LocalData, RestoreMethod, ServerActivity};
 use quorate_plan::restore::{AUTH_DISABLED_REMINDER, DISABLES_AUTH_NOTE};
-use quorate_recovery::backup_plan;
 use quorate_recovery::offline::decision::RequestedData;
+use quorate_recovery::{adopt, backup_plan};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::archive::recent::DiscardedChanges;
 use quorate_snapshot::fetch::BackupOrigin;
@@ -156,6 +156,7 @@ impl RestoreSummary {
             revision: None,
             needs_start: false,
         };
+        plan.add_notes(adopt::left_behind_note(&context.config.data()));
         if is_newest {
             plan.add_notes(found.notes.iter().cloned());
         }
@@ -215,7 +216,7 @@ impl RestoreSummary {
             row(
                 "without",
                 &format!(
-                    "{nodes}. A server that returns copies the restored data. Do not continue if the missing servers may \
+                    "{nodes}. A quorate server that returns copies the restored data. Do not continue if the missing servers may \
                  still be serving clients behind a network partition."
                 ),
             );

@@ -222,7 +222,11 @@ impl StatusTable {
     fn etcd(&mut self, status: &ServerStatus) {
         let etcd = &status.etcd;
         let is_selected = status.pending_restart.iter().any(|option| option == "etcd-version");
-        if let Some(newer) = etcd.available_upgrade.filter(|_| !is_selected) {
+        let is_mixed = status.servers.iter().any(|server| server.is_unmanaged);
+        if !is_selected
+            && !is_mixed
+            && let Some(newer) = etcd.available_upgrade
+        {
             let minor = newer.minor_text();
             self.row(
                 "upgrade",

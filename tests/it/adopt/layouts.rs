@@ -52,10 +52,15 @@ fn cluster_without_tls_gets_peer_certificates_first_and_keeps_its_urls() {
         }
     }
     plain.adopt(2, &[]).succeeds();
+    plain.adopt(2, &["--undo"]).succeeds();
 
     plain.take_over(0, &[]);
     plain.etcdctl(&[0], &["get", "history"]).succeeds();
     wait_for_unmanaged(&plain.servers[0], &["old2", "old3"]);
+    plain.servers[0].quorate(&["backup"]).succeeds();
+    plain.etcdctl(&[1], &["put", "/app/key", "value"]).succeeds();
+    plain.etcdctl(&[1], &["del", "/app/key"]).succeeds();
+    plain.servers[0].quorate(&["undelete", "/app/", "--yes"]).succeeds();
     let discovered = member_list(&plain, 0);
     for flags in &plain.flags {
         let member = discovered.iter().find(|member| member["name"] == flags["name"].as_str()).unwrap();
@@ -83,9 +88,16 @@ fn cluster_without_tls_gets_peer_certificates_first_and_keeps_its_urls() {
     let sessions = Sessions::start(&plain);
     plain.take_over(1, &[]);
     plain.take_over(2, &[]);
-    for member in ALL {
-        plain.give_back(member, &[]);
-    }
+    // The last server may not have seen the other members' client URLs change back.
+    let record = plain.servers[2].server_dir().join("cluster.json");
+    plain.servers.nodes().iter().for_each(|node| wait_for_unmanaged(node, &[]));
+    let outdated = fs::read(&record).unwrap();
+    plain.give_back(0, &[]);
+    plain.give_back(1, &[]);
+    plain.servers[2].stop();
+    fs::write(record, outdated).unwrap();
+    plain.adopt(2, &["--undo"]).succeeds();
+    plain.start(2);
     sessions.verify(&plain, "returned");
     assert!(member_list(&plain, 0).iter().all(|member| member["peerURLs"][0].as_str().unwrap().starts_with("http://")));
 }

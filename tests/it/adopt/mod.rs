@@ -3,6 +3,7 @@
 mod interruptions;
 mod layouts;
 mod refusals;
+mod soak;
 
 use std::fs::{self, File};
 use std::process::Stdio;

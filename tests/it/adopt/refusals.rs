@@ -29,7 +29,11 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
 
     plain.adopt(0, &[&key]).succeeds();
     adopt_with(&plain, 1, ("QUORATE_TOKEN", "another-token")).fails(ErrorCode::WrongToken, &["token-file"]);
+    plain.adopt(1, &[]).fails(ErrorCode::AdoptionRefused, &["old1", "adopt --undo"]);
     assert!(!plain.servers[1].data_dir.exists());
+    plain.adopt(0, &["--undo"]).succeeds();
+    plain.adopt(1, &["--dry-run"]).succeeds();
+    plain.adopt(0, &[]).succeeds();
     let start_with =
         |variable: (&str, &str)| Ran::of(&plain.servers[0].server_command().envs([variable]).output().unwrap());
     start_with(("QUORATE_TEST_GRACE_MS", "200")).fails(ErrorCode::EtcdDataInUse, &[]);
@@ -42,13 +46,22 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
     plain.stop(0);
     plain.servers[0].wait_ready();
 
+    // Without `adopt`, a server would replace its host's member.
+    wait_for_unmanaged(&plain.servers[0], &["old2", "old3"]);
+    plain.stop(2);
+    let joined = plain.servers[2].run_server_with(&["--etcd-election-timeout=2000"]);
+    joined.fails(ErrorCode::MemberUnmanaged, &["old3", "quorate adopt"]);
+    plain.start(2);
+    plain.adopt(2, &["--dry-run"]).succeeds();
+
     // The other members have a quorum, although no launcher says so.
     plain.servers[0].stop();
     plain.servers[0].run_server_with(&["--cluster-reset"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);
     plain.servers[0].quorate(&["restore", "--yes"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);
     plain.stop(1);
     plain.stop(2);
-    plain.servers[0].run_server_with(&["--cluster-reset"]).succeeds();
+    let reset = plain.servers[0].run_server_with(&["--cluster-reset"]);
+    assert!(format!("{}{}", reset.succeeds(), reset.err).contains("old2 and old3"), "{reset:?}");
     plain.adopt(0, &["--undo"]).fails(ErrorCode::AdoptionRefused, &["docs/migrate/etcd.md"]);
 }
 

@@ -65,21 +65,20 @@ pub fn can_listen_on(address: IpAddr) -> bool {
         && !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// Returns the source address of the default route. Connecting a UDP socket sends nothing, but makes the kernel choose
-/// a route and a source address.
+/// Returns the source address of the default route.
 fn default_address() -> Option<IpAddr> {
     // These are documentation networks (RFC 5737, RFC 3849), which are unassigned but are routed like any remote
     // address.
-    for (bind, far) in [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")] {
-        let Ok(socket) = UdpSocket::bind(bind) else { continue };
-        let Ok(()) = socket.connect(far) else { continue };
-        if let Ok(local) = socket.local_addr()
-            && !local.ip().is_unspecified()
-        {
-            return Some(local.ip());
-        }
-    }
-    None
+    ["192.0.2.1", "2001:db8::1"].iter().find_map(|far| source_address(far.parse().ok()?))
+}
+
+/// Returns the address from which this host connects to `far`. Connecting a UDP socket sends nothing, but makes the
+/// kernel choose a route and a source address.
+#[must_use]
+pub fn source_address(far: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if far.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect((far, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_unspecified())
 }
 
 /// Returns the time since this machine has booted.

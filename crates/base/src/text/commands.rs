@@ -13,7 +13,8 @@ use crate::shell::KNOWN_PROGRAMS;
 pub const COMMAND_GROUPS: [&str; 8] =
     ["etcd-snapshot", "etcd", "member", "token", "certificate", "datastore", "maintenance", "backups"];
 /// The commands that have no subcommands and that read a server's data or configuration.
-pub const STANDALONE_COMMANDS: [&str; 14] = [
+pub const STANDALONE_COMMANDS: [&str; 15] = [
+    "adopt",
     "backup",
     "restore",
     "revert",

@@ -97,12 +97,17 @@ pub fn is_same_listener(one: &ClientUrl, other: &ClientUrl) -> bool {
         && (one.address == other.address || is_everywhere)
 }
 
+/// Checks whether a kept value is added to the operator's values. Only the first address in `node-ip` is etcd's.
+fn is_appended(spec: &options::OptionSpec) -> bool {
+    spec.is_list() && *spec != options::NODE_IP
+}
+
 /// Checks whether the operator has chosen another value than `setting`, which the drop-in file must not override.
 #[must_use]
 pub fn is_contradicted(setting: &KeptSetting, config: &Config, resolved: &ResolvedOptions) -> bool {
     let is_set = match (options::find(&setting.option), setting.value.split_once('=')) {
         (_, Some((key, _))) if setting.option == options::ETCD_ARG.name => config.etcd.argument(key).is_some(),
-        (spec, _) => spec.is_some_and(|spec| !spec.is_list() && resolved.is_set(spec)),
+        (spec, _) => spec.is_some_and(|spec| !is_appended(spec) && resolved.is_set(spec)),
     };
     is_set && !is_in_effect(setting, config)
 }
@@ -125,7 +130,7 @@ pub fn lines<'a>(settings: impl IntoIterator<Item = &'a KeptSetting>) -> Vec<Str
     }
     let mut lines = Vec::new();
     for (option, values) in options {
-        if options::find(option).is_some_and(options::OptionSpec::is_list) {
+        if options::find(option).is_some_and(is_appended) {
             lines.push(format!("{option}+:"));
             lines.extend(values.iter().map(|value| format!("  - {value}")));
         } else {

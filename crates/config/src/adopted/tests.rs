@@ -78,6 +78,7 @@ fn kept(flags: &EtcdFlags, peer_url: &str, is_auth_enabled: bool) -> Result<Kept
         addresses: [("db1.example".to_owned(), vec!["10.0.0.1".parse().unwrap()])].into(),
         certificate_names: Vec::new(),
         is_auth_enabled,
+        has_other_members: true,
         configured_ip: "192.168.0.1".parse().unwrap(),
         configured_port: 2379,
     };

@@ -128,6 +128,11 @@ impl ExternalEtcd {
         Ok(client)
     }
 
+    /// Returns a read-only client for `url` whose requests have the time to read a database of `db_size` bytes.
+    pub async fn scanner(&self, url: &EtcdUrl, db_size: u64) -> Result<EtcdClient, ExternalError> {
+        Ok(EtcdClient::wrap(self.connect(url, ChannelAccess::ReadOnly).await?, quorate_plan::timeout::scan(db_size)))
+    }
+
     /// Returns a client for `url` that may change the cluster. Each request fails after `timeout`.
     pub async fn connect_for_writing(&self, url: &EtcdUrl, timeout: Duration) -> Result<Client, ExternalError> {
         self.connect(url, ChannelAccess::ReadWrite(timeout)).await

@@ -3,6 +3,7 @@
 use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
+use crate::adoption::record::EtcdService;
 use crate::adoption::{AdoptionRefusal, AdoptionWarning, WarningKind};
 use crate::command::listed;
 use crate::membership::ListedMember;
@@ -13,6 +14,8 @@ use crate::membership::ListedMember;
 pub struct UnmanagedMark {
     /// True if `quorate adopt` has found on the member's host that its etcd has a certificate from the peer CA.
     pub has_peer_certificate: bool,
+    /// True if the operator has been told to stop the member's etcd, and to start quorate.
+    pub is_prepared: bool,
 }
 
 /// A member of the cluster, as `quorate adopt` finds it.
@@ -24,12 +27,17 @@ pub struct ObservedMember {
     pub alarms: Vec<String>,
     /// Why the member's peer port has rejected quorate's certificate, if it has.
     pub peer_failure: Option<String>,
-    /// True if a quorate server runs the member.
-    pub is_adopted: bool,
+    /// The node name of the quorate server that runs the member, if there is one.
+    pub node: Option<String>,
     pub mark: Option<UnmanagedMark>,
 }
 
 impl ObservedMember {
+    #[must_use]
+    pub const fn is_adopted(&self) -> bool {
+        self.node.is_some()
+    }
+
     #[must_use]
     pub fn name(&self) -> &str {
         if self.listed.name.is_empty() { &self.listed.id } else { &self.listed.name }
@@ -72,6 +80,58 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
     minor.ok_or_else(|| AdoptionRefusal::new("etcd lists no members", AGAIN))
 }
 
+/// Refuses if a member other than `own_id` is about to be stopped. The cluster would lose its quorum if both members
+/// stopped, and members whose peers use plain HTTP could then never register their new peer URLs.
+pub fn check_turn(members: &[ObservedMember], own_id: &str) -> Result<(), AdoptionRefusal> {
+    let is_pending = |member: &&ObservedMember| {
+        member.listed.id != own_id && !member.is_adopted() && member.mark.is_some_and(|mark| mark.is_prepared)
+    };
+    let Some(member) = members.iter().find(is_pending) else { return Ok(()) };
+    Err(AdoptionRefusal::new(
+        format!("{} is already being adopted, and only one member may stop at a time", member.name()),
+        format!(
+            "leave etcd running here. On that host, stop etcd and start quorate, or cancel with `quorate adopt \
+             --undo`. If quorate's data directory there is gone, run: etcdctl del /quorate/unmanaged/{}",
+            member.listed.id
+        ),
+    ))
+}
+
+/// Refuses if the server of a member other than `own_id` already has the node name `node`.
+pub fn check_node_name(members: &[ObservedMember], own_id: &str, node: &str) -> Result<(), AdoptionRefusal> {
+    let is_taken = |member: &&ObservedMember| member.listed.id != own_id && member.node.as_deref() == Some(node);
+    let Some(member) = members.iter().find(is_taken) else { return Ok(()) };
+    let why = format!("the server of member {} is also called {node}", member.name());
+    Err(AdoptionRefusal::new(why, "set a unique node-name in quorate's configuration, and run this command again"))
+}
+
+/// A member's hash of all keys and values at one revision.
+#[derive(Clone, Debug)]
+pub struct MemberHash {
+    pub name: String,
+    pub hash: u32,
+    /// Only hashes with the same compact revision can be compared.
+    pub compact_revision: i64,
+}
+
+/// Refuses if the members have different data. quorate enables etcd's corruption check, which would block all requests.
+pub fn check_hashes(hashes: &[MemberHash]) -> Result<(), AdoptionRefusal> {
+    let count = |one: &MemberHash, is_same: bool| {
+        let comparable = hashes.iter().filter(|other| other.compact_revision == one.compact_revision);
+        comparable.filter(|other| (other.hash == one.hash) == is_same).count()
+    };
+    let outvoted = hashes.iter().filter(|one| count(one, false) >= count(one, true));
+    let names: Vec<&str> = outvoted.map(|one| one.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(AdoptionRefusal::new(
+        format!("the members have different data, and no majority agrees with {}", listed(&names)),
+        "save a snapshot of each member. Then remove the member with the wrong data, add it again without its data, \
+         and run this command again. To compare the members: etcdctl endpoint hashkv --cluster",
+    ))
+}
+
 /// Refuses if a member other than `own_id` may be unable to connect to a peer URL with TLS. Replication would continue,
 /// but that member could not forward lease renewals to an adopted leader, so its clients would lose their locks.
 pub fn check_peer_certificates(members: &[ObservedMember], own_id: &str) -> Result<(), AdoptionRefusal> {
@@ -93,13 +153,13 @@ pub fn check_peer_certificates(members: &[ObservedMember], own_id: &str) -> Resu
 
 /// Describes what clients notice while one of `members` members restarts.
 #[must_use]
-pub fn restart_warning(members: usize) -> AdoptionWarning {
+pub fn restart_warning(members: usize, service: &EtcdService) -> AdoptionWarning {
     if members < 3 {
         let message = "the cluster has no quorum without this member, so all clients wait until quorate has started";
         AdoptionWarning::new(WarningKind::QuorumLost, message)
     } else {
-        let message = "a client that only has this member's address, such as kubeadm's API server, waits until quorate \
-                       has started";
+        let example = if *service == EtcdService::StaticPod { ", such as kubeadm's API server," } else { "" };
+        let message = format!("a client that only has this member's address{example} waits until quorate has started");
         AdoptionWarning::new(WarningKind::ClientsWait, message)
     }
 }
@@ -121,7 +181,7 @@ mod tests {
             serving: Ok(EtcdVersion::new(3, 5, id.parse().unwrap())),
             alarms: Vec::new(),
             peer_failure: None,
-            is_adopted: false,
+            node: None,
             mark: None,
         };
         ["1", "2", "3"].map(member).into()
@@ -146,11 +206,38 @@ mod tests {
     }
 
     #[test]
+    fn only_one_member_is_prepared_at_a_time() {
+        let mut members = members();
+        members[1].mark = Some(UnmanagedMark { has_peer_certificate: true, is_prepared: true });
+        assert!(check_turn(&members, "1").unwrap_err().why.contains("node2"));
+        assert_eq!(check_turn(&members, "2"), Ok(()));
+        members[1].node = Some("host".into());
+        assert_eq!(check_turn(&members, "1"), Ok(()));
+        assert!(check_node_name(&members, "1", "host").is_err() && check_node_name(&members, "2", "host").is_ok());
+    }
+
+    #[test]
+    fn members_with_different_data_are_named() {
+        for (hashes, named) in [
+            (&[(7, 1), (7, 1), (7, 1)][..], None),
+            (&[(7, 1), (7, 1), (8, 2)], None),
+            (&[(7, 1), (7, 1), (8, 1)], Some("with c")),
+            (&[(7, 1), (8, 1)], Some("with a and b")),
+        ] {
+            let hash = |(name, &(hash, compact_revision))| MemberHash { name, hash, compact_revision };
+            let found: Vec<_> = ["a", "b", "c"].map(String::from).into_iter().zip(hashes).map(hash).collect();
+            let why = check_hashes(&found).err().map(|refusal| refusal.why);
+            assert_eq!(why.is_some(), named.is_some(), "{hashes:?}");
+            assert!(why.zip(named).is_none_or(|(why, named)| why.ends_with(named)), "{hashes:?}");
+        }
+    }
+
+    #[test]
     fn plain_peers_need_a_certificate_before_any_member_is_adopted() {
         let mut members = members();
         members[1].mark = Some(UnmanagedMark::default());
         assert!(check_peer_certificates(&members, "1").unwrap_err().why.contains("node2 and node3"));
-        members[1].mark = Some(UnmanagedMark { has_peer_certificate: true });
+        members[1].mark = Some(UnmanagedMark { has_peer_certificate: true, is_prepared: false });
         assert!(!check_peer_certificates(&members, "1").unwrap_err().why.contains("node2"));
         members[2].listed.peer_urls = vec!["https://10.0.0.3:2380".into()];
         assert_eq!(check_peer_certificates(&members, "1"), Ok(()));

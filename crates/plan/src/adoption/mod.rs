@@ -9,6 +9,7 @@ pub mod record;
 pub mod settings;
 
 use quorate_base::error::{diagnostic, verbatim};
+use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use serde::Serialize;
 
@@ -70,6 +71,10 @@ pub enum WarningKind {
     AccessGained,
     /// An address or an API is no longer served.
     NotServed,
+    /// Removing the previous service could delete quorate's data.
+    DataAtRisk,
+    /// `quorate adopt --undo` will not work.
+    NoUndo,
 }
 
 /// An operation needs a member that quorate does not run.
@@ -83,6 +88,24 @@ pub enum UnmanagedMembers {
     StillRunning { names: Vec<String> },
     #[error("this host's etcd member belongs to another service, and its data is in {data_dir}")]
     OwnMember { data_dir: String },
+    /// A server without data tries to join from the host of such a member.
+    #[error(
+        "this host's member {} has not been adopted, and joining would discard its data and settings",
+        escape_control(name)
+    )]
+    Joining { name: String },
+}
+
+/// Returns the note for a reset or restore that the members `names`, which quorate does not run, know nothing about.
+#[must_use]
+pub fn left_behind_note(names: &[String]) -> Option<String> {
+    (!names.is_empty()).then(|| {
+        format!(
+            "quorate does not run {}. Never start etcd there again, because it would serve the previous data. Disable \
+             it, and start quorate there instead",
+            list(names)
+        )
+    })
 }
 
 fn list(names: &[String]) -> String {
@@ -99,6 +122,11 @@ diagnostic! { UnmanagedMembers {
         "start the members that are down, so that the cluster has a quorum. To replace its data instead, first stop \
          and disable etcd on {}", list(names)
     ),
+    Self::Joining { name } => MemberUnmanaged(verbatim(&format!(
+        "stop quorate on this host, start its etcd again, and run `quorate adopt`. If that member's data is lost, run \
+         this on another server instead: quorate member remove {}",
+        quote(&escape_control(name))
+    ))),
     Self::OwnMember { .. } => MemberUnmanaged(
         "use that service to run the member, or take the member over while it is running: quorate adopt. To use this \
          host for other data, move quorate's data directory aside"

@@ -57,7 +57,7 @@ impl EtcdService {
     #[must_use]
     pub fn enable_command(&self) -> Option<String> {
         match self {
-            Self::SystemdUnit(unit) => Some(format!("systemctl enable --now {}", quote(unit))),
+            Self::SystemdUnit(unit) => Some(format!("systemctl unmask {0} && systemctl enable --now {0}", quote(unit))),
             Self::StaticPod => Some(format!("mv {DISABLED_STATIC_POD} {STATIC_POD}")),
             Self::Unknown => None,
         }
@@ -80,6 +80,8 @@ pub struct AdoptionRecord {
     pub gid: u32,
     /// The URL at which the previous service is reached by its peers.
     pub peer_url: String,
+    /// True if the previous service can connect to a peer URL with TLS.
+    pub has_peer_certificate: bool,
     pub etcd_version: EtcdVersion,
     /// The certificate files of the previous service.
     pub certificates: Vec<PathBuf>,
@@ -137,6 +139,7 @@ pub struct UndoFacts {
     pub unusable_certificates: Vec<PathBuf>,
     /// True if the data was found to be damaged, or the member was removed from the cluster.
     pub is_outdated: bool,
+    pub members: usize,
 }
 
 impl AdoptionRecord {
@@ -163,12 +166,31 @@ impl AdoptionRecord {
         if let Some(now) = facts.peer_url.as_deref().filter(|now| authority(now) != authority(&self.peer_url)) {
             return Err(refuse(format!("its peer URL has changed from {} to {now}", self.peer_url)));
         }
+        if facts.members > 1 && !self.has_peer_certificate {
+            return Err(refuse("its service has no certificate for the members that have joined since".into()));
+        }
+        if !can_be_given_back(&self.peer_url, facts.members) {
+            return Err(refuse("the other member has no quorum with which to change the peer URL back".into()));
+        }
         if let Some(path) = facts.unusable_certificates.first() {
             let why = format!("etcd's certificate {} is missing or has expired", path.display());
             return Err(AdoptionRefusal::new(why, "renew the certificate, and run this command again"));
         }
         Ok(identity)
     }
+
+    /// Returns the quota of the previous service if a database of `bytes` would exceed it.
+    #[must_use]
+    pub fn exceeded_quota(&self, bytes: u64) -> Option<u64> {
+        let quota = self.settings.iter().find(|setting| setting.option == "etcd-quota-backend-bytes")?;
+        quota.value.parse().ok().filter(|quota| bytes >= *quota)
+    }
+}
+
+/// Checks whether a member that had `peer_url` can get it back. Only a quorum of the other members can change a URL.
+#[must_use]
+pub fn can_be_given_back(peer_url: &str, members: usize) -> bool {
+    members != 2 || !peer_url.starts_with("http://")
 }
 
 #[cfg(test)]
@@ -182,7 +204,7 @@ mod tests {
         "version": 1, "state": "adopted", "cluster_id": "c1", "member_id": "a1", "member_name": "db1",
         "service": {"systemd-unit": "etcd"}, "data_dir": "/var/lib/etcd/default", "uid": 104, "gid": 108,
         "peer_url": "http://10.0.0.1:2380", "etcd_version": "3.4.23", "certificates": [], "authorities": ["aa", "bb"],
-        "settings": [{"option": "etcd-peer-port", "value": "2380"}]
+        "has_peer_certificate": true, "settings": [{"option": "etcd-quota-backend-bytes", "value": "1000"}]
     }"#;
 
     #[test]
@@ -211,9 +233,13 @@ mod tests {
             peer_url: Some("https://10.0.0.1:2380".into()),
             unusable_certificates: Vec::new(),
             is_outdated: false,
+            members: 3,
         };
         assert_eq!(record.check_undo(&usual), Ok(rejoined));
-        let cases: [(Change, bool); 7] = [
+        assert!(AdoptionRecord { has_peer_certificate: false, ..record.clone() }.check_undo(&usual).is_err());
+        assert_eq!([record.exceeded_quota(999), record.exceeded_quota(1000)], [None, Some(1000)]);
+        let cases: [(Change, bool); 8] = [
+            (|facts| facts.members = 2, true),
             (|facts| facts.identity = Some(MemberIdentity::default()), true),
             (|facts| facts.etcd_version = Some(EtcdVersion::new(3, 5, 0)), true),
             (|facts| facts.authorities[1].clear(), true),

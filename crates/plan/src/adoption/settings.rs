@@ -64,9 +64,11 @@ pub struct MemberFacts {
     pub listed: ListedMember,
     /// The addresses of the DNS names in the member's advertised URLs.
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The subject alternative names of the member's server and peer certificates.
+    /// The subject alternative names of the member's server and peer certificates, and the addresses from which its
+    /// host connects to the other members. etcd rejects a peer whose certificate lacks that address.
     pub certificate_names: Vec<String>,
     pub is_auth_enabled: bool,
+    pub has_other_members: bool,
     /// The values of `node-ip` and `etcd-client-port` in quorate's configuration.
     pub configured_ip: IpAddr,
     pub configured_port: u16,
@@ -218,6 +220,13 @@ impl KeptMember {
                 address_of(url).map(|one| if one.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { one });
             let address = SocketAddr::new(address.ok_or_else(|| refusal(url))?, url.port);
             self.set("client-urls-open", format!("{}://{address}", if url.is_tls { "https" } else { "http" }));
+        }
+        if !open.is_empty() && facts.has_other_members {
+            let message = format!(
+                "until the last member is adopted, the remaining members list this member with port {port}, which \
+                 requires a certificate. A client that discovers endpoints also needs all addresses in its configuration"
+            );
+            self.warn(WarningKind::NotServed, message);
         }
         if !open.is_empty() && flags.get("listen-metrics-urls").is_none() {
             let message = "etcd's /metrics page moves from the client URL to etcd-metrics-port, on loopback unless \

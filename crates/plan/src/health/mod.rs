@@ -213,8 +213,8 @@ fn lost_address_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 fn corruption_step(seen: &ServerFacts) -> Advice {
     let compare = seen.invocation.etcdctl_action(&["endpoint", "hashkv", "--cluster"]);
     let text = format!(
-        "find the member whose hash differs: {compare}. A member that differs from the majority replaces its data \
-         automatically. If there is no majority and you know which member has the wrong data, remove that member: {}",
+        "find the member whose hash differs: {compare}. If quorate runs every member, a member that differs from the \
+         majority replaces its data automatically. Otherwise, or if there is no majority, and you know which member has the wrong data, remove that member: {}",
         seen.invocation.action(&["member", "remove", "NAME"])
     );
     Advice::new(text, [compare])

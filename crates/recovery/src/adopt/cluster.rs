@@ -3,23 +3,26 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::text::json_file;
 use quorate_config::external::ExternalEtcdConfig;
-use quorate_etcd::client::{ClientError, EtcdClient};
+use quorate_etcd::client::{ClientError, EtcdClient, KvHash};
 use quorate_etcd::external::{ExternalError, ExternalEtcd, ExternalSource, most_useful};
 use quorate_etcd::keys::{SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX};
 use quorate_etcd::peer;
 use quorate_plan::adoption::AdoptionRefusal;
-use quorate_plan::adoption::members::{ObservedMember, UnmanagedMark};
+use quorate_plan::adoption::members::{MemberHash, ObservedMember, UnmanagedMark, check_turn};
 use quorate_plan::adoption::settings::client_urls;
-use quorate_plan::membership::ListedMember;
+use quorate_plan::cluster_record::ServerRecord;
+use quorate_plan::membership::{ListedMember, MemberReport, member_number};
 
 use crate::adopt::process::RunningEtcd;
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to the cluster of `running` with `given`, or else with that etcd's own URLs and certificate.
 pub(super) async fn connect(
@@ -69,8 +72,19 @@ pub(super) fn parse_urls(urls: &[String]) -> Vec<EtcdUrl> {
     urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()).collect()
 }
 
+/// Asks the peer port of `server` for its current client URLs. Only a member whose peers use plain HTTP answers.
+pub(super) async fn published_client_urls(etcd: &ExternalEtcd, server: &ServerRecord) -> Vec<EtcdUrl> {
+    let ask = async {
+        let url = EtcdUrl { is_tls: false, ..parse_urls(&server.peer_urls).pop()? };
+        let members: Vec<serde_json::Value> = serde_json::from_str(&etcd.page(&url, "/members").await?).ok()?;
+        let own = members.into_iter().find(|member| member["id"].as_u64() == Some(member_number(&server.member_id)))?;
+        serde_json::from_value::<Vec<String>>(own["clientURLs"].clone()).ok()
+    };
+    parse_urls(&ask.await.unwrap_or_default())
+}
+
 /// Returns the addresses of a DNS name, or none if it cannot be resolved.
-pub(super) async fn resolve(host: &str) -> Vec<std::net::IpAddr> {
+pub async fn resolve(host: &str) -> Vec<std::net::IpAddr> {
     let found = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
     found.into_iter().flatten().flatten().map(|address| address.ip()).collect()
 }
@@ -94,28 +108,72 @@ pub(super) async fn observe(
             peer_failure =
                 peer::probe_etcd(trial, url).await.err().map(|why| ErrorReport::of(&why).message_with_causes());
         }
-        let mut client = client.clone();
-        let mark = client.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", listed.id)).await?;
-        Ok(ObservedMember {
-            is_adopted: client.own_value(&format!("{SERVER_KEY_PREFIX}{}", listed.id)).await?.is_some(),
-            mark: mark.map(|value| serde_json::from_slice(&value).unwrap_or_default()),
+        let mut member = ObservedMember {
+            node: None,
+            mark: None,
             alarms: found.as_ref().map(|status| status.alarms.clone()).unwrap_or_default(),
             serving: found
                 .and_then(|status| status.report.version.parse().map_err(|_| "its version is unknown".into())),
             peer_failure,
             listed,
-        })
+        };
+        read_marks(&mut member, &mut client.clone()).await?;
+        Ok(member)
     };
     join_all(listed.into_iter().map(observe)).await.into_iter().collect()
 }
 
-/// Tells the servers that quorate does not run the member `id`.
-pub(super) async fn mark_unmanaged(writer: &mut EtcdClient, id: &str, mark: UnmanagedMark) -> Result<(), ClientError> {
-    writer.put_own(&format!("{UNMANAGED_KEY_PREFIX}{id}"), &json_file(&mark)).await
+async fn read_marks(member: &mut ObservedMember, client: &mut EtcdClient) -> Result<(), ClientError> {
+    let id = &member.listed.id;
+    let mark = client.own_value(&format!("{UNMANAGED_KEY_PREFIX}{id}")).await?;
+    let entry = client.own_value(&format!("{SERVER_KEY_PREFIX}{id}")).await?;
+    let entry = entry.map(|value| serde_json::from_slice::<serde_json::Value>(&value).unwrap_or_default());
+    member.node = entry.map(|entry| entry["node"].as_str().unwrap_or_default().to_owned());
+    member.mark = mark.map(|value| serde_json::from_slice(&value).unwrap_or_default());
+    Ok(())
 }
 
-/// Like [`mark_unmanaged`], and also deletes the entry that this host's server has published.
+/// Refuses while another member is being adopted. It waits briefly, because a server that has just taken over its
+/// member only records that after it is ready.
+pub(super) async fn wait_for_turn(
+    members: &mut [ObservedMember],
+    own_id: &str,
+    client: &EtcdClient,
+) -> Result<(), AppError> {
+    let begun = clock::monotonic();
+    loop {
+        for member in members.iter_mut() {
+            read_marks(member, &mut client.clone()).await?;
+        }
+        match check_turn(members, own_id) {
+            Err(_) if begun.elapsed() < TURN_TIMEOUT => tokio::time::sleep(TURN_TIMEOUT / 25).await,
+            checked => return Ok(checked?),
+        }
+    }
+}
+
+/// Returns the hashes of the members at the revision in `report`. A member that cannot compute its hash is left out.
+pub(super) async fn hashes(
+    members: &[ObservedMember],
+    launcher: &ExternalEtcd,
+    report: &MemberReport,
+) -> Vec<MemberHash> {
+    let hash = async |member: &ObservedMember| {
+        let url = first_serving(launcher, &parse_urls(&member.listed.client_urls)).await.ok()?.url;
+        let mut client = launcher.scanner(&url, report.db_size.unsigned_abs()).await.ok()?;
+        let KvHash { hash, compact_revision } = client.hash_kv(report.revision).await.ok()?;
+        Some(MemberHash { name: member.name().to_owned(), hash, compact_revision })
+    };
+    join_all(members.iter().map(hash)).await.into_iter().flatten().collect()
+}
+
+/// Tells the servers that quorate does not run the member `id`, unless its own host has done so in the meantime.
+pub(super) async fn mark_if_new(writer: &mut EtcdClient, id: &str) -> Result<(), ClientError> {
+    writer.create_own(&format!("{UNMANAGED_KEY_PREFIX}{id}"), &json_file(&UnmanagedMark::default())).await
+}
+
+/// Tells the servers that quorate does not run this host's member, and deletes the entry that its server has published.
 pub(super) async fn mark_own(writer: &mut EtcdClient, id: &str, mark: UnmanagedMark) -> Result<(), ClientError> {
-    mark_unmanaged(writer, id, mark).await?;
+    writer.put_own(&format!("{UNMANAGED_KEY_PREFIX}{id}"), &json_file(&mark)).await?;
     writer.delete_own(&format!("{SERVER_KEY_PREFIX}{id}")).await
 }

@@ -19,7 +19,8 @@ mod takeover;
 mod trust;
 mod undo;
 
+pub use cluster::resolve;
 pub use planning::{AdoptRequest, AdoptionPlan, PlannedAdoption, plan};
-pub use takeover::{check_start, require_own_member, require_unmanaged_stopped, take_over};
+pub use takeover::{check_start, left_behind_note, require_own_member, require_unmanaged_stopped, take_over};
 pub use trust::CaOrigin;
 pub use undo::{PlannedUndo, UndoPlan, plan_undo};

@@ -2,6 +2,7 @@
 
 use quorate_base::error::AppError;
 use quorate_base::host::HostFacts;
+use quorate_base::secret::Secret;
 use quorate_base::version::EtcdVersion;
 use quorate_config::files::DropInDraft;
 use quorate_config::{ClientUrl, Config, EtcdConfig, RawOptions, ResolvedOptions, adopted};
@@ -79,6 +80,14 @@ pub(super) async fn find_etcd(
         return Err(AdoptionRefusal::new(why, next).into());
     };
     Ok((find(Some(path.clone())).await?, Some(KeptSetting::new("etcd-binary", path.display()))))
+}
+
+/// Warns if the key of an existing CA is about to be stored in etcd under a token that is easy to guess.
+pub(super) fn weak_token_warning(password: &Secret, running: &RunningEtcd) -> Option<AdoptionWarning> {
+    let message = "the token is easy to guess, so any client that can read /quorate/ could obtain the private key of \
+                   etcd's CA. To generate a strong token: openssl rand -hex 16";
+    (running.flags.get("cert-file").is_some() && PasswordStrength::of(password).is_weak())
+        .then(|| AdoptionWarning::new(WarningKind::AccessGained, message))
 }
 
 /// Refuses the options that would lock clients out, and warns about the URLs that would let more clients in.

@@ -20,9 +20,9 @@ use quorate_etcd::rehearsal;
 use quorate_pki::import::certificate_names;
 use quorate_pki::{CaBundle, CaKeyPair};
 use quorate_plan::adoption::members::{self, ObservedMember};
-use quorate_plan::adoption::record::{AdoptionState, DataPlace, EtcdService};
+use quorate_plan::adoption::record::{AdoptionState, DataPlace, EtcdService, can_be_given_back};
 use quorate_plan::adoption::settings::{self, KeptMember, KeptSetting, MemberFacts};
-use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
 use quorate_plan::membership::ListedMember;
 use serde::Serialize;
 
@@ -108,7 +108,8 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         running.require_same_file_system(&data)?;
 
         let (etcd, mut source) = cluster::connect(&running, &request.access).await?;
-        let listed = etcd.members(&source.url).await?;
+        let mut listed = etcd.members(&source.url).await?;
+        listed.sort_by(|one, other| one.name.cmp(&other.name));
         let own = listed.iter().find(|member| member.id == running.identity.member_id).cloned();
         let own =
             own.ok_or_else(|| AdoptionRefusal::new("this host's etcd has been removed from its cluster", "stop it"))?;
@@ -116,11 +117,17 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         let is_auth_enabled = source.client.is_auth_enabled().await?;
         let version = source.status.report.version.parse().unwrap_or(EtcdVersion::OLDEST);
         let (program, program_setting) = options::find_etcd(config, &running, version).await?;
-        let mut kept = keep_member(config, &running, &own, &program, is_auth_enabled).await?;
+        let mut kept = keep_member(config, &running, &own, &listed, &program, is_auth_enabled).await?;
         kept.settings.extend(program_setting);
         let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
         kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);
-        kept.warnings.push(members::restart_warning(listed.len()));
+        kept.warnings.push(members::restart_warning(listed.len(), &running.service()));
+        kept.warnings.extend(options::weak_token_warning(&password, &running));
+        kept.warnings.extend(running.shared_directory_warning(&data));
+        if !own.peer_urls.iter().all(|url| can_be_given_back(url, listed.len())) {
+            let message = "`quorate adopt --undo` cannot give back one of two members whose peers use plain HTTP";
+            kept.warnings.push(AdoptionWarning::new(WarningKind::NoUndo, message));
+        }
         check_etcd_starts(&config, &program).await?;
 
         let trial = durable::create_pending_dir(&host::temp_dir().join("quorate-adopt"))?;
@@ -128,8 +135,11 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         trial_data.prepare()?;
         trust::install(&config, &trial_data, &bundle)?;
         let launcher = ExternalEtcd::as_launcher(&trial_data, request.access.login.clone());
-        let members = cluster::observe(listed, &source.client, &launcher, &trial_data).await?;
+        let mut members = cluster::observe(listed, &source.client, &launcher, &trial_data).await?;
         members::check(&members)?;
+        cluster::wait_for_turn(&mut members, &own.id, &source.client).await?;
+        members::check_node_name(&members, &own.id, &config.node_name)?;
+        members::check_hashes(&cluster::hashes(&members, &launcher, &source.status.report).await)?;
         if running.flags.is_on("enable-v2") {
             check_v2_is_empty(&etcd, &source.url).await?;
         }
@@ -141,7 +151,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         };
 
         let others = |is_adopted: bool| {
-            let others = members.iter().filter(|one| one.listed.id != own.id && one.is_adopted == is_adopted);
+            let others = members.iter().filter(|one| one.listed.id != own.id && one.is_adopted() == is_adopted);
             others.map(|member| member.name().to_owned()).collect()
         };
         let own_version = members.iter().find(|one| one.listed.id == own.id).and_then(|own| own.serving.clone().ok());
@@ -212,6 +222,7 @@ async fn keep_member(
     config: &Config,
     running: &RunningEtcd,
     own: &ListedMember,
+    listed: &[ListedMember],
     etcd: &InstalledEtcd,
     is_auth_enabled: bool,
 ) -> Result<KeptMember, AppError> {
@@ -226,13 +237,20 @@ async fn keep_member(
             passed_on.push(key);
         }
     }
+    let mut certificate_names: Vec<String> = [running.read("cert-file")?, running.read("peer-cert-file")?]
+        .iter()
+        .flat_map(|pem| certificate_names(pem))
+        .collect();
+    for url in listed.iter().filter(|other| other.id != own.id).flat_map(|other| cluster::parse_urls(&other.peer_urls))
+    {
+        let sources = cluster::resolve(&url.host).await.into_iter().filter_map(host::source_address);
+        certificate_names.extend(sources.map(|address| address.to_string()));
+    }
     let facts = MemberFacts {
         listed: own.clone(),
         addresses,
-        certificate_names: [running.read("cert-file")?, running.read("peer-cert-file")?]
-            .iter()
-            .flat_map(|pem| certificate_names(pem))
-            .collect(),
+        certificate_names,
+        has_other_members: listed.len() > 1,
         is_auth_enabled,
         configured_ip: config.node_ip(),
         configured_port: config.etcd.client_port,

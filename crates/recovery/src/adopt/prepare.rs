@@ -25,7 +25,9 @@ use quorate_plan::adoption::members::{ObservedMember, UnmanagedMark};
 use quorate_plan::adoption::record::{AdoptionRecord, AdoptionState, VERSION};
 use quorate_plan::adoption::settings::peer_urls;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
+use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::snapshot_name::NamePrefix;
+use quorate_snapshot::catalog::served;
 use quorate_snapshot::save::request::SaveRequest;
 
 use crate::adopt::planning::{PEER_FILES, PlannedAdoption, check_server};
@@ -76,6 +78,13 @@ impl PlannedAdoption {
             let snapshot = self.save_snapshot(data, &mut source, job, progress).await?;
             self.write_drop_in()?;
             faults::point("adopt::configured").on("write", &data.adoption())?;
+            // Each host marks its member before it reads the other marks, so two hosts cannot both go on.
+            self.mark_own(&mut writer, true).await?;
+            if let Err(refusal) = cluster::wait_for_turn(&mut self.members.clone(), &identity.member_id, &writer).await
+            {
+                self.mark_own(&mut writer, false).await?;
+                return Err(refusal);
+            }
             data::write_record(data, &record, AdoptionState::Prepared)?;
             self.move_leadership(&mut writer).await;
             Ok(Some(snapshot))
@@ -95,7 +104,7 @@ impl PlannedAdoption {
             ServerRecord {
                 name: member.listed.name.clone(),
                 member_id: member.listed.id.clone(),
-                is_unmanaged: !is_own && !member.is_adopted,
+                is_unmanaged: !is_own && !member.is_adopted(),
                 peer_urls: member.listed.peer_urls.clone(),
                 client_urls,
                 ..ServerRecord::default()
@@ -113,6 +122,11 @@ impl PlannedAdoption {
         };
         record.update_servers(self.members.iter().map(server), clock::unix_seconds(clock::now()));
         record_file::write(data, &record)?;
+        // A server that was started by mistake had decided to create a cluster before it found its ports in use.
+        if data.first_start().exists() {
+            served::update(data, ServedTimelines::forget_data)?;
+            durable::remove_file(&data.first_start())?;
+        }
         // The name file of an earlier adoption may differ, because etcd's own configuration decides the name.
         data.open_etcd()?.iter().try_for_each(|etcd| etcd.remove_file(DataDir::NAME_NAME).map(drop))?;
         Ok(())
@@ -132,6 +146,7 @@ impl PlannedAdoption {
             uid: self.running.uid,
             gid: self.running.gid,
             peer_url: format!("{scheme}{registered}"),
+            has_peer_certificate: self.has_peer_certificate,
             etcd_version: self.plan.etcd_version,
             certificates: self.running.certificates(),
             authorities: authority_hashes(data)?,
@@ -139,17 +154,16 @@ impl PlannedAdoption {
         })
     }
 
+    async fn mark_own(&self, writer: &mut EtcdClient, is_prepared: bool) -> Result<(), AppError> {
+        let mark = UnmanagedMark { has_peer_certificate: self.has_peer_certificate, is_prepared };
+        Ok(cluster::mark_own(writer, &self.running.identity.member_id, mark).await?)
+    }
+
     async fn mark_members(&self, writer: &mut EtcdClient) -> Result<(), AppError> {
-        for member in &self.members {
-            let id = &member.listed.id;
-            if *id == self.running.identity.member_id {
-                cluster::mark_own(writer, id, UnmanagedMark { has_peer_certificate: self.has_peer_certificate })
-                    .await?;
-            } else if !member.is_adopted && member.mark.is_none() {
-                cluster::mark_unmanaged(writer, id, UnmanagedMark::default()).await?;
-            }
+        for member in self.members.iter().filter(|member| !member.is_adopted() && member.mark.is_none()) {
+            cluster::mark_if_new(writer, &member.listed.id).await?;
         }
-        Ok(())
+        self.mark_own(writer, false).await
     }
 
     /// Writes a peer certificate for the running etcd into its data directory, which it can certainly read.
@@ -205,7 +219,7 @@ impl PlannedAdoption {
     /// member is preferred, so that the leadership only moves once. A failure is harmless.
     async fn move_leadership(&self, writer: &mut EtcdClient) {
         let others = self.members.iter().filter(|member| member.listed.id != self.running.identity.member_id);
-        let Some(target) = others.max_by_key(|member| member.is_adopted) else { return };
+        let Some(target) = others.max_by_key(|member| member.is_adopted()) else { return };
         if writer.report().await.is_ok_and(|own| own.leader_id == own.member_id) {
             let _ = writer.move_leader(target.listed.number()).await;
         }

@@ -13,13 +13,14 @@ use quorate_config::Config;
 use quorate_etcd::data_state::log_identity_of;
 use quorate_plan::adoption::flags::{EtcdFlags, FlagSource};
 use quorate_plan::adoption::record::EtcdService;
-use quorate_plan::adoption::{AdoptionRefusal, USE_SNAPSHOT};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
 use quorate_plan::cluster_record::MemberIdentity;
 
 use crate::adopt::data;
 
 /// A process's start time is only known to the second, and shifts if the clock is adjusted.
 const START_TOLERANCE: Duration = Duration::from_secs(1);
+const PACKAGE_DATA_DIR: &str = "/var/lib/etcd";
 
 /// The etcd process whose member is to be adopted.
 #[derive(Debug)]
@@ -133,6 +134,17 @@ impl RunningEtcd {
             None if cgroups.contains("kubepods") => EtcdService::StaticPod,
             None => EtcdService::Unknown,
         }
+    }
+
+    /// Warns if quorate's data would be in a directory that `apt purge` or `kubeadm reset` deletes.
+    pub(super) fn shared_directory_warning(&self, data: &DataDir) -> Option<AdoptionWarning> {
+        let dir = [Path::new(PACKAGE_DATA_DIR), &self.data_dir].into_iter().find(|dir| data.root().starts_with(dir))?;
+        let message = format!(
+            "quorate's data will be inside {}, which removing etcd's package or `kubeadm reset` deletes. Mount that \
+             disk elsewhere before you remove etcd",
+            dir.display()
+        );
+        Some(AdoptionWarning::new(WarningKind::DataAtRisk, message))
     }
 
     /// Refuses if the data cannot be renamed into quorate's directory.

@@ -12,9 +12,10 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::{clock, faults, systemd};
 use quorate_config::Config;
+use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::log_identity_of;
 use quorate_plan::adoption::record::{AdoptionRecord, TakeoverStep};
-use quorate_plan::adoption::{AdoptionRefusal, UnmanagedMembers};
+use quorate_plan::adoption::{self, AdoptionRefusal, UnmanagedMembers};
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use tokio::net::TcpStream;
 
@@ -69,6 +70,13 @@ pub async fn require_unmanaged_stopped(record: &ClusterRecord) -> Result<(), Unm
     let checks: Vec<_> = record.unmanaged_servers().map(running).collect();
     let names: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
     if names.is_empty() { Ok(()) } else { Err(UnmanagedMembers::StillRunning { names }) }
+}
+
+/// Returns the note for a recovery of the server in `data`, if quorate does not run all members of its cluster.
+#[must_use]
+pub fn left_behind_note(data: &DataDir) -> Option<String> {
+    let record = record_file::load(data).ok()??;
+    adoption::left_behind_note(&record.unmanaged_servers().map(|server| server.name.clone()).collect::<Vec<_>>())
 }
 
 /// Returns the adoption that the next start would complete, if there is one. Changes nothing.

@@ -7,6 +7,7 @@ use quorate_base::datadir::{DataDir, database_name, lock};
 use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::durable::{DirHandle, PathContext as _};
 use quorate_base::error::AppError;
+use quorate_base::text::format_bytes;
 use quorate_base::{clock, faults, host};
 use quorate_config::Config;
 use quorate_config::external::EtcdLogin;
@@ -36,6 +37,8 @@ pub struct UndoPlan {
     pub peer_url: String,
     /// False if the previous service already has the data, so that only a pending adoption is cancelled.
     pub moves_data: bool,
+    /// The quota in bytes that the previous service had, if the database has outgrown it.
+    pub exceeded_quota: Option<u64>,
     pub warnings: Vec<String>,
 }
 
@@ -91,6 +94,7 @@ fn collect_facts(data: &DataDir, record: &AdoptionRecord, cluster: &ClusterRecor
         peer_url: cluster.own_entry().and_then(|own| own.peer_urls.first().cloned()),
         unusable_certificates: record.certificates.iter().filter(|path| !is_usable(path)).cloned().collect(),
         is_outdated: cluster.distrusted.is_some() || cluster.removal.is_some() || is_restore_unfinished(data)?,
+        members: cluster.member_count(),
     })
 }
 
@@ -105,13 +109,25 @@ impl PlannedUndo {
                 return Err(AdoptionRefusal::new("the data has been moved behind a link", LEAVE_BY_HAND).into());
             }
         }
+        let database = data::open_own(data)?.as_ref().map(database_name).transpose()?.flatten();
+        let size = database.and_then(|file| Some(file.metadata().ok()?.len())).unwrap_or(0);
+        let exceeded_quota = record.exceeded_quota(size);
+        let quota_warning = |quota| {
+            format!(
+                "the database has {}, but the previous service had a quota of {}. Raise quota-backend-bytes in etcd's \
+                 configuration before you start it, or the whole cluster will reject writes",
+                format_bytes(size),
+                format_bytes(quota)
+            )
+        };
         let plan = UndoPlan {
             member: record.member_name.clone(),
             service: record.service.clone(),
             data_dir: record.data_dir.clone(),
             peer_url: record.peer_url.clone(),
             moves_data,
-            warnings: Vec::new(),
+            exceeded_quota,
+            warnings: exceeded_quota.map(quota_warning).into_iter().collect(),
         };
         Ok(Self { plan, config: config.clone(), record, others: None, _lock: None })
     }
@@ -122,24 +138,28 @@ impl PlannedUndo {
         let MemberIdentity { cluster_id, member_id } = &self.record.identity;
         let (servers, url) = (record_file::load(data)?.unwrap_or_default().servers, &self.record.peer_url);
         let others = servers.iter().filter(|server| server.member_id != *member_id);
-        let urls: Vec<EtcdUrl> = others.flat_map(|server| cluster::parse_urls(&server.client_urls)).collect();
-        let etcd = ExternalEtcd::as_launcher(data, login);
-        let is_plain = url.starts_with("http://");
+        let (etcd, is_plain) = (ExternalEtcd::as_launcher(data, login), url.starts_with("http://"));
+        let mut urls = Vec::new();
+        for server in others {
+            // A member that has just been given back has other client URLs than this server last saw.
+            if is_plain {
+                urls.extend(cluster::published_client_urls(&etcd, server).await);
+            }
+            urls.extend(cluster::parse_urls(&server.client_urls));
+        }
         match cluster::first_serving(&etcd, &urls).await {
             Ok(source) if source.status.report.cluster_id == *cluster_id => self.others = Some((etcd, source.url)),
             // Repeating an undo only tells the other members about it, if that is possible now.
-            _ if !self.plan.moves_data => {}
+            _ if !self.plan.moves_data && (self.record.state != AdoptionState::Prepared || servers.len() <= 1) => {}
             Err(denied @ ExternalError::Denied { .. }) => return Err(denied.into()),
             _ if servers.len() <= 1 => self.plan.warnings.extend(is_plain.then(|| {
                 format!(
                     "once etcd is running, correct its peer URL: etcdctl member update {member_id} --peer-urls={url}"
                 )
             })),
-            _ if is_plain => {
+            _ if is_plain && self.plan.moves_data => {
                 let why = format!("the other members have no quorum, so the peer URL cannot be changed back to {url}");
-                let next = format!(
-                    "start the other members, and run this command again. With only two members, {LEAVE_BY_HAND}"
-                );
+                let next = "start the other members, and run this command again";
                 return Err(AdoptionRefusal::new(why, next).into());
             }
             _ => self.plan.warnings.push(
@@ -161,11 +181,10 @@ impl PlannedUndo {
             }
             data::write_record(data, record, AdoptionState::Returned)?;
             faults::point("adopt::returning").on("write", &data.adoption())?;
-            // A member that was never taken over already has its mark, which says whether it has a peer certificate.
-            let was_taken = previous.is_some() || (record.state == AdoptionState::Returned && data.etcd().exists());
-            if let Some((etcd, url)) = self.others.as_ref().filter(|_| was_taken) {
+            if let Some((etcd, url)) = &self.others {
                 let (mut writer, id) = (etcd.writer(url).await?, &record.identity.member_id);
-                cluster::mark_own(&mut writer, id, UnmanagedMark { has_peer_certificate: true }).await?;
+                let mark = UnmanagedMark { has_peer_certificate: record.has_peer_certificate, is_prepared: false };
+                cluster::mark_own(&mut writer, id, mark).await?;
                 if record.peer_url.starts_with("http://") {
                     writer.update_peer_url(member_number(id), &record.peer_url).await?;
                 }

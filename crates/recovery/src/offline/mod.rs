@@ -151,7 +151,8 @@ async fn run_operation(
             (OperationKind::Restore, Some(RestoreInput::Kine(Box::new(import))))
         }
     };
-    let notes = if let Some(RestoreInput::Backup(backup)) = &found { backup.notes(config) } else { Vec::new() };
+    let mut notes = if let Some(RestoreInput::Backup(backup)) = &found { backup.notes(config) } else { Vec::new() };
+    notes.extend(crate::adopt::left_behind_note(&config.data()));
     let (source_datastore, target_datastore) =
         (binary::datastore(config, data), target_datastore_after(config, data, options)?);
     let (program, binary) = IsolatedProgram::find_for(config, data, target_datastore).await?;

@@ -4,22 +4,26 @@
 //! as a learner. A join that fails these checks changes nothing. Learners do not count towards the quorum, so a join
 //! cannot take down a single-server cluster.
 
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_api::cluster::{AbortJoinRequest, JoinRequest, JoinResponse, JoinerProbeRequest};
 use quorate_api::endpoints;
+use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, system_error};
 use quorate_base::shell::quote;
 use quorate_base::{clock, faults, random};
 use quorate_etcd::client::EtcdClient;
 use quorate_etcd::members::MembershipRefusal;
 use quorate_etcd::peer;
+use quorate_plan::adoption::UnmanagedMembers;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::etcd_version::changes_passwords;
 use quorate_plan::join;
 use quorate_plan::join::{CommonSettings, JoinStep};
 use quorate_plan::membership::{ListedMember, Member, member_number, quorum};
+use quorate_recovery::adopt::resolve;
 
 use crate::cluster::error::ClusterError;
 use crate::cluster::service::ClusterService;
@@ -54,6 +58,7 @@ pub async fn join(
     let others = service.joining.fetch_add(1, Ordering::Relaxed);
     let _counted = JoinCountGuard(service);
     let facts = service.facts()?;
+    require_managed_host(service, &facts.member_list, request).await?;
     let theirs = CommonSettings {
         etcd_version: request.etcd_version,
         heartbeat: request.heartbeat_ms,
@@ -131,6 +136,27 @@ pub async fn join(
         }
         tokio::time::sleep(random::with_jitter(RETRY_DELAY)).await;
     }
+}
+
+/// Rejects a joiner on the host of a member that has not been adopted, because `quorate adopt` has been skipped there.
+async fn require_managed_host(
+    service: &ClusterService,
+    members: &[ListedMember],
+    request: &JoinRequest,
+) -> Result<(), UnmanagedMembers> {
+    let (unmanaged, Ok(joiner)) = (service.context.directory.unmanaged(), EtcdUrl::parse(&request.peer_url, true))
+    else {
+        return Ok(());
+    };
+    for member in members.iter().filter(|member| unmanaged.contains_key(&member.id)) {
+        for url in member.peer_urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()) {
+            let is_joiner = |address: &IpAddr| address.to_string() == joiner.host;
+            if url.port == joiner.port && (url.host == joiner.host || resolve(&url.host).await.iter().any(is_joiner)) {
+                return Err(UnmanagedMembers::Joining { name: member.name.clone() });
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Finds the unreachable voters that prevent etcd from accepting another member, and caches the result briefly.

@@ -93,7 +93,10 @@ impl IncarnationState {
         let has_left = |member: &ListedMember| {
             self.competing_cluster().is_some_and(|other| other.nodes.contains(&context.node_of(member)))
         };
-        let others = members.iter().filter(|member| member.id != own && !member.is_learner && !has_left(member));
+        // A member that has not been adopted may not accept the launcher's certificate, or may not use TLS at all.
+        let unmanaged = context.directory.unmanaged();
+        let is_usable = |member: &ListedMember| !member.is_learner && !unmanaged.contains_key(&member.id);
+        let others = members.iter().filter(|member| member.id != own && is_usable(member) && !has_left(member));
         let mut urls = vec![first];
         for url in others.flat_map(|member| &member.client_urls) {
             if !urls.contains(url) {
@@ -223,7 +226,9 @@ async fn watch_incarnations(
         let found = match (corrupt, &facts) {
             // This also runs in maintenance mode, because the alarm blocks all writes, including the write that ends
             // the mode.
-            (Some(facts), _) => check_corruption(&service, facts).await,
+            (Some(facts), _) if service.context.unmanaged_members().is_empty() => {
+                check_corruption(&service, facts).await
+            }
             _ if maintenance_mode.pauses_repairs().await => survey_once(&service, has_quorum).await,
             (None, Some(facts)) if comparisons > 0 => {
                 let compared = compare_or_distrust_data(&service, facts, DistrustCause::Comparison).await;
@@ -237,7 +242,7 @@ async fn watch_incarnations(
                     _ => survey_once(&service, has_quorum).await,
                 }
             }
-            (None, _) => survey_once(&service, has_quorum).await,
+            _ => survey_once(&service, has_quorum).await,
         };
         state.send_if_modified(|state| {
             let is_new = *state != found;

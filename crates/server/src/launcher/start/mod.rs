@@ -331,12 +331,13 @@ fn remote_port_need(config: &Config, data: &DataDir, plan: &StartPlan, found: &D
 /// has data, but unknown entries suggest that the operator meant a different cluster.
 fn warn_about_ignored_servers(config: &Config, remembered: Option<&ClusterRecord>) {
     let servers = remembered.map(|record| record.servers.as_slice()).unwrap_or_default();
-    // Never warn about a DNS name, because it cannot be matched with a recorded address here.
+    // Never warn about a DNS name, because it cannot be matched with a recorded address here. A member that has not
+    // been adopted has no URL to match.
     let is_known = |url: &ServerUrl| {
         let text = url.to_string();
         url.address().is_none()
             || config.is_own(url)
-            || servers.iter().any(|server| server.control_url.as_deref() == Some(&text))
+            || servers.iter().any(|server| server.is_unmanaged || server.control_url.as_deref() == Some(&text))
     };
     let unknown: Vec<String> = config.servers.iter().filter(|url| !is_known(url)).map(ToString::to_string).collect();
     if !unknown.is_empty() {

@@ -52,8 +52,8 @@ fn change_port(option: &str) -> String {
 diagnostic! { PortError {
     Self::InUse { option, is_etcd, .. } => PortInUse(
         { let stop = if *is_etcd {
-        "if that is your distribution's etcd service, disable it: systemctl disable --now etcd. Otherwise stop that \
-         process"
+        "if you need that etcd's data, leave it running, stop quorate, and take the member over: quorate adopt. If it \
+         is your distribution's unused service, disable it: systemctl disable --now etcd. Otherwise stop that process"
         } else {
         "stop that process"
         };
