@@ -69,4 +69,7 @@ impl ArchiveStoreStatus {
 pub struct FlushArchiveResponse {
     /// Whether the local archive now has all of etcd's changes. It is `None` if etcd is not serving.
     pub is_current: Option<bool>,
+    /// The timeline that the server is archiving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
 }

@@ -24,6 +24,7 @@ use quorate_base::text::escape_control;
 use quorate_base::{durable, environment, shell};
 use quorate_config::s3::S3Config;
 use quorate_config::{Config, OptionOrigin, RawOptions, options, s3};
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_recovery::backup_plan;
@@ -414,13 +415,20 @@ impl SnapshotContext {
 
     /// Asks the running server, if there is one, to write its pending changes to the archive.
     pub(in crate::cli) async fn flush_archive(&self) -> ArchiveFreshness {
+        self.flush_timeline().await.0
+    }
+
+    /// Like [`Self::flush_archive`], and also returns the timeline that the server is archiving.
+    pub(super) async fn flush_timeline(&self) -> (ArchiveFreshness, Option<Timeline>) {
         let target = ControlTarget::Local(self.stores.data.clone());
         let flushed = target.stream(endpoints::FLUSH_ARCHIVE, &(), 3 * FLUSH_TIMEOUT, |_, _, _| {});
-        match flushed.await.ok().and_then(|response| response.is_current) {
+        let response = flushed.await.unwrap_or_default();
+        let freshness = match response.is_current {
             Some(true) => ArchiveFreshness::Current,
             Some(false) => ArchiveFreshness::Behind,
             None => ArchiveFreshness::Unknown,
-        }
+        };
+        (freshness, response.timeline)
     }
 
     /// Converts an etcd data directory into a single database file. This replays the WAL, because the most recent

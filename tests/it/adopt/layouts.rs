@@ -17,10 +17,9 @@ fn member_list(plain: &PlainCluster, member: usize) -> Vec<Value> {
     json(&plain.etcdctl(&[member], &["member", "list", "-w", "json"]))["members"].as_array().unwrap().clone()
 }
 
-/// Makes the member `name` the leader.
-fn move_leader(plain: &PlainCluster, name: &str) {
+fn member_id(plain: &PlainCluster, name: &str) -> String {
     let id = member_list(plain, 1).iter().find(|member| member["name"] == name).unwrap()["ID"].as_u64().unwrap();
-    plain.etcdctl(&ALL, &["move-leader", &format!("{id:x}")]).succeeds();
+    format!("{id:x}")
 }
 
 /// Without peer certificates on all members, an adopted leader would lose the locks of the other members' clients. An
@@ -52,7 +51,13 @@ fn cluster_without_tls_gets_peer_certificates_first_and_keeps_its_urls() {
         }
     }
     plain.adopt(2, &[]).succeeds();
+    // Cancelling leaves the peer URL alone, which may have been changed since.
+    let (id, url) = (member_id(&plain, "old3"), plain.flags[2]["initial-advertise-peer-urls"].clone());
+    let added = url.replacen("http://", "https://", 1);
+    plain.etcdctl(&ALL, &["member", "update", &id, &format!("--peer-urls={url},{added}")]).succeeds();
     plain.adopt(2, &["--undo"]).succeeds();
+    assert!(plain.etcdctl(&[0], &["member", "list"]).succeeds().contains(&added));
+    plain.etcdctl(&ALL, &["member", "update", &id, &format!("--peer-urls={url}")]).succeeds();
 
     plain.take_over(0, &[]);
     plain.etcdctl(&[0], &["get", "history"]).succeeds();
@@ -66,7 +71,7 @@ fn cluster_without_tls_gets_peer_certificates_first_and_keeps_its_urls() {
         let member = discovered.iter().find(|member| member["name"] == flags["name"].as_str()).unwrap();
         assert_eq!(member["clientURLs"][0], flags["advertise-client-urls"].as_str());
     }
-    move_leader(&plain, "old1");
+    plain.etcdctl(&ALL, &["move-leader", &member_id(&plain, "old1")]).succeeds();
     let lease = sessions.lock_key.rsplit('/').next().unwrap();
     plain.etcdctl(&[1], &["lease", "keep-alive", "--once", lease]).succeeds();
     sessions.verify(&plain, "mixed");

@@ -91,7 +91,7 @@ pub fn check_turn(members: &[ObservedMember], own_id: &str) -> Result<(), Adopti
         format!("{} is already being adopted, and only one member may stop at a time", member.name()),
         format!(
             "leave etcd running here. On that host, stop etcd and start quorate, or cancel with `quorate adopt \
-             --undo`. If quorate's data directory there is gone, run: etcdctl del /quorate/unmanaged/{}",
+             --undo`. If quorate's data directory there is gone, run: etcdctl put /quorate/unmanaged/{} '{{}}'",
             member.listed.id
         ),
     ))
@@ -109,7 +109,8 @@ pub fn check_node_name(members: &[ObservedMember], own_id: &str, node: &str) -> 
 #[derive(Clone, Debug)]
 pub struct MemberHash {
     pub name: String,
-    pub hash: u32,
+    /// `None` if the member has applied the same log as the others, but has a lower revision.
+    pub hash: Option<u32>,
     /// Only hashes with the same compact revision can be compared.
     pub compact_revision: i64,
 }
@@ -117,16 +118,17 @@ pub struct MemberHash {
 /// Refuses if the members have different data. quorate enables etcd's corruption check, which would block all requests.
 pub fn check_hashes(hashes: &[MemberHash]) -> Result<(), AdoptionRefusal> {
     let count = |one: &MemberHash, is_same: bool| {
-        let comparable = hashes.iter().filter(|other| other.compact_revision == one.compact_revision);
+        let comparable =
+            hashes.iter().filter(|other| other.hash.is_some() && other.compact_revision == one.compact_revision);
         comparable.filter(|other| (other.hash == one.hash) == is_same).count()
     };
-    let outvoted = hashes.iter().filter(|one| count(one, false) >= count(one, true));
+    let outvoted = hashes.iter().filter(|one| one.hash.is_none() || count(one, false) >= count(one, true));
     let names: Vec<&str> = outvoted.map(|one| one.name.as_str()).collect();
     if names.is_empty() {
         return Ok(());
     }
     Err(AdoptionRefusal::new(
-        format!("the members have different data, and no majority agrees with {}", listed(&names)),
+        format!("the members have different data, so there is a fault in {}", names.join(" or ")),
         "save a snapshot of each member. Then remove the member with the wrong data, add it again without its data, \
          and run this command again. To compare the members: etcdctl endpoint hashkv --cluster",
     ))
@@ -221,10 +223,15 @@ mod tests {
         for (hashes, named) in [
             (&[(7, 1), (7, 1), (7, 1)][..], None),
             (&[(7, 1), (7, 1), (8, 2)], None),
-            (&[(7, 1), (7, 1), (8, 1)], Some("with c")),
-            (&[(7, 1), (8, 1)], Some("with a and b")),
+            (&[(7, 1), (7, 1), (8, 1)], Some("in c")),
+            (&[(7, 1), (7, 1), (0, 0)], Some("in c")),
+            (&[(7, 1), (8, 1)], Some("in a or b")),
         ] {
-            let hash = |(name, &(hash, compact_revision))| MemberHash { name, hash, compact_revision };
+            let hash = |(name, &(hash, compact_revision))| MemberHash {
+                name,
+                hash: (hash != 0).then_some(hash),
+                compact_revision,
+            };
             let found: Vec<_> = ["a", "b", "c"].map(String::from).into_iter().zip(hashes).map(hash).collect();
             let why = check_hashes(&found).err().map(|refusal| refusal.why);
             assert_eq!(why.is_some(), named.is_some(), "{hashes:?}");

@@ -102,7 +102,7 @@ pub fn left_behind_note(names: &[String]) -> Option<String> {
     (!names.is_empty()).then(|| {
         format!(
             "quorate does not run {}. Never start etcd there again, because it would serve the previous data. Disable \
-             it, and start quorate there instead",
+             it, move quorate's data directory aside if it exists, and start quorate there",
             list(names)
         )
     })
@@ -128,7 +128,8 @@ diagnostic! { UnmanagedMembers {
         quote(&escape_control(name))
     ))),
     Self::OwnMember { .. } => MemberUnmanaged(
-        "use that service to run the member, or take the member over while it is running: quorate adopt. To use this \
-         host for other data, move quorate's data directory aside"
+        "use that service to run the member, or take the member over while it is running: quorate adopt. If the \
+         cluster has been reset or restored since, never start that service. Instead, move quorate's data directory \
+         aside, and start quorate again"
     ),
 }}

@@ -17,7 +17,7 @@ use quorate_plan::adoption::AdoptionRefusal;
 use quorate_plan::adoption::members::{MemberHash, ObservedMember, UnmanagedMark, check_turn};
 use quorate_plan::adoption::settings::client_urls;
 use quorate_plan::cluster_record::ServerRecord;
-use quorate_plan::membership::{ListedMember, MemberReport, member_number};
+use quorate_plan::membership::{ListedMember, member_number};
 
 use crate::adopt::process::RunningEtcd;
 
@@ -152,17 +152,21 @@ pub(super) async fn wait_for_turn(
     }
 }
 
-/// Returns the hashes of the members at the revision in `report`. A member that cannot compute its hash is left out.
-pub(super) async fn hashes(
-    members: &[ObservedMember],
-    launcher: &ExternalEtcd,
-    report: &MemberReport,
-) -> Vec<MemberHash> {
+/// Returns the hashes of the members at the highest revision that any of them has. A member that cannot compute its
+/// hash is left out.
+pub(super) async fn hashes(members: &[ObservedMember], launcher: &ExternalEtcd) -> Vec<MemberHash> {
+    let probe = async |member: &ObservedMember| first_serving(launcher, &parse_urls(&member.listed.client_urls)).await;
+    let revisions = join_all(members.iter().map(probe)).await.into_iter().flatten();
+    let revision = revisions.map(|source| source.status.report.revision).max().unwrap_or(0);
     let hash = async |member: &ObservedMember| {
-        let url = first_serving(launcher, &parse_urls(&member.listed.client_urls)).await.ok()?.url;
-        let mut client = launcher.scanner(&url, report.db_size.unsigned_abs()).await.ok()?;
-        let KvHash { hash, compact_revision } = client.hash_kv(report.revision).await.ok()?;
-        Some(MemberHash { name: member.name().to_owned(), hash, compact_revision })
+        let (name, source) = (member.name().to_owned(), probe(member).await.ok()?);
+        // After a linearizable read, only a member that has lost writes is below that revision.
+        if source.status.report.revision < revision {
+            return Some(MemberHash { name, hash: None, compact_revision: 0 });
+        }
+        let mut client = launcher.scanner(&source.url, source.status.report.db_size.unsigned_abs()).await.ok()?;
+        let KvHash { hash, compact_revision } = client.hash_kv(revision).await.ok()?;
+        Some(MemberHash { name, hash: Some(hash), compact_revision })
     };
     join_all(members.iter().map(hash)).await.into_iter().flatten().collect()
 }

@@ -139,7 +139,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         members::check(&members)?;
         cluster::wait_for_turn(&mut members, &own.id, &source.client).await?;
         members::check_node_name(&members, &own.id, &config.node_name)?;
-        members::check_hashes(&cluster::hashes(&members, &launcher, &source.status.report).await)?;
+        members::check_hashes(&cluster::hashes(&members, &launcher).await)?;
         if running.flags.is_on("enable-v2") {
             check_v2_is_empty(&etcd, &source.url).await?;
         }

@@ -149,10 +149,8 @@ impl PlannedUndo {
         }
         match cluster::first_serving(&etcd, &urls).await {
             Ok(source) if source.status.report.cluster_id == *cluster_id => self.others = Some((etcd, source.url)),
-            // Repeating an undo only tells the other members about it, if that is possible now.
-            _ if !self.plan.moves_data && (self.record.state != AdoptionState::Prepared || servers.len() <= 1) => {}
             Err(denied @ ExternalError::Denied { .. }) => return Err(denied.into()),
-            _ if servers.len() <= 1 => self.plan.warnings.extend(is_plain.then(|| {
+            _ if servers.len() <= 1 => self.plan.warnings.extend((is_plain && self.plan.moves_data).then(|| {
                 format!(
                     "once etcd is running, correct its peer URL: etcdctl member update {member_id} --peer-urls={url}"
                 )
@@ -163,8 +161,8 @@ impl PlannedUndo {
                 return Err(AdoptionRefusal::new(why, next).into());
             }
             _ => self.plan.warnings.push(
-                "the other members have no quorum, so they cannot be told that this member is given back. If quorate \
-                 keeps running any of them, run this command again once there is a quorum"
+                "the other members have no quorum, so they cannot be told that this member is given back. Run this \
+                 command again once there is a quorum, before you adopt or manage another member"
                     .to_owned(),
             ),
         }
@@ -185,7 +183,7 @@ impl PlannedUndo {
                 let (mut writer, id) = (etcd.writer(url).await?, &record.identity.member_id);
                 let mark = UnmanagedMark { has_peer_certificate: record.has_peer_certificate, is_prepared: false };
                 cluster::mark_own(&mut writer, id, mark).await?;
-                if record.peer_url.starts_with("http://") {
+                if self.plan.moves_data && record.peer_url.starts_with("http://") {
                     writer.update_peer_url(member_number(id), &record.peer_url).await?;
                 }
             }

@@ -13,12 +13,14 @@ use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 
-use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
 use crate::archive::spool::ValueSpool;
 
 /// The number of keys in one request, which is etcd's default limit for a transaction.
 pub(super) const KEYS_PER_REQUEST: usize = 128;
-const KEYS_PER_PAGE: i64 = 1000;
+/// Pages begin small, because values can be large, and then grow until they have this many keys or bytes.
+const MIN_PAGE_KEYS: i64 = 16;
+const MAX_PAGE_KEYS: i64 = 4096;
+const MAX_PAGE_BYTES: usize = 4 << 20;
 
 /// The history in this server's own datastore.
 #[derive(Debug)]
@@ -49,19 +51,9 @@ fn has_passed(timeline: &Timeline, head: &ClusterHead, point: &ArchivePoint) -> 
 }
 
 impl LiveHistory {
-    /// Connects to the server's datastore at `url`, which has reached `head`. Returns `None` unless the server has
-    /// just confirmed that its archive follows that datastore, because only then is its timeline known.
-    pub async fn connect(
-        reader: &ArchiveReader,
-        freshness: ArchiveFreshness,
-        data: &DataDir,
-        url: &str,
-        head: &ClusterHead,
-    ) -> Option<Self> {
-        if freshness != ArchiveFreshness::Current {
-            return None;
-        }
-        let timeline = reader.catalog.served.current.clone()?;
+    /// Connects to the server's datastore at `url`, which has reached `head`. The server must have just confirmed that
+    /// it is archiving that datastore on `timeline`.
+    pub async fn connect(data: &DataDir, url: &str, head: &ClusterHead, timeline: Timeline) -> Option<Self> {
         Some(Self { client: EtcdClient::connect(data, url).await.ok()?, head: head.clone(), timeline })
     }
 
@@ -85,8 +77,11 @@ impl LiveHistory {
     /// Returns all keys from `first` up to `end` as they were at `point`, or `None` if any of them cannot be read.
     pub async fn range_at(&self, point: &ArchivePoint, first: &[u8], end: &[u8]) -> Option<ValueSpool> {
         let (mut values, mut from) = (ValueSpool::create().ok()?, first.to_vec().max(vec![0]));
+        let mut limit = MIN_PAGE_KEYS;
         loop {
-            let page = self.read(point, self.client.page_at(&from, end, point.revision, KEYS_PER_PAGE)).await?;
+            let page = self.read(point, self.client.page_at(&from, end, point.revision, limit)).await?;
+            let is_large = page.pairs.iter().map(|pair| pair.value().len()).sum::<usize>() > MAX_PAGE_BYTES;
+            limit = if is_large { limit / 2 } else { limit * 2 }.clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS);
             page.pairs.iter().try_for_each(|pair| values.push(point.revision, &as_change(pair))).ok()?;
             match page.pairs.last() {
                 Some(last) if page.has_more => from = [last.key(), b"\0"].concat(),

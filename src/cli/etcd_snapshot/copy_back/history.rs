@@ -9,6 +9,7 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::archive::name::Timeline;
 use quorate_recovery::copy_back::plan::RepairPlan;
 use quorate_recovery::copy_back::search::request::{KeyMatch, RepairFrontend, RepairRequest, RepairScope};
 use quorate_recovery::copy_back::writer::KeyWriter;
@@ -126,8 +127,8 @@ impl RepairFrontend for SnapshotContext {
         self.locator(StoreSelection::default())
     }
 
-    fn flush(&self) -> LocalBoxFuture<'_, ArchiveFreshness> {
-        Box::pin(self.flush_archive())
+    fn flush(&self) -> LocalBoxFuture<'_, (ArchiveFreshness, Option<Timeline>)> {
+        Box::pin(self.flush_timeline())
     }
 
     fn scratch_dir(&self) -> Result<PendingDir, AppError> {

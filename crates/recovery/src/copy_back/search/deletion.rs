@@ -52,6 +52,8 @@ pub struct UndeletePlan {
     pub limits: String,
     /// The other deletions that are not included.
     pub others: Vec<Deletion>,
+    /// Set if the search for `others` has ended early, at this time in Unix milliseconds.
+    pub others_from_ms: Option<u64>,
     /// Describes when the keys were deleted, or which snapshot has them.
     pub heading: String,
     /// Names the data from before the deletion.
@@ -389,6 +391,7 @@ pub fn plan(
         deletion: Some(FoundDeletion { timeline, deletion, is_late }),
         source: format!("@{}", before.revision),
         others: found.others,
+        others_from_ms: found.others_from_ms,
         notes,
         values,
         wanted,

@@ -12,6 +12,7 @@ use quorate_base::job::JobControl;
 use quorate_base::shell::quote;
 use quorate_config::Config;
 use quorate_etcd::changes::ClusterHead;
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_snapshot::archive::changes::ChangeFilter;
 use quorate_snapshot::archive::deleted::{FoundChange, HistoryQuery};
@@ -31,8 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What a search needs from the program that runs it.
 pub trait RepairFrontend {
     fn open_stores(&self) -> SnapshotLocator;
-    /// Has the running server store its pending changes.
-    fn flush(&self) -> LocalBoxFuture<'_, ArchiveFreshness>;
+    /// Has the running server store its pending changes. Also returns the timeline that it is archiving.
+    fn flush(&self) -> LocalBoxFuture<'_, (ArchiveFreshness, Option<Timeline>)>;
     fn scratch_dir(&self) -> Result<PendingDir, AppError>;
     /// Shows `step` until the result is dropped. The result takes the completed and the total bytes.
     fn show_progress(&self, step: &str) -> Box<dyn FnMut(u64, u64) + Send>;
@@ -221,7 +222,7 @@ impl RepairRequest<'_> {
 
     /// Has the server store its pending changes, and lists the archive.
     pub(super) async fn open(&self) -> Result<OpenArchive, AppError> {
-        let (freshness, begun) = (self.frontend.flush().await, clock::monotonic());
+        let ((freshness, timeline), begun) = (self.frontend.flush().await, clock::monotonic());
         let (locator, mut progress) = (self.frontend.open_stores(), None);
         let mut reader = ArchiveReader::open(&locator).await?;
         while freshness == ArchiveFreshness::Current
@@ -235,8 +236,8 @@ impl RepairRequest<'_> {
         let scratch = self.frontend.scratch_dir()?;
         let options = ReplayOptions::new(scratch.path().to_path_buf(), ReplayHistory::Dropped, JobControl::default());
         let mut datastore = None;
-        if let Some(url) = &self.own_url {
-            datastore = LiveHistory::connect(&reader, freshness, &self.config.data(), url, &self.live).await;
+        if let (Some(url), Some(timeline), ArchiveFreshness::Current) = (&self.own_url, timeline, freshness) {
+            datastore = LiveHistory::connect(&self.config.data(), url, &self.live, timeline).await;
         }
         Ok(OpenArchive { reader, datastore, freshness, options, _scratch: scratch })
     }

@@ -78,7 +78,17 @@ pub fn plan(
         notes.push(note.to_owned());
         notes.extend(leased_note(request, &wanted, &snapshot.name));
         let (values, limits, others) = (Box::new(file), String::new(), Vec::new());
-        return Ok(UndeletePlan { deletion: None, limits, others, heading, source, values, wanted, notes });
+        return Ok(UndeletePlan {
+            deletion: None,
+            limits,
+            others,
+            others_from_ms: None,
+            heading,
+            source,
+            values,
+            wanted,
+            notes,
+        });
     }
     Err(NoMissingKeys {
         searched: snapshots.len(),

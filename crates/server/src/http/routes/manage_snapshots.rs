@@ -166,6 +166,6 @@ pub async fn flush_archive(State(state): State<Arc<ServerState>>) -> StreamRespo
     run_detached(state, Ok(()), |state| async move {
         let freshness = moments::flush(&state.snapshots).await;
         let is_current = (freshness != ArchiveFreshness::Unknown).then_some(freshness == ArchiveFreshness::Current);
-        Ok(FlushArchiveResponse { is_current })
+        Ok(FlushArchiveResponse { is_current, timeline: moments::recorded_timeline(&state.snapshots) })
     })
 }

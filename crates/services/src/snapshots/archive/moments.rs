@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_base::error::AppError;
 use quorate_etcd::client::EtcdClient;
+use quorate_plan::archive::name::Timeline;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 
 use crate::snapshots::archive::state::ArchiveState;
@@ -19,6 +20,12 @@ pub(crate) async fn connect(service: &SnapshotService) -> Result<EtcdClient, App
         Some(external) => external.etcd.source().await?.client,
         None => service.context.etcd().await?,
     })
+}
+
+/// Returns the timeline that the server is archiving, once it has connected to etcd.
+#[must_use]
+pub fn recorded_timeline(service: &SnapshotService) -> Option<Timeline> {
+    service.archive.state.borrow().position.as_ref().map(|position| position.timeline.clone())
 }
 
 /// Stores the changes that are waiting for the interval to end, and reports whether the archive is then complete.

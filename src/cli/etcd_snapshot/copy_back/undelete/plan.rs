@@ -21,10 +21,13 @@ struct DeletionItem {
     is_late: bool,
 }
 
+fn format_time(ms: u64) -> String {
+    to_utc(ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
+}
+
 impl DeletionItem {
     fn new(FoundDeletion { timeline, deletion, is_late }: &FoundDeletion) -> Self {
-        let [first_time, time] = [deletion.first_ms, deletion.last_ms]
-            .map(|ms| to_utc(ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true));
+        let [first_time, time] = [deletion.first_ms, deletion.last_ms].map(format_time);
         Self {
             timeline: timeline.clone(),
             first_revision: deletion.first_revision,
@@ -62,6 +65,8 @@ pub(super) fn to_json<'a>(
         deletion: Option<DeletionItem>,
         other_deletions: usize,
         other_deleted_keys: usize,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        others_searched_from: Option<String>,
         keys: K,
         copied: usize,
         skipped_existing: L,
@@ -77,6 +82,7 @@ pub(super) fn to_json<'a>(
         deletion: plan.deletion.as_ref().map(DeletionItem::new),
         other_deletions: plan.others.len(),
         other_deleted_keys: plan.others.iter().map(|other| other.keys).sum(),
+        others_searched_from: plan.others_from_ms.map(format_time),
         keys: KeyItems(plan.wanted.keys.keys()),
         copied: summary.copied,
         skipped_existing: KeyItems(plan.wanted.existing.iter()),
@@ -89,6 +95,7 @@ pub(super) fn to_json<'a>(
 /// Returns a sentence, with a leading space, for a result that must not be mistaken for all deleted keys.
 pub(super) fn others_reminder(plan: &UndeletePlan) -> String {
     match plan.others.len() {
+        0 if plan.others_from_ms.is_some() => " Any earlier deletions are not included.".to_owned(),
         0 => String::new(),
         1 => " 1 other deletion is not included.".to_owned(),
         count => format!(" {count} other deletions are not included."),
