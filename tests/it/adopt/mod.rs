@@ -6,7 +6,6 @@ mod refusals;
 mod soak;
 
 use std::fs::{self, File};
-use std::process::Stdio;
 
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
@@ -26,10 +25,16 @@ impl Sessions {
     pub fn start(plain: &PlainCluster) -> Self {
         let spawn = |args: &[&str], name: &str| {
             let output = File::create(plain.file(name)).unwrap();
-            MemberProcess::spawn(plain.etcdctl_command(&ALL, args).stdout(output).stderr(Stdio::null()))
+            MemberProcess::spawn(plain.etcdctl_command(&ALL, args).stdout(output.try_clone().unwrap()).stderr(output))
         };
         let clients = [spawn(&["lock", "held"], "lock"), spawn(&["watch", "watched", "--rev=1"], "watch")];
-        let held = || fs::read_to_string(plain.file("lock")).unwrap().lines().next().map(str::to_owned);
+        let held = || {
+            fs::read_to_string(plain.file("lock"))
+                .unwrap()
+                .lines()
+                .find(|line| line.starts_with("held/"))
+                .map(str::to_owned)
+        };
         Self { lock_key: eventually("the lock", held), _clients: clients }
     }
 
@@ -38,9 +43,8 @@ impl Sessions {
     pub fn verify(&self, plain: &PlainCluster, value: &str) {
         assert!(plain.etcdctl(&ALL, &["get", &self.lock_key]).succeeds().contains(&self.lock_key), "the lock is lost");
         plain.etcdctl(&ALL, &["put", "watched", value]).succeeds();
-        eventually("the watch's event", || {
-            fs::read_to_string(plain.file("watch")).unwrap().contains(value).then_some(())
-        });
+        let output = || fs::read_to_string(plain.file("watch")).unwrap();
+        eventually_or(|| format!("the watch's event: {}", output()), || output().contains(value).then_some(()));
     }
 }
 

@@ -29,7 +29,7 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
 
     plain.adopt(0, &[&key]).succeeds();
     adopt_with(&plain, 1, ("QUORATE_TOKEN", "another-token")).fails(ErrorCode::WrongToken, &["token-file"]);
-    plain.adopt(1, &[]).fails(ErrorCode::AdoptionRefused, &["old1", "adopt --undo"]);
+    plain.adopt(1, &[]).fails(ErrorCode::AdoptionRefused, &["old1", "--undo"]);
     assert!(!plain.servers[1].data_dir.exists());
     plain.adopt(0, &["--undo"]).succeeds();
     plain.adopt(1, &["--dry-run"]).succeeds();

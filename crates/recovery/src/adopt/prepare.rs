@@ -72,7 +72,11 @@ impl PlannedAdoption {
             }
             self.mark_members(&mut writer).await?;
             if self.obstacle.is_some() {
-                return if self.has_peer_certificate { Ok(None) } else { self.write_peer_files(data).map(|()| None) };
+                if !self.has_peer_certificate {
+                    self.write_peer_files(data)?;
+                    self.move_leadership(&mut writer).await;
+                }
+                return Ok(None);
             }
 
             let snapshot = self.save_snapshot(data, &mut source, job, progress).await?;
