@@ -65,7 +65,7 @@ pub fn run() {
         let (all, alone): (Vec<_>, Vec<_>) =
             (0..runs).map(|_| (recover(&etcd, slow, "", "segments"), recover(&etcd, slow, &name, "snapshot"))).unzip();
         let all = report(&format!("{SEGMENTS} segments, {ROUND_TRIP:?} per request"), &all);
-        println!("  ratio {:.2} (aim at most 2.5)", all / report("the snapshot alone", &alone));
+        println!("  ratio {:.2} (aim at most 1.4)", all / report("the snapshot alone", &alone));
     }
 }
 

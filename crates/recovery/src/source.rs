@@ -26,6 +26,8 @@ pub struct SnapshotInput {
     hashes: Option<FileHashes>,
     is_temporary: bool,
     open: Option<Arc<SourceSnapshot>>,
+    /// The result of a verification after which the file was closed.
+    verified: OnceLock<VerifiedSnapshot>,
 }
 
 impl SnapshotInput {
@@ -33,11 +35,24 @@ impl SnapshotInput {
     pub(crate) fn of(fetched: &mut FetchedBackup, keeps_download: bool) -> Self {
         let is_kept = keeps_download && matches!(fetched.source, SnapshotSource::Download { .. });
         let is_temporary = fetched.scratch.is_some() && !is_kept;
-        let mut input = Self { hashes: fetched.source.hashes(), is_temporary, open: None };
+        let mut input = Self { hashes: fetched.source.hashes(), is_temporary, ..Self::default() };
         if let Some(open) = fetched.open.take() {
             input.keep(open.file, open.verified.into());
         }
         input
+    }
+
+    /// Describes a file that is not kept open, because its unpacked copy would occupy a running server's disk. If it
+    /// has been `verified`, the build checks that it still has the same contents. A temporary file is consumed.
+    #[must_use]
+    pub fn closed(verified: OnceLock<VerifiedSnapshot>, is_temporary: bool) -> Self {
+        Self { is_temporary, verified, ..Self::default() }
+    }
+
+    /// Returns the verification that [`Self::closed`] was given.
+    #[must_use]
+    pub fn into_verified(self) -> OnceLock<VerifiedSnapshot> {
+        self.verified
     }
 
     fn keep(&mut self, file: SnapshotFile, verified: OnceLock<VerifiedSnapshot>) -> Arc<SourceSnapshot> {
@@ -52,7 +67,7 @@ impl SnapshotInput {
             return Ok(open.clone());
         }
         let file = blocking(move || file::open(&path)).await??;
-        Ok(self.keep(file, OnceLock::new()))
+        Ok(self.keep(file, self.verified.clone()))
     }
 }
 

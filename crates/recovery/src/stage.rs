@@ -238,10 +238,11 @@ impl RecoveryOperation<'_> {
         Ok(())
     }
 
-    /// Opens the snapshot at `path` for its last use. It must have a trailer unless `--skip-hash-check` was given.
+    /// Opens the snapshot at `path` for its last use. Unless it has been verified, it needs a trailer or
+    /// `--skip-hash-check`.
     async fn take_snapshot(&mut self, path: PathBuf) -> Result<Arc<SourceSnapshot>, AppError> {
         let opened = std::mem::take(&mut self.input).open(path).await?;
-        if opened.file.trailer.is_none() && !self.options.skip_hash {
+        if opened.file.trailer.is_none() && opened.verified().is_none() && !self.options.skip_hash {
             return Err(VerifyError::NoHash(opened.file.path.clone()).into());
         }
         if opened.is_movable() && opened.verified().is_none() {

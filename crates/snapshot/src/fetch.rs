@@ -30,7 +30,7 @@ use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
 use crate::store::select::LocatedSnapshot;
 use crate::store::source::SnapshotSource;
-use crate::verify::VerifiedFile;
+use crate::verify::{SnapshotUsage, VerifiedFile};
 
 /// How long the restore of a named file waits for the bucket, which it only needs to describe the file's history.
 const PROVENANCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,6 +82,8 @@ impl From<PendingDir> for ScratchDir {
 pub struct FetchOptions {
     /// How much history a moment has.
     pub history: ReplayHistory,
+    /// Who reads the file of a moment.
+    pub usage: SnapshotUsage,
     /// Also downloads a snapshot that no key here opens.
     pub accepts_unopened: bool,
     pub job: JobControl,
@@ -410,6 +412,7 @@ impl ResolvedBackup {
             ResolvedData::Moment { mut reader, point } => {
                 let scratch = scratch(FetchStep::Replay)?;
                 let replay = ReplayOptions::new(scratch.path.clone(), options.history, job.clone());
+                let replay = ReplayOptions { usage: options.usage, ..replay };
                 let progress = &mut |step: FetchStep, done, all| job.report(step.label(), done, all);
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
                     replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,

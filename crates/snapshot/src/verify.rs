@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use aws_lc_rs::digest::{self, Context, Digest};
 use quorate_base::compression::Compression;
-use quorate_base::error::{OUT_OF_MEMORY_ADVICE, diagnostic, is_out_of_memory};
+use quorate_base::durable::{self, PathContext as _};
+use quorate_base::error::{AppError, OUT_OF_MEMORY_ADVICE, diagnostic, is_out_of_memory};
+use quorate_base::job::JobControl;
 use quorate_boltdb::database::LengthCheck;
 use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 
@@ -112,9 +114,16 @@ pub struct VerifiedSnapshot {
     pub is_encrypted: bool,
     /// The size of the database without its trailer, in bytes.
     pub database_size: u64,
-    /// The SHA-256 of the stored file, in hexadecimal.
+    /// The SHA-256 of the stored file, in hexadecimal. It is empty for [`SnapshotUsage::Private`].
     pub sha256: String,
     pub inspection: DatabaseSummary,
+}
+
+impl VerifiedSnapshot {
+    fn new(file: &SnapshotFile, sha256: String, inspection: DatabaseSummary) -> Self {
+        let SnapshotFile { stored_size, packing, is_encrypted, database_size, .. } = *file;
+        Self { path: file.path.clone(), stored_size, packing, is_encrypted, database_size, sha256, inspection }
+    }
 }
 
 /// A snapshot that is still open after its verification, so that it need not be unpacked or verified again.
@@ -125,15 +134,43 @@ pub struct VerifiedFile {
 }
 
 impl VerifiedFile {
-    /// Opens and verifies the snapshot at `path`. `known` must be the hashes of exactly this file.
-    pub(crate) fn open(
-        path: &Path,
-        known: Option<FileHashes>,
-        progress: &mut inspect::ProgressCallback<'_>,
-    ) -> Result<Self, VerifyError> {
+    /// Checks the pages and the contents of a database that this process has just written to `path`, and appends a
+    /// trailer if `usage` needs it.
+    pub(crate) fn complete(path: &Path, usage: SnapshotUsage, job: &JobControl) -> Result<Self, AppError> {
+        let SnapshotFile { database, database_size, .. } = file::open(path)?;
+        let mut hash = (usage == SnapshotUsage::Shared).then(|| Context::new(&digest::SHA256));
+        let mut hashed = Ok(());
+        let inspected = std::thread::scope(|scope| {
+            if let Some(hash) = &mut hash {
+                scope.spawn(|| hashed = trailer::feed(hash, &database, database_size, |_| !job.is_cancelled()));
+            }
+            inspect::inspect(&database, database_size, LengthCheck::Exact, &mut |_, _| job.flow())
+        });
+        hashed.on("read", path)?;
+        let inspection = inspected.map_err(|error| VerifyError::of(error, path, None))?;
+        if job.is_cancelled() {
+            return Err(VerifyError::Cancelled.into());
+        }
+        let mut sha256 = String::new();
+        if let Some(mut hash) = hash {
+            let trailer = hash.clone().finish();
+            durable::write_at(&durable::open_read_write(path)?, path, trailer.as_ref(), database_size)?;
+            hash.update(trailer.as_ref());
+            sha256 = hex::encode(hash.finish());
+        }
         let file = file::open(path)?;
-        Ok(Self { verified: verify_open(&file, known, VerifyOptions::default(), progress)?, file })
+        Ok(Self { verified: VerifiedSnapshot::new(&file, sha256, inspection), file })
     }
+}
+
+/// Who reads a snapshot that a replay has written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SnapshotUsage {
+    /// Any reader, such as another server, which verifies the file's trailer.
+    #[default]
+    Shared,
+    /// Only the owner of the [`VerifiedFile`]. The file is not hashed, because nothing would compare the hash.
+    Private,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -160,6 +197,18 @@ pub fn verify_open(
     demands: VerifyOptions,
     progress: &mut inspect::ProgressCallback<'_>,
 ) -> Result<VerifiedSnapshot, VerifyError> {
+    verify_while(snapshot, known, demands, progress, |_| ()).map(|(verified, ())| verified)
+}
+
+/// Like [`verify_open`], but runs `work` as soon as the pages have passed, because the hash takes much longer. The
+/// result of `work` is only returned if the hash is right too.
+pub(crate) fn verify_while<T>(
+    snapshot: &SnapshotFile,
+    known: Option<FileHashes>,
+    demands: VerifyOptions,
+    progress: &mut inspect::ProgressCallback<'_>,
+    work: impl FnOnce(&DatabaseSummary) -> T,
+) -> Result<(VerifiedSnapshot, T), VerifyError> {
     let path = snapshot.path.as_path();
     if snapshot.trailer.is_none() && !demands.skip_hash {
         return Err(VerifyError::NoHash(path.to_path_buf()));
@@ -177,6 +226,7 @@ pub fn verify_open(
             is_cancelled.fetch_or(flow.is_break(), Ordering::Relaxed);
             flow
         });
+        let inspected = inspected.map(|inspection| (work(&inspection), inspection));
         (hashes.join(), inspected)
     });
     if matches!(inspected, Err(ReadError::Cancelled)) {
@@ -184,7 +234,7 @@ pub fn verify_open(
     }
     let hashes = hashes.unwrap_or_else(|_| Err(io::Error::other("cannot compute the hash"))).map_err(unreadable)?;
     let hash_is_right = snapshot.trailer.map(|trailer| hashes.database.as_ref() == trailer);
-    let inspection = inspected.map_err(|error| VerifyError::of(error, path, hash_is_right))?;
+    let (result, inspection) = inspected.map_err(|error| VerifyError::of(error, path, hash_is_right))?;
     if hash_is_right == Some(false) {
         let finding =
             DatabaseCorruption::new(snapshot.database_size, "the trailing SHA-256 does not match the database");
@@ -192,15 +242,7 @@ pub fn verify_open(
     }
     let sha256 = hex::encode(hashes.stored.as_ref());
     check_signed_sha256(path, || Ok(sha256.clone()))?;
-    Ok(VerifiedSnapshot {
-        is_encrypted: snapshot.is_encrypted,
-        path: path.to_path_buf(),
-        stored_size: snapshot.stored_size,
-        packing: snapshot.packing,
-        database_size: snapshot.database_size,
-        sha256,
-        inspection,
-    })
+    Ok((VerifiedSnapshot::new(snapshot, sha256, inspection), result))
 }
 
 /// Checks that the file at `path`, whose hash `sha256` computes, is the file that its manifest was signed for. If

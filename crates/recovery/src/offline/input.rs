@@ -16,6 +16,7 @@ use quorate_snapshot::fetch::{
 };
 use quorate_snapshot::protection::keyring::BackupKeys;
 use quorate_snapshot::store::source::SnapshotSource;
+use quorate_snapshot::verify::SnapshotUsage;
 
 use crate::build::ExpectedCluster;
 use crate::error::ResetError;
@@ -111,6 +112,7 @@ impl RestoredBackup {
         let (exact_name, location) = (self.resolved.exact_name(), self.resolved.location());
         let options = FetchOptions {
             history: ReplayHistory::Optional,
+            usage: SnapshotUsage::Private,
             job: operation.control.clone(),
             ..FetchOptions::default()
         };

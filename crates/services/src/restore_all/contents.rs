@@ -5,12 +5,12 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_etcd::settings::ListenAddresses;
 use quorate_recovery::authentication;
 use quorate_recovery::build::DroppedLeases;
-use quorate_snapshot::fetch::FetchedBackup;
 use quorate_snapshot::file;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 use quorate_snapshot::verify::{self, VerifyOptions};
 
 use crate::etcd_health::fetch_database_status;
+use crate::restore_all::source::RestoreSource;
 use crate::state::ServerState;
 
 /// Returns whether authentication is enabled on this server, or `None` if that cannot be determined.
@@ -25,9 +25,9 @@ pub(super) async fn serves_with_auth(state: &ServerState) -> Option<bool> {
     Some(status.is_auth_enabled)
 }
 
-/// Verifies `backup`, and returns its summary and its leases. This blocks.
+/// Verifies the backup, and returns its summary and its leases. This blocks.
 pub(super) fn inspect(
-    backup: &FetchedBackup,
+    RestoreSource { backup, verified: kept, .. }: &RestoreSource,
     demands: VerifyOptions,
     job: &JobControl,
 ) -> Result<(DatabaseSummary, DroppedLeases), AppError> {
@@ -39,5 +39,8 @@ pub(super) fn inspect(
         job.report("verifying the snapshot", done, all);
         job.flow()
     })?;
+    if file.trailer.is_some() {
+        kept.get_or_init(|| verified.clone());
+    }
     Ok((verified.inspection, DroppedLeases::find(&file, job)?))
 }

@@ -2,7 +2,6 @@
 //!
 //! No server is told to stop etcd unless every participant has built identical data.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use quorate_recovery::preload::preload_prepared;
 use tokio::task::JoinSet;
 
 use crate::restore_all::error::RestoreAllError;
-use crate::restore_all::prepare;
+use crate::restore_all::prepare::{self, LocalSnapshot};
 use crate::restore_all::service::{OfferedSnapshot, RestoreService};
 use crate::state::ServerState;
 
@@ -30,13 +29,13 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn prepare_and_stop(
     state: &Arc<ServerState>,
     request: &PrepareRequest,
-    path: &Path,
+    local: LocalSnapshot,
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
-    let offered = OfferedSnapshot { operation: request.operation.clone(), path: path.to_path_buf() };
+    let offered = OfferedSnapshot { operation: request.operation.clone(), path: local.path.clone() };
     *state.restore.offered.lock() = Some(offered);
     let begun = async {
-        let built = prepare_all(state, request, path, job).await?;
+        let built = prepare_all(state, request, local, job).await?;
         if job.is_cancelled() {
             return Err(IsolatedEtcdError::Cancelled.into());
         }
@@ -55,7 +54,7 @@ pub(super) async fn prepare_and_stop(
 async fn prepare_all(
     state: &Arc<ServerState>,
     request: &PrepareRequest,
-    path: &Path,
+    local: LocalSnapshot,
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
     let credentials = ControlCredentials::of_launcher(&state.context.data).await?;
@@ -81,7 +80,7 @@ async fn prepare_all(
         service.set_progress(&node, step, done, total);
         for_client.report(step, done, total);
     }));
-    let own = prepare::prepare(&state.restore, request, Some(path.to_path_buf()), job).await?;
+    let own = prepare::prepare(&state.restore, request, Some(local), job).await?;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     loop {
         let prepared = tokio::select! {

@@ -145,7 +145,7 @@ async fn restore_from(
     } else {
         let preparation = prepare_request(state, request, participants, source, size).await?;
         plan.operation = Some(preparation.operation.clone());
-        dispatch::prepare_and_stop(state, &preparation, &source.backup.path, job).await?
+        dispatch::prepare_and_stop(state, &preparation, source.for_build(), job).await?
     };
     let PrepareResponse { revision, keys, dropped, has_kubernetes_keys: kubernetes, .. } = data;
     let auth = authentication::change(&state.context.config, had_auth, data.is_auth_enabled);
@@ -221,7 +221,7 @@ async fn dry_run(
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
     let (context, skip_hash) = (&state.context, request.undo.is_some() || request.skip_hash_check);
-    let (passed, leases) = contents::inspect(&source.backup, VerifyOptions { skip_hash }, job)?;
+    let (passed, leases) = contents::inspect(source, VerifyOptions { skip_hash }, job)?;
     check_not_empty(passed.keys, request.allow_empty || request.undo.is_some())?;
     if !request.preview {
         let (program, dir) = (&prepare::isolated_program(context), &context.data.db());

@@ -37,6 +37,13 @@ use crate::restore_all::service::RestoreService;
 /// coordinator.
 const PREPARED_TTL: Duration = Duration::from_secs(600);
 
+/// The snapshot on the server that builds its data from it.
+#[derive(Debug)]
+pub struct LocalSnapshot {
+    pub(super) path: PathBuf,
+    pub(super) input: SnapshotInput,
+}
+
 /// Returns this server's etcd executable, for running an isolated etcd.
 pub(super) fn isolated_program(context: &ServerContext) -> IsolatedProgram {
     IsolatedProgram::of(&context.binary)
@@ -44,15 +51,15 @@ pub(super) fn isolated_program(context: &ServerContext) -> IsolatedProgram {
 
 /// Builds the new data next to the data in use, and records that this server takes part in the restore.
 ///
-/// `local` is the snapshot's path if it is already on this server. Otherwise, the snapshot is downloaded from the
-/// coordinator. Call this on a thread that may block.
+/// `local` is the snapshot if it is already on this server. Otherwise, the snapshot is downloaded from the coordinator.
+/// Call this on a thread that may block.
 ///
 /// # Errors
 /// Fails if another operation is in progress or the data cannot be built. No files are left behind.
 pub async fn prepare(
     service: &RestoreService,
     request: &PrepareRequest,
-    local: Option<PathBuf>,
+    local: Option<LocalSnapshot>,
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
     let context = &service.context;
@@ -64,17 +71,19 @@ pub async fn prepare(
     let own = request.servers.iter().find(|server| server.node == context.config.node_name);
     let own = own.filter(|own| own.name == context.member_name);
     let own = own.ok_or_else(|| RestoreAllError::UnknownNode(context.config.node_name.clone()))?;
-    let path = if let Some(path) = &local {
-        path.clone()
+    let is_download = local.is_none();
+    let snapshot = if let Some(local) = local {
+        local
     } else {
         let from = request.servers.iter().find(|server| server.node == request.coordinator);
         let from = from.ok_or_else(|| RestoreAllError::UnknownNode(request.coordinator.clone()))?;
         let (name, size) = (request.snapshot.as_str(), request.size);
-        fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, job).await?
+        let path = fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, job).await?;
+        LocalSnapshot { path, input: SnapshotInput::default() }
     };
     let _key = request.file_key.clone().map(LentFileKey::new);
-    let built = build(service, request, own, path, job).await;
-    if local.is_none() {
+    let built = build(service, request, own, snapshot, job).await;
+    if is_download {
         durable::remove_dir_all(&context.data.downloads())?;
         // The coordinator does this last, because it usually has to wait for the other servers.
         if built.is_ok() {
@@ -104,7 +113,7 @@ async fn build(
     service: &RestoreService,
     request: &PrepareRequest,
     own: &NewClusterMember,
-    path: PathBuf,
+    LocalSnapshot { path, input }: LocalSnapshot,
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
     let context = &service.context;
@@ -136,7 +145,7 @@ async fn build(
         token: request.cluster_token.clone(),
     };
     let mut operation = RecoveryOperation {
-        input: SnapshotInput::default(),
+        input,
         config: &config,
         data: &context.data,
         program: isolated_program(context),

@@ -4,7 +4,7 @@
 //! A restore searches and checks again, but takes over the file of its plan if it finds the same data.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_api::restore_all::{NewClusterMember, RestoreRequest};
 use quorate_base::datadir::DataDir;
@@ -22,10 +22,12 @@ use quorate_snapshot::protection::decrypt::KeyMissing;
 use quorate_snapshot::protection::keyring::{BackupKeys, LentFileKey};
 use quorate_snapshot::store::select::LocatedSnapshot;
 use quorate_snapshot::store::source::{SnapshotSource, suggests_damage};
+use quorate_snapshot::verify::{SnapshotUsage, VerifiedSnapshot};
 use quorate_snapshot::{file, trailer};
 
 use crate::restore_all::error::RestoreAllError;
 use crate::restore_all::fetch::ServerOffer;
+use crate::restore_all::prepare::LocalSnapshot;
 use crate::restore_all::search::{MatchPlace, SearchResult, SnapshotMatch};
 use crate::restore_all::{fetch, file_key, search, undo};
 use crate::snapshots::service;
@@ -37,6 +39,8 @@ const PLAN_DIR_LABEL: &str = "quorate-plan";
 /// The file to restore, and where it came from.
 pub(super) struct RestoreSource {
     pub(super) backup: FetchedBackup,
+    /// Set by the replay or by the plan, so that the build need not hash the file again.
+    pub(super) verified: OnceLock<VerifiedSnapshot>,
     /// Where the search has found the data.
     place: String,
     /// The control URL of the server that the file was downloaded from, if any.
@@ -56,8 +60,19 @@ impl RestoreSource {
     /// Keeps the file for the restore that follows this plan.
     pub(super) fn stage(mut self, staged: &StagedBackup) {
         self.backup.open = None;
-        staged.keep(self.exact_name.unwrap_or_default() + &self.place, self.backup, SnapshotInput::default());
+        let input = SnapshotInput::closed(self.verified, false);
+        staged.keep(self.exact_name.unwrap_or_default() + &self.place, self.backup, input);
         staged.expire();
+    }
+
+    /// Describes the file for this server's build.
+    pub(super) fn for_build(&self) -> LocalSnapshot {
+        // Nothing else reads a replay that was not hashed, so it can become the new database.
+        let is_private = self.verified.get().is_some_and(|verified| verified.sha256.is_empty());
+        LocalSnapshot {
+            path: self.backup.path.clone(),
+            input: SnapshotInput::closed(self.verified.clone(), is_private),
+        }
     }
 
     /// Compares the file with the SHA-256 in its manifest.
@@ -128,6 +143,7 @@ pub(super) async fn resolve(
         let (notes, provenance) = (Vec::new(), Provenance { point, ..Provenance::default() });
         return Ok(RestoreSource {
             backup,
+            verified: OnceLock::new(),
             place,
             copied_from: None,
             notes,
@@ -141,7 +157,11 @@ pub(super) async fn resolve(
         Box::pin(search::find(state, request, servers, job)).await?;
     let key = unlock(state, request, servers, &found).await?;
     let lent_key = key.clone().map(LentFileKey::new);
-    let place = found.location();
+    // Other servers and the isolated etcd of a full dry run verify the file themselves.
+    let is_shared = servers.len() > 1 || (request.dry_run && !request.preview);
+    let usage = if is_shared { SnapshotUsage::Shared } else { SnapshotUsage::Private };
+    // If a server has joined since the plan, the plan's private file is of no use.
+    let place = format!("{} {}", found.location(), servers.len());
     // A bare name keeps the checks of the signature that a path would skip.
     let exact_name = Some(match &found.place {
         MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
@@ -149,13 +169,25 @@ pub(super) async fn resolve(
         _ => found.name.clone(),
     });
     let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
-    let backup = match staged.take(&(request.snapshot.clone() + &place)) {
-        Some((backup, _)) => backup,
-        None => Box::pin(make_available(&context.data, found, job)).await?,
+    let (backup, verified) = if let Some((backup, input)) = staged.take(&(request.snapshot.clone() + &place)) {
+        (backup, input.into_verified())
+    } else {
+        let backup = Box::pin(make_available(&context.data, found, usage, job)).await?;
+        let verified = backup.open.as_ref().map(|open| OnceLock::from(open.verified.clone())).unwrap_or_default();
+        (backup, verified)
     };
     let notes = [notes, provenance.notes.clone(), backup.notes.clone()].concat();
-    let source =
-        RestoreSource { backup, place, copied_from, notes, exact_name, provenance, file_key: key, _lent_key: lent_key };
+    let source = RestoreSource {
+        backup,
+        verified,
+        place,
+        copied_from,
+        notes,
+        exact_name,
+        provenance,
+        file_key: key,
+        _lent_key: lent_key,
+    };
     if relies_on_signature && source.copied_from.is_some() {
         source.record_if_corrupt(&context.data, source.check_signed_contents().await).await?;
     }
@@ -183,11 +215,16 @@ async fn unlock(
 }
 
 /// Downloads the snapshot or replays the moment, unless the file is on this server.
-async fn make_available(data: &DataDir, found: SnapshotMatch, job: &JobControl) -> Result<FetchedBackup, AppError> {
+async fn make_available(
+    data: &DataDir,
+    found: SnapshotMatch,
+    usage: SnapshotUsage,
+    job: &JobControl,
+) -> Result<FetchedBackup, AppError> {
     let shown = found.location();
     match found.place {
         MatchPlace::Here(resolved) => {
-            let options = FetchOptions { job: job.clone(), ..FetchOptions::default() };
+            let options = FetchOptions { usage, job: job.clone(), ..FetchOptions::default() };
             resolved.fetch(&options, |_| ScratchDir::temporary(&data.db(), PLAN_DIR_LABEL)).await
         }
         MatchPlace::OtherServer(offer) => {

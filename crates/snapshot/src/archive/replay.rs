@@ -13,7 +13,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use aws_lc_rs::digest::{Context, SHA256};
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
 use quorate_base::error::{AppError, OutOfSpace};
 use quorate_base::job::JobControl;
@@ -35,7 +34,6 @@ use crate::file::SnapshotFile;
 use crate::inspect::key_tracking::{KeyHasher, KeyShard, NewestRecords, SupersededRecords};
 use crate::inspect::summary::DatabaseSummary;
 use crate::protection::keyring::BackupKeys;
-use crate::trailer::{self, FileHashes};
 use crate::verify::VerifyError;
 
 /// The TTL in seconds of a lease whose real TTL was not recorded.
@@ -57,7 +55,7 @@ pub(super) struct SegmentFile {
 /// The inputs of a replay.
 pub(super) struct Replay<'a> {
     pub base: &'a SnapshotFile,
-    /// The result of verifying `base`.
+    /// The result of inspecting `base`.
     pub summary: &'a DatabaseSummary,
     /// The segments that cover every revision after the base up to `target`, oldest first.
     pub segments: &'a [SegmentFile],
@@ -223,8 +221,8 @@ impl Replay<'_> {
         Ok(superseded)
     }
 
-    /// Writes the snapshot, including its trailer, to a new file at `path`. The file is temporary, so it is not synced.
-    pub(super) fn write(&self, path: &Path) -> Result<(ReplayFacts, FileHashes), ReplayError> {
+    /// Writes the database to a new file at `path`. The file is temporary, so it is not synced.
+    pub(super) fn write(&self, path: &Path) -> Result<ReplayFacts, ReplayError> {
         let superseded = self.find_superseded()?;
         let file = durable::create(path, PRIVATE_FILE_MODE)?;
         let mut output =
@@ -270,13 +268,8 @@ impl Replay<'_> {
             }
             output.writer.end_bucket(bucket).on("write", path)?;
         }
-        let size = output.writer.finish().on("write", path)?;
-        let mut hash = Context::new(&SHA256);
-        trailer::feed(&mut hash, &file, size, |_| true).on("read", path)?;
-        let body = hash.clone().finish();
-        durable::write_at(&file, path, body.as_ref(), size)?;
-        hash.update(body.as_ref());
-        Ok((facts, FileHashes { body, whole: hash.finish() }))
+        output.writer.finish().on("write", path)?;
+        Ok(facts)
     }
 }
 

@@ -1,10 +1,9 @@
 //! Turns a moment into an ordinary snapshot with a manifest, which every command that reads snapshots can then use.
 //! Commands reach it through `crate::fetch`.
 //!
-//! The base is verified before the replay, and the result is verified after it. If a base or a segment is damaged, the
+//! A replay only succeeds once both its base and its result have been verified. If a base or a segment is damaged, the
 //! replay starts again with another copy.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,8 +37,8 @@ use crate::status::SnapshotStatus;
 use crate::store::remote::RemoteSnapshot;
 use crate::store::source::{SnapshotSource, suggests_damage};
 use crate::trailer::FileHashes;
-use crate::verify::{VerifiedFile, VerifiedSnapshot};
-use crate::{list, manifest};
+use crate::verify::{SnapshotUsage, VerifiedFile, VerifiedSnapshot, VerifyOptions, verify_while};
+use crate::{file, list, manifest};
 
 /// The `reason` in the manifest of a replayed snapshot.
 pub const REPLAYED_REASON: &str = "replayed";
@@ -74,6 +73,7 @@ pub struct ReplayOptions {
     pub history: ReplayHistory,
     /// If this is not empty, the result may lack all keys without this prefix, so it must never be restored.
     pub prefix: Vec<u8>,
+    pub usage: SnapshotUsage,
     pub job: JobControl,
 }
 
@@ -81,7 +81,7 @@ impl ReplayOptions {
     /// Returns the options for a replay of all keys.
     #[must_use]
     pub const fn new(dir: PathBuf, history: ReplayHistory, job: JobControl) -> Self {
-        Self { dir, history, prefix: Vec::new(), job }
+        Self { dir, history, prefix: Vec::new(), usage: SnapshotUsage::Shared, job }
     }
 }
 
@@ -300,11 +300,12 @@ impl ArchiveReader {
                     progress(done, all);
                     options.job.flow()
                 },
+                |_, _| (),
             );
             if matches!(verified, Err(AttemptError::Base(_))) {
                 found.source.record_if_corrupt().await;
             }
-            let VerifiedFile { file, verified: VerifiedSnapshot { sha256, .. } } = verified?;
+            let (VerifiedFile { file, verified: VerifiedSnapshot { sha256, .. } }, ()) = verified?;
             // An open file outlives its name, so a walk only ever keeps one download. If the removal fails, as it can
             // on NFS, the caller still removes the whole directory later.
             let _ = durable::remove_dir_all(&options.dir.join(INPUT_DIR));
@@ -372,6 +373,7 @@ impl ArchiveReader {
             digest: timed.map(|timed| timed.digest.clone()),
             history: options.history,
             prefix: options.prefix.clone(),
+            usage: options.usage,
         };
         let (to, worker_job, revision) = (path.clone(), job.0.clone(), base.revision);
         let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
@@ -462,6 +464,7 @@ struct ReplayRequest {
     digest: Option<RevisionDigest>,
     history: ReplayHistory,
     prefix: Vec<u8>,
+    usage: SnapshotUsage,
 }
 
 /// The result of a [`ReplayRequest`].
@@ -471,22 +474,26 @@ struct ReplayOutcome {
     base_sha256: String,
 }
 
-/// Verifies the base at `path`, which must have this revision and, if it is given, this SHA-256.
-fn verify_base(
+/// Verifies the base at `path`, which must have this revision and, if it is given, this SHA-256. `work` runs while the
+/// base is still being hashed.
+fn verify_base<T>(
     path: &Path,
     hashes: Option<FileHashes>,
     revision: i64,
     signed_sha256: Option<&String>,
     progress: &mut ProgressCallback<'_>,
-) -> Result<VerifiedFile, AttemptError> {
-    let open = VerifiedFile::open(path, hashes, progress).map_err(|error| AttemptError::of_base(error.into()))?;
-    let verified = &open.verified;
+    work: impl FnOnce(&SnapshotFile, &DatabaseSummary) -> T,
+) -> Result<(VerifiedFile, T), AttemptError> {
+    let file = file::open(path).map_err(|error| AttemptError::of_base(error.into()))?;
+    let (verified, result) =
+        verify_while(&file, hashes, VerifyOptions::default(), progress, |summary| work(&file, summary))
+            .map_err(|error| AttemptError::of_base(error.into()))?;
     let why = if signed_sha256.is_some_and(|signed| *signed != verified.sha256) {
         not_as_signed(&path.display().to_string())
     } else if verified.inspection.revision != revision {
         format!("{} does not have the revision in its manifest", path.display())
     } else {
-        return Ok(open);
+        return Ok((VerifiedFile { file, verified }, result));
     };
     Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()))
 }
@@ -513,15 +520,39 @@ impl ReplayRequest {
         to: &Path,
         job: &JobControl,
     ) -> Result<ReplayOutcome, AttemptError> {
-        let mut flow = |_, _| -> ControlFlow<()> { job.flow() };
-        let mut open =
-            verify_base(&self.base, self.base_hashes, base_revision, self.signed_sha256.as_ref(), &mut flow)?;
-        let (summary, base_sha256) = (&open.verified.inspection, open.verified.sha256.clone());
-        if self.is_satisfied_by(summary) {
-            durable::rename(&self.base, to)?;
-            (open.file.path, open.verified.path) = (to.to_path_buf(), to.to_path_buf());
-            return Ok(ReplayOutcome { open, facts: ReplayFacts::default(), base_sha256 });
+        let (mut base, replayed) = verify_base(
+            &self.base,
+            self.base_hashes,
+            base_revision,
+            self.signed_sha256.as_ref(),
+            &mut |_, _| job.flow(),
+            |base, summary| (!self.is_satisfied_by(summary)).then(|| self.write(base, summary, to, job)),
+        )?;
+        let base_sha256 = base.verified.sha256.clone();
+        match replayed {
+            None => {
+                durable::rename(&self.base, to)?;
+                (base.file.path, base.verified.path) = (to.to_path_buf(), to.to_path_buf());
+                Ok(ReplayOutcome { open: base, facts: ReplayFacts::default(), base_sha256 })
+            }
+            Some(Ok((open, facts))) => Ok(ReplayOutcome { open, facts, base_sha256 }),
+            Some(Err(ReplayError::Segment(index, why))) => {
+                Err(AttemptError::Segment(Box::new(cover[index].clone()), why))
+            }
+            Some(Err(ReplayError::Base)) => Err(AttemptError::Base(
+                ArchiveError::Damaged(vec![format!("{} has a different history", self.base.display())]).into(),
+            )),
+            Some(Err(ReplayError::Other(failure))) => Err(AttemptError::Other(failure)),
         }
+    }
+
+    fn write(
+        &self,
+        base: &SnapshotFile,
+        summary: &DatabaseSummary,
+        to: &Path,
+        job: &JobControl,
+    ) -> Result<(VerifiedFile, ReplayFacts), ReplayError> {
         let compact = match self.history {
             ReplayHistory::Dropped | ReplayHistory::Optional => Some(self.target).filter(|target| *target > 1),
             ReplayHistory::Kept => None,
@@ -529,7 +560,7 @@ impl ReplayRequest {
         };
         let compact = compact.max(summary.compact_revision);
         let replay = Replay {
-            base: &open.file,
+            base,
             summary,
             segments: &self.segments,
             keys: &self.keys,
@@ -540,14 +571,8 @@ impl ReplayRequest {
             job,
         };
         durable::remove_file(to)?;
-        let (facts, hashes) = replay.write(to).map_err(|error| match error {
-            ReplayError::Segment(index, why) => AttemptError::Segment(Box::new(cover[index].clone()), why),
-            ReplayError::Base => AttemptError::Base(
-                ArchiveError::Damaged(vec![format!("{} has a different history", self.base.display())]).into(),
-            ),
-            ReplayError::Other(failure) => AttemptError::Other(failure),
-        })?;
-        Ok(ReplayOutcome { open: VerifiedFile::open(to, Some(hashes), &mut flow)?, facts, base_sha256 })
+        let facts = replay.write(to)?;
+        Ok((VerifiedFile::complete(to, self.usage, job)?, facts))
     }
 }
 
