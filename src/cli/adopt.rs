@@ -161,10 +161,11 @@ fn format_plan(plan: &AdoptionPlan) -> String {
         }
         CaOrigin::Created => "created, and stored in etcd and in backups, encrypted with the token",
     };
+    let warnings = format_warnings(plan.warnings.iter().map(|warning| &warning.message));
     if plan.state == AdoptionState::AwaitingPeers {
         let certificate = format!("quorate keeps a peer certificate for this etcd in {}", plan.data_dir.display());
         return format!(
-            "Prepare {member} for peers that use TLS:\n{}{}",
+            "Prepare {member} for peers that use TLS:\n{}{}{warnings}",
             row("CAs", cas.into()),
             row("files", certificate)
         );
@@ -185,7 +186,7 @@ fn format_plan(plan: &AdoptionPlan) -> String {
             let _ = writeln!(text, "{:14}{}", "", escape_control(line));
         }
     }
-    text + &format_warnings(plan.warnings.iter().map(|warning| &warning.message))
+    text + &warnings
 }
 
 fn format_undo(plan: &UndoPlan) -> String {

@@ -86,6 +86,7 @@ pub(super) fn build(
     let revision_bump = builder.parse_single(&options::CLUSTER_RESET_BUMP_REVISION, |text| text.parse().ok());
     let mut config = Config {
         invocation: CliInvocation::default(),
+        adopted_file: None,
         data_dir,
         debug: builder.switch(&options::DEBUG),
         log_format: if is_json { LogFormat::Json } else { LogFormat::Text },

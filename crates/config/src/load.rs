@@ -71,6 +71,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
     let mut built = build::build(&resolved, host, reader, &mut problems);
     if let Some(config) = &mut built {
         config.invocation = raw_options::invocation(given);
+        config.adopted_file = Some(crate::adopted::path(given)).filter(|path| path.exists());
         let is_it = |note: &ConfigProblem| matches!(&note.origin, OptionOrigin::CommandLine(name) if name == options::SERVER.name);
         config.is_server_empty = given.notes.iter().any(|note| is_it(note) && note.kind == ProblemKind::EmptyValue);
     }

@@ -228,6 +228,8 @@ pub const DEFAULT_ELECTION_MILLIS: u32 = 1000;
 pub struct Config {
     /// The flags to include in suggested commands, so that those commands act on this server.
     pub invocation: CliInvocation,
+    /// The drop-in file that `quorate adopt` has written, if it exists.
+    pub adopted_file: Option<PathBuf>,
     /// The absolute path of the data directory.
     pub data_dir: PathBuf,
     /// Whether debug logging is enabled for quorate and etcd.

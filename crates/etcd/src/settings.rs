@@ -421,6 +421,7 @@ mod tests {
 
     fn config() -> Config {
         Config {
+            adopted_file: None,
             invocation: quorate_plan::command::CliInvocation::default(),
             data_dir: "/d".into(),
             debug: false,

@@ -4,6 +4,12 @@ use quorate_base::error::{Advice, AdvisedAction};
 use quorate_base::shell::quote;
 use serde::{Deserialize, Serialize};
 
+/// Checks whether `ProtectSystem=full` in quorate's systemd unit makes `path` read-only.
+#[must_use]
+pub fn is_read_only_for_service(path: &std::path::Path) -> bool {
+    ["/etc", "/usr", "/boot"].iter().any(|top| path.starts_with(top))
+}
+
 /// The command-line flags that a suggested `quorate` command needs to use the same configuration as this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CliInvocation {

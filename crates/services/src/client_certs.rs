@@ -116,8 +116,7 @@ async fn renew_if_due(
         Err(error) => ErrorReport::of(&error),
     };
     let next = match report.code {
-        // The systemd unit makes /etc, /usr and /boot read-only (ProtectSystem=full).
-        ErrorCode::ReadOnlyFileSystem if ["/etc", "/usr", "/boot"].iter().any(|top| dir.starts_with(top)) => {
+        ErrorCode::ReadOnlyFileSystem if quorate_plan::command::is_read_only_for_service(&dir) => {
             let dir = dir.display();
             Some(format!(
                 "remove the `directory` setting, or allow the service to write there. Create the directory: mkdir -p \

@@ -71,4 +71,12 @@ fn single_member_keeps_its_data_after_a_kill_at_each_step() {
         plain.etcdctl(&[0], &["put", &format!("step/{}", written.get()), point]).succeeds();
         assert_eq!(json(&plain.etcdctl(&[0], &["get", "step/", "--prefix", "-w", "json"]))["count"], written.get());
     });
+
+    // If the disk is not mounted, the clients must not find an empty cluster at the old address.
+    plain.stop(0);
+    fs::remove_dir_all(&plain.servers[0].data_dir).unwrap();
+    let node = &mut plain.servers[0];
+    node.args.retain(|arg| !arg.starts_with("--server"));
+    fs::write(node.config_path(), "").unwrap();
+    node.run_server().fails(ErrorCode::DataLost, &["90-adopted.yaml", "--new-cluster"]);
 }

@@ -17,7 +17,7 @@ fn member_list(plain: &PlainCluster, member: usize) -> Vec<Value> {
     json(&plain.etcdctl(&[member], &["member", "list", "-w", "json"]))["members"].as_array().unwrap().clone()
 }
 
-fn member_id(plain: &PlainCluster, name: &str) -> String {
+pub fn member_id(plain: &PlainCluster, name: &str) -> String {
     let id = member_list(plain, 1).iter().find(|member| member["name"] == name).unwrap()["ID"].as_u64().unwrap();
     format!("{id:x}")
 }
@@ -41,7 +41,7 @@ fn cluster_without_tls_gets_peer_certificates_first_and_keeps_its_urls() {
     let sessions = Sessions::start(&plain);
     for member in ALL {
         let refusal = plain.adopt(member, &[]);
-        refusal.fails(ErrorCode::AdoptionRefused, &["ETCD_PEER_CERT_FILE"]);
+        refusal.fails(ErrorCode::AdoptionRefused, &["ETCD_PEER_CERT_FILE", "4,096"]);
         apply_printed_variables(&mut plain, member, &refusal);
         plain.stop(member);
         plain.start(member);

@@ -48,10 +48,22 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
 
     // Without `adopt`, a server would replace its host's member.
     wait_for_unmanaged(&plain.servers[0], &["old2", "old3"]);
+    plain.adopt(0, &["--undo", "--dry-run"]).succeeds();
     plain.stop(2);
+    plain.adopt(0, &["--undo", "--dry-run"]).fails(ErrorCode::AdoptionRefused, &["old3"]);
     let joined = plain.servers[2].run_server_with(&["--etcd-election-timeout=2000"]);
     joined.fails(ErrorCode::MemberUnmanaged, &["old3", "quorate adopt"]);
+
+    // A plain member that is added again has no mark.
+    plain.wait_serving(1);
+    let (id, url) = (layouts::member_id(&plain, "old3"), plain.flags[2]["initial-advertise-peer-urls"].clone());
+    for change in [&["member", "remove", &id][..], &["member", "add", "old3", "--peer-urls", &url]] {
+        eventually("etcd to accept the change", || (plain.etcdctl(&[1], change).code == Some(0)).then_some(()));
+    }
+    fs::remove_dir_all(plain.data_dir(2).join("member")).unwrap();
+    plain.flags[2].insert("initial-cluster-state".into(), "existing".into());
     plain.start(2);
+    wait_for_unmanaged(&plain.servers[0], &["old2", "old3"]);
     plain.adopt(2, &["--dry-run"]).succeeds();
 
     // The other members have a quorum, although no launcher says so.
@@ -93,18 +105,23 @@ fn cluster_leaves_quorate_by_hand_without_losing_a_write() {
     plain.servers.start_ready();
     let access: Vec<_> = plain.servers.nodes().iter().map(Node::access).collect();
     let writer = Writer::start(access.clone(), 89);
-    let line = PAGE.lines().find(|line| line.contains("xargs")).unwrap();
+    let lines: Vec<_> = PAGE.lines().filter(|line| line.contains("xargs")).collect();
     for member in ALL {
         writer.wait_for_more(20);
         let node = &mut plain.servers[member];
         node.stop();
         // Let the command print etcd's arguments, so that the test owns the process.
-        let line = line.replace("/var/lib/quorate", &node.data_dir.to_string_lossy());
+        let url = format!("http://{}:{}", node.host.address, node.ports.dashboard());
+        let line = lines[member.min(1)].replace("/var/lib/quorate", &node.data_dir.to_string_lossy());
         let script = format!("{} printf '%s\\n'", line.strip_suffix(" etcd").unwrap());
-        let flags = Ran::of(&Command::new("sh").args(["-c", &script]).output().unwrap());
+        let flags = Ran::of(&Command::new("sh").args(["-c", &script]).env("URL", &url).output().unwrap());
         let mut command = Command::new(plain.etcd.binary());
         plain.spawn_command(member, command.env_clear().args(flags.succeeds().lines()));
         eventually("the plain member to serve", || access[member].put("probe"));
+        if member > 0 {
+            let mut etcdctl = Command::new(plain.etcd.dir.join("etcdctl"));
+            Ran::of(&etcdctl.env_clear().args(["--endpoints", &url, "get", "probe"]).output().unwrap()).succeeds();
+        }
     }
     writer.wait_for_more(20);
     let ledger = writer.stop();

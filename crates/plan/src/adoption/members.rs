@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::adoption::record::EtcdService;
 use crate::adoption::{AdoptionRefusal, AdoptionWarning, WarningKind};
 use crate::command::listed;
-use crate::membership::ListedMember;
+use crate::membership::{ListedMember, quorum};
 
 /// The value under `/quorate/unmanaged/<member id>`, which marks a member that quorate does not run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,6 +153,19 @@ pub fn check_peer_certificates(members: &[ObservedMember], own_id: &str) -> Resu
     ))
 }
 
+/// Checks whether a serving member can be stopped in order to give it back. `down` names the other members that are not
+/// serving. Returns a warning if the cluster is too small to spare any member.
+pub fn check_stop(members: usize, down: &[&str]) -> Result<Option<&'static str>, AdoptionRefusal> {
+    if members < 3 {
+        return Ok(Some("the cluster has no quorum without this member, so all clients wait until etcd has started"));
+    }
+    if members.saturating_sub(down.len() + 1) >= quorum(members) {
+        return Ok(None);
+    }
+    let why = format!("the cluster would have no quorum without this member and {}", listed(down));
+    Err(AdoptionRefusal::new(why, "leave this server running. Start the members that are down, and try again"))
+}
+
 /// Describes what clients notice while one of `members` members restarts.
 #[must_use]
 pub fn restart_warning(members: usize, service: &EtcdService) -> AdoptionWarning {
@@ -216,6 +229,21 @@ mod tests {
         members[1].node = Some("host".into());
         assert_eq!(check_turn(&members, "1"), Ok(()));
         assert!(check_node_name(&members, "1", "host").is_err() && check_node_name(&members, "2", "host").is_ok());
+    }
+
+    #[test]
+    fn member_is_only_stopped_if_the_other_members_keep_a_quorum() {
+        for (members, down, warns) in [
+            (1, &[][..], Some(true)),
+            (2, &[], Some(true)),
+            (3, &[], Some(false)),
+            (3, &["b"], None),
+            (4, &["b"], None),
+            (5, &["b"], Some(false)),
+            (5, &["b", "c"], None),
+        ] {
+            assert_eq!(check_stop(members, down).ok().map(|warning| warning.is_some()), warns, "{members} {down:?}");
+        }
     }
 
     #[test]

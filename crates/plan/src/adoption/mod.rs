@@ -73,6 +73,8 @@ pub enum WarningKind {
     NotServed,
     /// Removing the previous service could delete quorate's data.
     DataAtRisk,
+    /// quorate runs the previous service's executable.
+    PackageNeeded,
     /// `quorate adopt --undo` will not work.
     NoUndo,
 }

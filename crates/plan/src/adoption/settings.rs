@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
 use quorate_base::datastore_endpoint::EtcdUrl;
 use serde::{Deserialize, Serialize};
 
 use crate::adoption::flags::EtcdFlags;
 use crate::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
+use crate::command::is_read_only_for_service;
 use crate::membership::ListedMember;
 
 const ETCD_DEFAULT_QUOTA: i64 = 2 << 30;
@@ -112,6 +114,17 @@ pub fn check_flags(flags: &EtcdFlags) -> Result<(), AdoptionRefusal> {
         return Err(AdoptionRefusal::new(why, CHANGE_ETCD_FIRST));
     }
     Ok(())
+}
+
+/// Refuses a data directory from which quorate's service cannot move the data.
+pub fn check_data_dir(dir: &Path) -> Result<(), AdoptionRefusal> {
+    if !is_read_only_for_service(dir) {
+        return Ok(());
+    }
+    Err(AdoptionRefusal::new(
+        format!("etcd's data is in {}, which is read-only for quorate's service", dir.display()),
+        "stop this member, move its data to /var/lib/etcd, and start it with that data-dir. Then run this command again",
+    ))
 }
 
 /// Returns the options that keep the member as it is. `is_passed_on` checks whether a flag may be set in `etcd-arg`.
@@ -228,9 +241,9 @@ impl KeptMember {
             );
             self.warn(WarningKind::NotServed, message);
         }
-        if !open.is_empty() && flags.get("listen-metrics-urls").is_none() {
-            let message = "etcd's /metrics page moves from the client URL to etcd-metrics-port, on loopback unless \
-                           etcd-expose-metrics is set";
+        if !open.is_empty() {
+            let message = "the URLs without a client certificate will accept at most 4,096 connections, and 1,024 from \
+                           one address. They will reject WebSockets and requests from browsers";
             self.warn(WarningKind::NotServed, message);
         }
         Ok(())
@@ -301,4 +314,18 @@ fn is_served(url: &EtcdUrl, node_ip: IpAddr) -> bool {
     let loopback: IpAddr = if node_ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     url.host == "localhost"
         || address_of(url).is_some_and(|one| one.is_unspecified() || [node_ip, loopback].contains(&one))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_that_the_service_cannot_move_is_refused() {
+        for (dir, is_accepted) in
+            [("/var/lib/etcd", true), ("/etcd", true), ("/usr/local/etcd/data", false), ("/etc/etcd/data", false)]
+        {
+            assert_eq!(check_data_dir(Path::new(dir)).is_ok(), is_accepted, "{dir}");
+        }
+    }
 }

@@ -105,6 +105,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         let running = RunningEtcd::find(config, base.1.is_set(&quorate_config::options::NODE_IP))?;
         settings::check_flags(&running.flags)?;
         check_no_other_cluster(&data, &running)?;
+        settings::check_data_dir(&running.data_dir)?;
         running.require_same_file_system(&data)?;
 
         let (etcd, mut source) = cluster::connect(&running, &request.access).await?;
@@ -118,6 +119,10 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         let version = source.status.report.version.parse().unwrap_or(EtcdVersion::OLDEST);
         let (program, program_setting) = options::find_etcd(config, &running, version).await?;
         let mut kept = keep_member(config, &running, &own, &listed, &program, is_auth_enabled).await?;
+        if let Some(KeptSetting { value, .. }) = &program_setting {
+            let message = format!("quorate will run {value}, so keep etcd's package installed until you upgrade etcd");
+            kept.warnings.push(AdoptionWarning::new(WarningKind::PackageNeeded, message));
+        }
         kept.settings.extend(program_setting);
         let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
         kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);

@@ -141,7 +141,7 @@ impl RunningEtcd {
         let dir = [Path::new(PACKAGE_DATA_DIR), &self.data_dir].into_iter().find(|dir| data.root().starts_with(dir))?;
         let message = format!(
             "quorate's data will be inside {}, which removing etcd's package or `kubeadm reset` deletes. Mount that \
-             disk elsewhere before you remove etcd",
+             disk elsewhere and update data-dir before you remove etcd",
             dir.display()
         );
         Some(AdoptionWarning::new(WarningKind::DataAtRisk, message))

@@ -17,7 +17,7 @@ use quorate_etcd::data_state::{database_version, log_identity_of};
 use quorate_etcd::external::{ExternalError, ExternalEtcd};
 use quorate_pki::import::certificate_expiry;
 use quorate_plan::adoption::AdoptionRefusal;
-use quorate_plan::adoption::members::UnmanagedMark;
+use quorate_plan::adoption::members::{UnmanagedMark, check_stop};
 use quorate_plan::adoption::record::{AdoptionRecord, AdoptionState, DataPlace, EtcdService, LEAVE_BY_HAND, UndoFacts};
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::membership::member_number;
@@ -51,7 +51,7 @@ pub struct PlannedUndo {
     /// A member through which the cluster can be changed, if the other members have a quorum.
     others: Option<(ExternalEtcd, EtcdUrl)>,
     /// The lock on the data directory, which keeps the server from starting. A dry run does not take it.
-    _lock: Option<lock::DataDirLock>,
+    lock: Option<lock::DataDirLock>,
 }
 
 /// Checks whether the member can be given back. `login` is needed for members that only accept a password.
@@ -67,13 +67,15 @@ pub fn plan_undo(
         let mut planned = PlannedUndo::check(config, &data, data::load_record(&data)?.ok_or_else(not_adopted)?)?;
         if !is_dry_run {
             if lock::is_taken(&data) {
+                // Only advise a stop that the cluster survives.
+                planned.find_others(&data, login).await?;
                 let next = "stop it, and run this command again: systemctl disable --now quorate-server";
                 return Err(AdoptionRefusal::new("the server is still running", next).into());
             }
             // Check again under the lock, because the server may have run in the meantime.
             let lock = lock_data(config, &data, stop_timeout()).await?;
             let record = data::load_record(&data)?.ok_or_else(not_adopted)?;
-            planned = PlannedUndo { _lock: Some(lock), ..PlannedUndo::check(config, &data, record)? };
+            planned = PlannedUndo { lock: Some(lock), ..PlannedUndo::check(config, &data, record)? };
         }
         planned.find_others(&data, login).await?;
         Ok(planned)
@@ -129,7 +131,7 @@ impl PlannedUndo {
             exceeded_quota,
             warnings: exceeded_quota.map(quota_warning).into_iter().collect(),
         };
-        Ok(Self { plan, config: config.clone(), record, others: None, _lock: None })
+        Ok(Self { plan, config: config.clone(), record, others: None, lock: None })
     }
 
     /// Looks for a quorum among the other members. Without one, the member can only be given back if its peer URL stays
@@ -139,17 +141,24 @@ impl PlannedUndo {
         let (servers, url) = (record_file::load(data)?.unwrap_or_default().servers, &self.record.peer_url);
         let others = servers.iter().filter(|server| server.member_id != *member_id);
         let (etcd, is_plain) = (ExternalEtcd::as_launcher(data, login), url.starts_with("http://"));
-        let mut urls = Vec::new();
+        let (mut serving, mut down, mut denial) = (None, Vec::new(), None);
         for server in others {
             // A member that has just been given back has other client URLs than this server last saw.
-            if is_plain {
-                urls.extend(cluster::published_client_urls(&etcd, server).await);
-            }
+            let mut urls = if is_plain { cluster::published_client_urls(&etcd, server).await } else { Vec::new() };
             urls.extend(cluster::parse_urls(&server.client_urls));
+            match cluster::first_serving(&etcd, &urls).await {
+                Ok(source) if source.status.report.cluster_id == *cluster_id => serving = Some(source.url),
+                Err(denied @ ExternalError::Denied { .. }) => denial = Some(denied),
+                _ => down.push(server.name.as_str()),
+            }
         }
-        match cluster::first_serving(&etcd, &urls).await {
-            Ok(source) if source.status.report.cluster_id == *cluster_id => self.others = Some((etcd, source.url)),
-            Err(denied @ ExternalError::Denied { .. }) => return Err(denied.into()),
+        // While the server is running, the other members may owe their quorum to it.
+        if self.lock.is_none() && self.plan.moves_data && lock::is_taken(data) {
+            self.plan.warnings.extend(check_stop(servers.len(), &down)?.map(str::to_owned));
+        }
+        match (serving, denial) {
+            (Some(url), _) => self.others = Some((etcd, url)),
+            (None, Some(denied)) => return Err(denied.into()),
             _ if servers.len() <= 1 => self.plan.warnings.extend((is_plain && self.plan.moves_data).then(|| {
                 format!(
                     "once etcd is running, correct its peer URL: etcdctl member update {member_id} --peer-urls={url}"
@@ -157,7 +166,8 @@ impl PlannedUndo {
             })),
             _ if is_plain && self.plan.moves_data => {
                 let why = format!("the other members have no quorum, so the peer URL cannot be changed back to {url}");
-                let next = "start the other members, and run this command again";
+                let next = "start quorate here again, so that the cluster has a quorum. Repair the other members \
+                            before you repeat the undo";
                 return Err(AdoptionRefusal::new(why, next).into());
             }
             _ => self.plan.warnings.push(

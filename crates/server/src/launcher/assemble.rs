@@ -123,7 +123,8 @@ pub(super) fn assemble(
         defragmentation: signals.clone(),
         member_name: prepared.identity.name.clone(),
         epoch: prepared.epoch,
-        directory: ServerDirectory::from_record(remembered.or(prepared.intended.as_ref())),
+        directory: ServerDirectory::from_record(remembered.or(prepared.intended.as_ref()))
+            .adopted_if(data.adoption().exists()),
         token: prepared.token,
         seal: seal_seen,
         uploads_by_default: watch::Sender::new(None),

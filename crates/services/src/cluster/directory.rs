@@ -28,6 +28,7 @@ pub struct ServerDirectory {
     client_urls: Mutex<BTreeMap<String, PublishedClientUrls>>,
     /// The names of the members that quorate has not adopted.
     unmanaged: Mutex<BTreeMap<String, String>>,
+    is_adopted: bool,
     lineage: Vec<MemberIdentity>,
     lives: Mutex<Vec<Incarnation>>,
 }
@@ -105,6 +106,7 @@ impl ServerDirectory {
             nodes: Mutex::default(),
             client_urls: Mutex::default(),
             unmanaged: Mutex::default(),
+            is_adopted: false,
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             lives: Mutex::new(record.map(|record| record.lives.clone()).unwrap_or_default()),
         };
@@ -120,6 +122,21 @@ impl ServerDirectory {
             }
         }
         directory
+    }
+
+    /// Notes whether this server's member was adopted. Plain members that are added to such a cluster have no mark.
+    #[must_use]
+    pub fn adopted_if(self, is_adopted: bool) -> Self {
+        Self { is_adopted, ..self }
+    }
+
+    /// Checks whether `member`, which has published no entry, was added without quorate. A member that has joined
+    /// through quorate has a random suffix after its node name.
+    fn is_added_by_hand(&self, member: &ListedMember) -> bool {
+        self.is_adopted
+            && !member.name.is_empty()
+            && quorate_plan::membership::node_name(&member.name) == member.name
+            && self.control_url(&member.id).is_none()
     }
 
     /// Records a member's control URL, unless the cache is full.
@@ -192,7 +209,9 @@ impl ServerDirectory {
                 client_urls.remove(&member.id);
                 let has_room = client_urls.len() < MAX_SERVERS;
                 client_urls.extend(entry.client_urls.filter(|_| has_room).map(|urls| (member.id.clone(), urls)));
-            } else if etcd.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", member.id)).await?.is_some() {
+            } else if self.is_added_by_hand(member)
+                || etcd.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", member.id)).await?.is_some()
+            {
                 self.set_unmanaged(&member.id, &member.name);
             }
         }

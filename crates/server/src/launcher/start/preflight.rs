@@ -3,6 +3,8 @@
 //! A real start calls [`decide`] once it has repaired what it can. The dry run and `quorate doctor` call
 //! [`check_data`], which predicts the result of those repairs, and then makes the same decision.
 
+use std::path::PathBuf;
+
 use quorate_base::datadir::{DataDir, lock};
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::job::blocking;
@@ -94,8 +96,32 @@ pub(super) fn decide(
     if let Some(backup) = empty_start::backup_to_restore(config, facts) {
         return Ok(StartStep::RestoreFirst(backup));
     }
-    Ok(StartStep::Ready(start::plan(facts).map_err(|refusal| known.explain(&refusal, config))?))
+    let plan = start::plan(facts).map_err(|refusal| known.explain(&refusal, config))?;
+    if let Some(file) = &config.adopted_file
+        && plan.decision == StartDecision::NewCluster
+        && !facts.new_cluster
+    {
+        let (file, data_dir) = (file.clone(), facts.data_dir.clone());
+        return Err(ErrorReport::of(&WasAdopted { file, data_dir, start: config.invocation.server("--new-cluster") }));
+    }
+    Ok(StartStep::Ready(plan))
 }
+
+/// The clients of an adopted cluster may need no certificate, so they would not notice that it has been replaced.
+#[derive(Debug, thiserror::Error)]
+#[error("{} shows that this server has adopted a cluster, but {} has no data", file.display(), data_dir.display())]
+struct WasAdopted {
+    file: PathBuf,
+    data_dir: PathBuf,
+    start: String,
+}
+
+diagnostic! { WasAdopted {
+    Self { start, .. } => DataLost(
+        "check that the disk is mounted, and that data-dir points to it. If the data is lost, run: quorate restore. To \
+         start a new, empty cluster instead, run: {start}"
+    ),
+}}
 
 /// What a server would do at its next start, if it would not just resume.
 #[derive(Debug)]
