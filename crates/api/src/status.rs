@@ -10,6 +10,7 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::child::handle::ChildState;
 use quorate_pki::CertificateExpiry;
 use quorate_pki::backup::KeyId;
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::client_access::ClientAccess;
@@ -372,6 +373,9 @@ pub struct SnapshotsStatus {
     /// Whether the bucket shows which timelines the current timeline replaces. It is `None` without S3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline_record: Option<RecordUpload>,
+    /// The timeline that the server is serving, if the archive is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
 }
 
 /// How far the upload of the current timeline's record has come.

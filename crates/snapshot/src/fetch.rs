@@ -296,13 +296,10 @@ impl SnapshotLocator {
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
             if let (Some(catalog), Some(manifest)) = (&mut catalog, &manifest)
-                && matches!(located, LocatedSnapshot::Remote(_))
-                && snapshot_select::is_latest(named)
-                && let Some(timeline) = catalog.timeline_of(&listed_from(manifest))
+                && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), manifest)
             {
-                let point = ArchivePoint { timeline, revision: manifest.revision };
-                Box::pin(catalog.refuse_mixed(&point)).await?;
-                Box::pin(catalog.refuse_moved(&point)).await?;
+                let is_remote = matches!(located, LocatedSnapshot::Remote(_));
+                Box::pin(catalog.refuse_contested_snapshot(&listed_from(manifest), is_remote)).await?;
             }
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };

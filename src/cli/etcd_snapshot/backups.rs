@@ -154,7 +154,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
         Some(BackupsVerb::Confirm(ConfirmArgs { yes })) => confirm_move(&context, &catalog, *yes)?,
         None => {
-            let windows = block_on(catalog.outline(|_| true))??.windows();
+            let windows = block_on(catalog.restorable_outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
             if let Err(doubt) = block_on(catalog.refuse_contested_newest())? {

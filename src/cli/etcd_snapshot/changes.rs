@@ -108,7 +108,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
             output::print_stderr(&format!("quorate: warning: {}\n", escape_control(&note)));
         }
         if args.windows {
-            return print_windows(&reader, &reader.catalog.outline(|_| true).await?.windows(), args.output);
+            return print_windows(&reader, &reader.catalog.restorable_outline(|_| true).await?.windows(), args.output);
         }
         for warning in period_warnings(&mut reader, &filter).await {
             output::print_stderr(&format!("quorate: warning: {warning}\n"));

@@ -8,7 +8,7 @@ use super::bucket::{copy_dir, uploading, uploading_config, wait_uploaded};
 use super::{put, segments, wait_restorable};
 use crate::kit::s3::{Fault, Seen, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, eventually};
-use crate::recovery::new_machine::{bare_machine, restore_from};
+use crate::recovery::new_machine::{bare_machine, restore_from, restore_from_url};
 
 fn machine(store: &Store) -> Node {
     let node = uploading(Node::new(&Etcd::usual()), store).arg(&format!("--token={TOKEN}"));
@@ -142,6 +142,10 @@ fn restore_asks_about_writes_from_another_machine() {
         assert!((ran.out + &ran.err).contains("confirm"), "{command}");
     }
     clone.quorate(&["backup"]).succeeds();
+    restore_from_url(&store, &bare_machine(), "s3://backups/prod/on-demand", TOKEN, &["--dry-run"])
+        .fails(ErrorCode::SnapshotAmbiguous, &[]);
+    clone.quorate(&["backup", "--name=chosen"]).succeeds();
+    assert_eq!(in_bucket(&machine(&store), "chosen"), "test");
     let kept_by_pruning = |node: &Node| {
         node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
         store.objects("prod").iter().filter(|name| name.starts_with("on-demand")).count()
@@ -218,13 +222,22 @@ fn image_is_reported_until_its_lost_writes_are_recovered() {
     restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
 }
 
-/// Regression test. A moment selected the abandoned writes, which may have been a clone's.
+/// Regression test. A moment or `latest` selected the abandoned writes, which may have been a clone's.
 #[test]
 fn image_with_an_accepted_loss_does_not_select_the_lost_writes() {
     let store = Store::start();
     let mut node = rolled_back(&store, &uploading_config(&store), false);
     let lost = timeline(&node).replace("-2", "-1");
+    let name = store.objects("prod").into_iter().filter(|name| name.starts_with("on-demand")).max().unwrap();
+    let assert_only_by_name = |node: &Node| {
+        for word in ["latest", "on-demand"] {
+            node.quorate(&["restore", word, "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &[&name]);
+        }
+        assert_eq!(in_bucket(node, &name), "lost");
+    };
+    assert_only_by_name(&node);
     node.abandon_conflicts(ErrorCode::EtcdWentBack);
+    assert_only_by_name(&node);
     let moment = format!("@{}", super::revision(&node) + 5);
     node.quorate(&["etcd-snapshot", "get", &moment, "key"]).fails(ErrorCode::SnapshotAmbiguous, &[&lost]);
     assert_eq!(in_bucket(&node, &format!("{moment}:{lost}")), "lost");
@@ -299,15 +312,75 @@ fn image_without_a_snapshot_from_before_the_archive_is_reported() {
     recover_lost_writes(&mut node);
 }
 
+/// Regression test. The record of the move was only required until the clone restarted.
+#[test]
+fn restarted_clone_uploads_nothing_before_the_record_of_its_move() {
+    let store = Store::start();
+    let [_original, mut clone] = original_and_copy(&store, &uploading_config(&store));
+    let is_record = |seen: &Seen| seen.method == "PUT" && seen.path.contains(".timelines/");
+    store.inject(Fault::Answer(403, "AccessDenied", "denied", Vec::new()), 0, usize::MAX, is_record);
+    for _ in 0..2 {
+        resume(&mut clone);
+        write(&clone, 1, "test");
+        assert_ne!(clone.quorate(&["backup"]).code, Some(0));
+        clone.stop();
+    }
+    assert_eq!(in_bucket(&machine(&store), "latest"), "shared");
+}
+
+/// Regression test. New writes hid the rollback if the bucket could not be listed at the start.
+#[test]
+fn image_without_an_archive_is_reported_after_it_has_overtaken_the_bucket() {
+    let store = Store::start();
+    let [mut node, image] = original_and_copy(&store, &format!("{}etcd-archive: false\n", store.config()));
+    node.start_ready();
+    write(&node, 5, "lost");
+    node.quorate(&["backup"]).succeeds();
+    node.stop();
+    copy_dir(&image.data_dir, &node.data_dir);
+    store.inject(Fault::Answer(403, "AccessDenied", "denied", Vec::new()), 0, usize::MAX, |_| true);
+    node = node.env("QUORATE_TEST_CLOCK_SHIFT", "60");
+    node.start_ready();
+    eventually("the survey", || (node.status_json()["snapshots"]["timeline_record"] == "failed").then_some(()));
+    write(&node, 10, "since");
+    node.stop();
+    store.heal();
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "backups abandon");
+    node.stop();
+}
+
+/// Regression test. Without the archive, a server followed any new timeline that had another node's name.
+#[test]
+fn image_with_another_name_is_not_followed_by_its_original() {
+    let store = Store::start();
+    let [mut original, clone] = original_and_copy(&store, &format!("{}etcd-archive: false\n", store.config()));
+    original.start_ready();
+    write(&original, 11, "real");
+    original.quorate(&["backup"]).succeeds();
+    original.stop();
+    let mut clone = clone.arg("--node-name=clone");
+    clone.start_ready();
+    clone.hint(ErrorCode::EtcdWentBack, "backups abandon");
+    clone.quorate(&["backup"]).succeeds();
+    let theirs = clone.status_json()["snapshots"]["timeline"].clone();
+    clone.stop();
+    original.start_ready();
+    original.hint(ErrorCode::SnapshotAmbiguous, "backups abandon");
+    assert_ne!(original.status_json()["snapshots"]["timeline"], theirs);
+    original.stop();
+}
+
 #[test]
 fn staging_keeps_its_token_unless_the_plan_says_otherwise() {
     let store = Store::start();
-    let [production, _] = original_and_copy(&store, &uploading_config(&store));
+    original_and_copy(&store, &uploading_config(&store));
     let mut staging = Node::new(&Etcd::usual());
     staging.start_settled();
     put(&staging, "key", "staging");
     let (token, file) = (staging.quorate(&["token", "show"]).out, staging.dir.path().join("prod.db"));
-    production.quorate(&["etcd-snapshot", "export", "@latest", file.to_str().unwrap(), "--s3"]).succeeds();
+    let export = ["etcd-snapshot", "export", "@latest", file.to_str().unwrap(), "--s3"];
+    machine(&store).quorate_with(&[("QUORATE_TOKEN", TOKEN)], &export).succeeds();
     staging.quorate(&["restore", file.to_str().unwrap(), "--yes"]).succeeds();
     assert_eq!(staging.etcdctl(&["get", "key", "--print-value-only"]).trim(), "shared");
     assert_eq!(staging.quorate(&["token", "show"]).out, token);

@@ -49,6 +49,18 @@ impl Moto {
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 
+    /// Changes the storage class of the objects under `prefix`, unless their keys contain `except`.
+    fn move_to_glacier(&self, prefix: &str, except: &str) {
+        let url = format!("http://{}/backups?prefix={prefix}", self.endpoint);
+        let listing = String::from_utf8(Command::new("curl").args(["-s", &url]).output().unwrap().stdout).unwrap();
+        let keys = listing.split("<Key>").skip(1).map(|rest| rest.split('<').next().unwrap());
+        for path in keys.filter(|key| !key.contains(except)).map(|key| format!("backups/{key}")) {
+            let headers =
+                format!("Authorization: AWS a:b\r\nx-amz-copy-source: {path}\r\nx-amz-storage-class: GLACIER\r\n");
+            self.make(&path, &headers);
+        }
+    }
+
     pub(super) fn config(&self, bucket: &str) -> String {
         format!(
             "etcd-s3: true\netcd-s3-endpoint: {}\netcd-s3-insecure: true\netcd-s3-access-key: a\netcd-s3-secret-key: b\n\
@@ -305,4 +317,16 @@ fn deep_archive_is_not_restorable_now_unless_changes_are_uploaded() {
     save(&node, &[]);
     node.stop();
     assert_eq!(node.quorate(&["etcd-snapshot", "get", "@latest", "a", "--s3"]).succeeds(), "1\n");
+
+    // A lifecycle rule moves the newest changes, and later the bases too.
+    node.start_ready();
+    node.etcdctl(&["put", "a", "2"]);
+    crate::archive::bucket::wait_uploaded(&node);
+    node.stop();
+    let backups = || node.quorate(&["backups", "--s3"]).succeeds().to_owned();
+    assert!(!backups().contains("retrieved"), "{}", backups());
+    moto.move_to_glacier("prod/.changes/", "/bases/");
+    assert!(backups().contains("retrieved") && backups().contains("any time"), "{}", backups());
+    moto.move_to_glacier("prod/.changes/bases/", "/.metadata/");
+    assert!(!backups().contains("any time"), "{}", backups());
 }

@@ -100,6 +100,13 @@ impl ArchiveIndex {
         self.bases.retain(|base| is_kept(&base.timeline));
     }
 
+    /// Returns this index without `bases`.
+    #[must_use]
+    pub fn without_bases(mut self, bases: &[BaseSnapshot]) -> Self {
+        self.bases.retain(|base| !bases.contains(base));
+        self
+    }
+
     /// Returns the highest revision that is known on `timeline`, whether or not it can be restored.
     #[must_use]
     pub fn last_revision(&self, timeline: &Timeline) -> Option<i64> {

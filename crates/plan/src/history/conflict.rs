@@ -84,13 +84,32 @@ impl TimelineGraph {
     /// timeline's later writes, and `point` is among them.
     #[must_use]
     pub fn shared_before_abandoned(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<i64> {
+        let shared = self.last_shared(facts, history, point)?;
+        (history.abandoned.contains(&point.timeline) && shared < point.revision).then_some(shared)
+    }
+
+    /// Checks whether `point` has writes that `own` lacks because of a clone or a rollback, whether or not the operator
+    /// has abandoned them yet.
+    #[must_use]
+    pub fn is_diverged(&self, facts: &BackupFacts, own: &History, point: &ArchivePoint) -> bool {
+        let timeline = &point.timeline;
+        let is_fork =
+            |one: &Timeline| one.cluster_id == timeline.cluster_id && self.summary(one).diverged_from().is_some();
+        let is_left = own.abandoned.contains(timeline)
+            || (!own.contains(timeline) && self.conflicts(own).iter().any(|one| one.other.contains(timeline)));
+        is_left
+            && self.timelines().any(is_fork)
+            && self.last_shared(facts, &self.with_shared_past(own.clone()), point) < Some(point.revision)
+    }
+
+    /// Returns the revision at which `history` has diverged from the timeline of `point`.
+    fn last_shared(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<i64> {
         let shared_with = |timeline: &Timeline| {
             let left = self.summary(timeline).diverged_from().filter(|left| left.timeline == point.timeline)?;
             // After a rollback, the record names the end of the lost writes, and the first base shows their start.
             facts.index.bases_of(timeline).map(|base| base.revision).chain([left.revision]).min()
         };
-        let shared = history.past.iter().filter_map(shared_with).max()?;
-        (history.abandoned.contains(&point.timeline) && shared < point.revision).then_some(shared)
+        history.past.iter().filter_map(shared_with).max()
     }
 
     /// Returns a timeline of the same cluster that follows `left` and every timeline in the stores.

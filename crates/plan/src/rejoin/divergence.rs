@@ -8,9 +8,10 @@ use crate::command::CliInvocation;
 use crate::incarnation::Incarnation;
 use crate::rejoin::survey::{LocalMemberState, SurveyAnswer};
 
-/// Precedes the advice on the side that was restored, which may be meant to stay separate.
+/// The advice for a side that was restored on other machines, and may be meant to stay separate.
 const STAGING_ADVICE: &str = "if this is a staging copy, change nothing on the other side. Instead, give the copy an \
-    empty data directory and its own token, and restore an exported snapshot. Otherwise, ";
+    empty data directory and its own token, and restore an exported snapshot. Otherwise, choose which side's data to \
+    keep, as docs/recover/restore.md describes";
 
 /// Describes other incarnations of this cluster that are serving clients at the same time as this server's incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,8 +36,9 @@ impl DivergedCluster {
         let mut later: Vec<String> =
             others().filter(|other| other.end_record_of(own).is_some()).map(|other| other.cluster_id.clone()).collect();
         later.dedup();
-        let is_earlier =
-            others().any(|other| other.is_earlier_than(own) && is_direct_predecessor(&own.lives, &other.cluster_id));
+        // A server that had no log of that incarnation has nothing to undo.
+        let is_earlier = own.lives.last().is_some_and(|last| last.ended_at.is_some())
+            && others().any(|other| other.is_earlier_than(own) && is_direct_predecessor(&own.lives, &other.cluster_id));
         let mut all_later = others().filter(|other| other.end_record_of(own).is_some());
         let is_next = all_later.all(|other| is_direct_predecessor(&other.lives, &own.cluster_id));
         Self { nodes: others().map(|answer| answer.node.clone()).collect(), later, is_earlier, is_next }
@@ -68,9 +70,13 @@ impl DivergedCluster {
         let here = if self.is_earlier && self.later.is_empty() { "--undo-reset" } else { "--rejoin" };
         let there = if self.later.is_empty() || !self.is_next { "--rejoin" } else { "--undo-reset" };
         let here = invocation.server_action(&[here]).when(ActionCondition::KeepOtherSide).while_stopped();
-        let staging = if self.later.is_empty() { STAGING_ADVICE } else { "" };
+        if self.later.is_empty() && !self.is_earlier {
+            let text =
+                format!("{STAGING_ADVICE}. To keep the data of {nodes}, run this on each server on this side: {here}");
+            return Advice::new(text, here.actions);
+        }
         let text = format!(
-            "{staging}choose which side's data to keep; the other side's data is moved aside. To keep the data of \
+            "choose which side's data to keep; the other side's data is moved aside. To keep the data of \
              {nodes}, run this on each server on this side: {here}. \
              To keep this side's data, run this on {nodes}: {}",
             on_node(&nodes, there)

@@ -153,8 +153,9 @@ fn each_row_of_the_table() {
     assert_eq!(decide(&outlived, &[silent(member("c"))]), RejoinDecision::Start, "clients have gone on without b");
     let others = [member("b"), later("c", 3, "c3", None), answer("d", 1, "c1", true)];
     let (nodes, later) = (vec!["c".into(), "d".into()], vec!["c3".into()]);
+    let reset = LocalMemberState { lives: vec![life(1, "c1", Some(LogPosition::default()))], ..own() };
     let other = DivergedCluster { nodes, later, is_earlier: true, is_next: true };
-    assert_eq!(DivergedCluster::of(&own(), &others), other);
+    assert_eq!(DivergedCluster::of(&reset, &others), other);
     assert!(is_decisive(&own(), &member("b")) && !is_decisive(&own(), &old_copy(member("b"))));
 }
 
@@ -274,10 +275,25 @@ fn both_remedies_of_a_conflict_are_commands() {
     assert!(!words(&[], false).contains("--undo-reset"));
 }
 
+/// The other side may be production.
+#[test]
+fn copy_on_a_new_machine_is_given_no_command_for_the_other_side() {
+    let copy = LocalMemberState {
+        epoch: 2,
+        cluster_id: "c2".into(),
+        lives: vec![life(1, "c1", None)],
+        ..LocalMemberState::default()
+    };
+    let advice = DivergedCluster::of(&copy, &[answer("prod", 1, "c1", true)]).advice(&CliInvocation::default());
+    assert!(!advice.text.contains("on prod") && !format!("{:?}", advice.actions).contains("prod"), "{advice:?}");
+}
+
 /// After a second reset, an undo no longer returns to the incarnation that the other servers have.
 #[test]
 fn an_undo_is_advised_only_where_it_returns_to_what_the_others_serve() {
-    let lives = |ids: &[&str]| ids.iter().zip(1..).map(|(id, epoch)| life(epoch, id, None)).collect::<Vec<_>>();
+    let lives = |ids: &[&str]| {
+        ids.iter().zip(1..).map(|(id, epoch)| life(epoch, id, Some(LogPosition::default()))).collect::<Vec<_>>()
+    };
     let first = LocalMemberState { epoch: 1, cluster_id: "c1".into(), ..LocalMemberState::default() };
     for (earlier, returns) in [(&["c1"][..], true), (&["c1", "c2"], false)] {
         let reset = LocalMemberState {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Local};
-use quorate_base::error::{AppError, ErrorReport, diagnostic};
+use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::{clock, faults, log_failure};
 use quorate_etcd::binary;
@@ -195,7 +195,15 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let places = SnapshotLocator { whose: SearchScope::Server, ..places };
     let near = service.context.data.db();
     let known = corrupt_snapshots(service).await?;
-    let resolved = places.resolve(LATEST, Box::pin(moments::flush(service))).await?;
+    let resolve = async |name: &str| Box::pin(places.resolve(name, Box::pin(moments::flush(service)))).await;
+    let resolved = match resolve(LATEST).await {
+        // After a rollback or a clone, the operator has to name the newest snapshot, but it must still be restorable.
+        Err(failure) if failure.code() == ErrorCode::SnapshotAmbiguous => match places.locate(LATEST).await? {
+            LocatedSnapshot::Local(path) => resolve(&path.to_string_lossy()).await?,
+            LocatedSnapshot::Remote(there) => resolve(&there.url()).await?,
+        },
+        resolved => resolved?,
+    };
     let is_local = matches!(resolved.snapshot(), Some(LocatedSnapshot::Local(_)));
     *name = if is_local { resolved.name() } else { resolved.location() };
     let fetched = fetch(resolved, &near, job).await?;

@@ -47,23 +47,26 @@ pub(super) fn configured_record(
     TimelineRecord { settings: Some(settings), machine: Some(machine), ..record }
 }
 
-/// Uploads the record of a move that this process has noticed. No backup may be uploaded unless this has succeeded,
+/// Uploads the record of this server's last move, if any. No backup may be uploaded unless this has succeeded,
 /// because a restore would otherwise take a clone's writes for the original's.
 pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) -> Result<(), AppError> {
-    let Some(since_ms) = *service.unsent_moves_since_ms.lock() else { return Ok(()) };
-    // Without a quorum, the server cannot have written anything since it started.
-    let Ok(facts) = service.context.facts() else { return Ok(()) };
-    let data = service.context.data.clone();
-    let known = blocking(move || served::load(&data)).await?;
-    let timeline = known.current.clone().unwrap_or_else(|| Timeline::first(&facts.cluster_id));
-    if timeline.cluster_id == facts.cluster_id && known.continues(&timeline) {
-        let start = note_machine(service, &timeline).await?;
-        if start.moved_at.as_ref().is_some_and(|point| point.timeline == timeline) && start.time_ms >= since_ms {
-            let record = configured_record(service, &timeline, start.clone(), start.time_ms);
-            let file = blocking(move || RecordFile::sign(&record)).await??;
-            file.upload(&S3Store::new(bucket.clone(), &service.context.data)).await?;
-        }
+    if *service.is_move_uploaded.lock() {
+        return Ok(());
     }
-    *service.unsent_moves_since_ms.lock() = None;
+    let (data, serving) = (service.context.data.clone(), service.context.facts().ok().map(|facts| facts.cluster_id));
+    let known = blocking(move || served::load(&data)).await?;
+    let Some(timeline) = known.current.clone().or(serving.as_deref().map(Timeline::first)) else { return Ok(()) };
+    // Without a quorum, the server has written nothing since it started, but an earlier run may have queued backups.
+    let start = if serving.as_ref() == Some(&timeline.cluster_id) && known.continues(&timeline) {
+        note_machine(service, &timeline).await?
+    } else {
+        known.machine_start
+    };
+    if start.moved_at.as_ref().is_some_and(|point| point.timeline == timeline) {
+        let record = configured_record(service, &timeline, start.clone(), start.time_ms);
+        let file = blocking(move || RecordFile::sign(&record)).await??;
+        file.upload(&S3Store::new(bucket.clone(), &service.context.data)).await?;
+    }
+    *service.is_move_uploaded.lock() = serving.is_some();
     Ok(())
 }

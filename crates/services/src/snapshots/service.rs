@@ -105,8 +105,8 @@ pub struct SnapshotService {
     pub(crate) served: watch::Sender<Option<Timeline>>,
     /// The timeline of the last survey, and whether the bucket has its record.
     pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
-    /// When this process started, until the bucket has the record of any move since then.
-    pub(crate) unsent_moves_since_ms: Mutex<Option<u64>>,
+    /// True once the bucket has the record of this server's last move, or there was no move.
+    pub(crate) is_move_uploaded: Mutex<bool>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
     pub(crate) key_file_failure: Mutex<Option<ErrorReport>>,
     /// Why the snapshot after a rotation could not be saved, if the last attempt failed.
@@ -139,7 +139,7 @@ impl SnapshotService {
             timelines: watch::Sender::default(),
             served: watch::Sender::default(),
             record_upload: Mutex::default(),
-            unsent_moves_since_ms: Mutex::new(Some(clock::unix_millis(clock::now()))),
+            is_move_uploaded: Mutex::default(),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
         }

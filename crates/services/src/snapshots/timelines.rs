@@ -16,11 +16,12 @@ use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::history::facts::SnapshotFacts;
 use quorate_plan::history::moved::MAX_START_SPREAD_MS;
 use quorate_plan::history::record::{
     DivergenceCause, MachineStart, RecordReason, SavedSettings, TimelineRecord, Trust,
 };
-use quorate_plan::history::served::ServedTimelines;
+use quorate_plan::history::served::{ServedTimelines, UncheckedStart};
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -62,6 +63,27 @@ pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
     service.archive.timeline().or_else(|| served_timeline(service).filter(|_| service.timelines.borrow().has_forked))
 }
 
+/// Checks whether this module chooses the timeline, because there is no archive to do that.
+fn chooses_timeline(service: &SnapshotService) -> bool {
+    !service.settings.borrow().archive.is_on && service.context.external.is_none()
+}
+
+/// Returns the timeline for the status of a server whose archive is off.
+#[must_use]
+pub fn served_without_archive(service: &SnapshotService) -> Option<Timeline> {
+    if chooses_timeline(service) { served_timeline(service) } else { None }
+}
+
+/// Returns the latest timeline of the cluster `cluster_id` that another member has reported.
+pub(super) fn timeline_of_members(view: &ViewService, cluster_id: &str) -> Option<Timeline> {
+    let view = view.latest()?;
+    let serving = view.statuses.values().filter(|status| status.member.is_some());
+    serving
+        .filter_map(|status| status.snapshots.timeline.clone().or_else(|| status.archive.as_ref()?.timeline.clone()))
+        .filter(|one| one.cluster_id == cluster_id)
+        .max()
+}
+
 /// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
 /// because the other history may need the backups from before they diverged.
 pub(super) fn has_conflict(service: &SnapshotService) -> bool {
@@ -92,6 +114,8 @@ struct TimelineKeeper {
     awaits_comparison: bool,
     /// True once the claims that were made before this start have been answered.
     has_caught_up: bool,
+    /// The revision with which this process started, until it has been compared with all backups.
+    unchecked_start: Option<UncheckedStart>,
     bucket: Option<S3Store>,
     logged: ReportDeduplicator,
 }
@@ -125,7 +149,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     let (mut token, mut views) = (service.context.token.subscribe(), view.subscribe());
     loop {
         let archive_changed = service.archive.next_change();
-        let timeline = keeper.current_timeline(&service).await;
+        let timeline = keeper.current_timeline(&service, &view).await;
         if let Some(timeline) = &timeline {
             service.served.send_if_modified(|served| served.replace(timeline.clone()).as_ref() != Some(timeline));
             Box::pin(keeper.round(&service, &view, &mut schedule, timeline)).await;
@@ -179,17 +203,20 @@ pub(crate) async fn record_fork(
 
 impl TimelineKeeper {
     /// Returns the timeline that the server is serving with a quorum, if it is known yet.
-    async fn current_timeline(&self, service: &SnapshotService) -> Option<Timeline> {
+    async fn current_timeline(&self, service: &SnapshotService, view: &ViewService) -> Option<Timeline> {
         let cluster_id = service.context.facts().ok()?.cluster_id;
         let is_current = |timeline: &Timeline| timeline.cluster_id == cluster_id;
         if service.settings.borrow().archive.is_on && !service.archive.is_failing() {
             return service.archive.timeline().filter(is_current);
         }
-        if let Some(timeline) = self.surveyed.as_ref().map(|(timeline, _)| timeline.clone()).filter(is_current) {
-            return Some(timeline);
+        let mut own = self.surveyed.as_ref().map(|(timeline, _)| timeline.clone()).filter(is_current);
+        if own.is_none() {
+            let catalog = locator(service, &cluster_id).ok()?.local_catalog().await.ok();
+            own = catalog.and_then(|catalog| catalog.viewer.timeline).or_else(|| Some(Timeline::first(&cluster_id)));
+            view.recent().await;
         }
-        let catalog = locator(service, &cluster_id).ok()?.local_catalog().await.ok();
-        Some(catalog.and_then(|catalog| catalog.viewer.timeline).unwrap_or_else(|| Timeline::first(&cluster_id)))
+        // Only a member's word counts, because a later timeline in the bucket may be a clone's.
+        if chooses_timeline(service) { own.max(timeline_of_members(view, &cluster_id)) } else { own }
     }
 
     async fn round(
@@ -211,7 +238,7 @@ impl TimelineKeeper {
         if !needs_survey {
             return;
         }
-        match Box::pin(self.survey(service, timeline)).await {
+        match Box::pin(self.survey(service, view, timeline)).await {
             Ok(pause) => {
                 self.logged.clear();
                 schedule.succeeded(pause);
@@ -248,17 +275,39 @@ impl TimelineKeeper {
 
     /// Writes and uploads the missing records, and publishes what may be pruned. Returns the time until the next
     /// survey.
-    async fn survey(&mut self, service: &SnapshotService, timeline: &Timeline) -> Result<Duration, AppError> {
-        let ServedTimelines { pending, machine_start, .. } = note_served(service, timeline).await?;
+    async fn survey(
+        &mut self,
+        service: &SnapshotService,
+        view: &ViewService,
+        timeline: &Timeline,
+    ) -> Result<Duration, AppError> {
+        let ServedTimelines { pending, machine_start, unchecked_start, .. } = note_served(service, timeline).await?;
+        if chooses_timeline(service) && !self.has_caught_up && self.unchecked_start.is_none() {
+            let time_ms = clock::unix_millis(clock::now());
+            let point =
+                ArchivePoint { timeline: timeline.clone(), revision: connect(service).await?.revision().await? };
+            let earlier = unchecked_start.filter(|start| start.point.timeline == *timeline);
+            self.unchecked_start = earlier.or(Some(UncheckedStart { point, time_ms }));
+        }
         let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
         let mut catalog = locator.catalog().await?;
         let copied_at = catalog.copied_at(timeline);
         if copied_at.is_some() {
             leave_timeline(service, timeline);
         }
-        if let Some(next) = Box::pin(timeline_without_archive(service, &catalog, timeline, copied_at)).await? {
+        let start = self.unchecked_start.as_ref();
+        if let Some(next) =
+            Box::pin(timeline_without_archive(service, view, &catalog, timeline, copied_at, start)).await?
+        {
             self.surveyed = Some((next, false));
             return Ok(Duration::ZERO);
+        }
+        if self.unchecked_start.is_some() {
+            if catalog.bucket_failure.is_none() {
+                self.unchecked_start = None;
+            }
+            let (data, start) = (service.context.data.clone(), self.unchecked_start.clone());
+            blocking(move || served::update(&data, |served| served.unchecked_start = start)).await??;
         }
         let missing = pending.iter().filter_map(|change| change.missing_record(&catalog.facts, &catalog.graph, node));
         let mut missing: Vec<TimelineRecord> = missing.collect();
@@ -337,27 +386,38 @@ async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<S
 /// has started at `copied_at`. Otherwise, the archive chooses the timeline.
 async fn timeline_without_archive(
     service: &SnapshotService,
+    view: &ViewService,
     catalog: &Catalog,
     timeline: &Timeline,
     copied_at: Option<ArchivePoint>,
+    start: Option<&UncheckedStart>,
 ) -> Result<Option<Timeline>, AppError> {
-    let (graph, context) = (&catalog.graph, &service.context);
-    let is_ahead = |revision| graph.summary(timeline).last_revision > revision;
-    if service.settings.borrow().archive.is_on || context.external.is_some() {
+    if !chooses_timeline(service) {
         return Ok(None);
     }
-    if let Some(followed) = graph.begun_by_others(timeline, &context.config.node_name) {
-        return Ok(Some(followed.clone()));
-    }
+    let graph = &catalog.graph;
+    // Clients may have written past the lost revisions before the bucket could be listed.
+    let outdated = start.filter(|start| {
+        let placed =
+            |one: &SnapshotFacts| SnapshotFacts { timeline: Some(graph.placement.timeline_of(one)), ..one.clone() };
+        start.point.timeline == *timeline && catalog.facts.snapshots.iter().any(|one| start.lacks(&placed(one)))
+    });
     let head = connect(service).await?.head().await?;
-    if head.cluster_id != timeline.cluster_id || (copied_at.is_none() && !is_ahead(head.revision)) {
+    let has_gone_back = outdated.is_some() || graph.summary(timeline).last_revision > head.revision;
+    if head.cluster_id != timeline.cluster_id || (copied_at.is_none() && !has_gone_back) {
         return Ok(None);
+    }
+    // Another member may have just left the timeline for the same reason.
+    view.fresh().await;
+    if let Some(followed) = timeline_of_members(view, &timeline.cluster_id).filter(|theirs| theirs > timeline) {
+        return Ok(Some(followed));
     }
     let (next, cause) = (
         graph.unused_after(timeline),
         if copied_at.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack },
     );
-    let shared = copied_at.unwrap_or(ArchivePoint { timeline: timeline.clone(), revision: head.revision });
+    let revision = outdated.map_or(head.revision, |start| start.point.revision);
+    let shared = copied_at.unwrap_or(ArchivePoint { timeline: timeline.clone(), revision });
     record_fork(service, &next, shared, cause).await?;
     Ok(Some(next))
 }

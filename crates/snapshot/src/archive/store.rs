@@ -192,6 +192,8 @@ pub(crate) struct SegmentPages {
     objects: ObjectPages,
     /// The key of the archive's folder.
     root: String,
+    /// The keys of the segments so far that have to be retrieved before they can be read.
+    pub(crate) cold: Vec<String>,
 }
 
 impl SegmentPages {
@@ -199,6 +201,7 @@ impl SegmentPages {
     pub(crate) fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<StoredSegment>>, S3Error>> {
         Box::pin(async move {
             let Some(page) = self.objects.next().await? else { return Ok(None) };
+            self.cold.extend(page.objects.iter().filter(|object| object.is_cold).map(|object| object.key.clone()));
             let segments = page.objects.into_iter().filter_map(|object| {
                 let name = SegmentName::parse(object.key.strip_prefix(&self.root)?)?;
                 Some(StoredSegment { name, size: object.size, is_local: false })
@@ -213,7 +216,7 @@ impl SegmentPages {
 pub struct BucketArchive(pub S3Store);
 
 impl BucketArchive {
-    fn key(&self, path: &str) -> String {
+    pub(crate) fn key(&self, path: &str) -> String {
         self.0.bucket.key(&format!("{ARCHIVE_DIR}/{path}"))
     }
 
@@ -242,7 +245,7 @@ impl BucketArchive {
     /// Lists the segments of `timeline` that end at the revision `from` or later, without checking their signatures.
     pub(crate) fn pages(&self, timeline: &Timeline, from: i64) -> SegmentPages {
         let (folder, after) = (self.key(&format!("{timeline}/")), self.key(&format!("{timeline}/{from:019}")));
-        SegmentPages { objects: self.0.bucket.stream_after(&folder, after), root: self.key("") }
+        SegmentPages { objects: self.0.bucket.stream_after(&folder, after), root: self.key(""), cold: Vec::new() }
     }
 
     /// Lists only the snapshots.

@@ -6,13 +6,18 @@
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
+use quorate_base::text::escape_control;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::snapshot_name::{ON_DEMAND, stem};
 
 use crate::archive::describe::zoned_second;
 use crate::archive::protect::RevisionEvidence;
 use crate::catalog::Catalog;
+use crate::list::ListedSnapshot;
+use crate::manifest::Manifest;
 
 /// The number of segments that are compared at one revision.
 const MAX_COMPARED_SEGMENTS: usize = 8;
@@ -38,7 +43,48 @@ diagnostic! { MixedTimeline {
     ),
 }}
 
+#[derive(Debug, thiserror::Error)]
+#[error("the newest matching snapshot, {0}, may be a clone's, or have writes that were lost in a rollback")]
+struct DivergedSnapshot(String);
+
+diagnostic! { DivergedSnapshot {
+    Self(name) => SnapshotAmbiguous(
+        "to use that snapshot anyway, give its full name, {name}. To find this cluster's own backups, run: quorate backups"
+    ),
+}}
+
 impl Catalog {
+    /// Checks whether the operator has chosen the snapshot with this `manifest` by typing `word`. As in RKE1, a base
+    /// name counts if the operator has given it to only this snapshot.
+    pub(crate) fn is_chosen_by(&self, word: &str, manifest: &Manifest) -> bool {
+        let is_own_name = word == manifest.base && word != ON_DEMAND && manifest.slot.is_none();
+        stem(word) == stem(&manifest.name)
+            || (is_own_name && self.manifests().all(|other| other.base != word || other.name == manifest.name))
+    }
+
+    /// Fails if `snapshot`, which quorate has chosen, may have been written by another copy of the cluster.
+    pub(crate) async fn refuse_contested_snapshot(
+        &mut self,
+        snapshot: &ListedSnapshot,
+        is_remote: bool,
+    ) -> Result<(), AppError> {
+        let (Some(timeline), Some(manifest)) = (self.timeline_of(snapshot), &snapshot.manifest) else { return Ok(()) };
+        let point = ArchivePoint { timeline, revision: manifest.revision };
+        let candidates = match &self.choice {
+            HistoryChoice::One(own) => std::slice::from_ref(own),
+            HistoryChoice::Several(all) => all,
+            HistoryChoice::None => &[],
+        };
+        if candidates.iter().any(|own| self.graph.is_diverged(&self.facts, own, &point)) {
+            return Err(DivergedSnapshot(escape_control(&snapshot.name)).into());
+        }
+        if is_remote {
+            Box::pin(self.refuse_mixed(&point)).await?;
+            Box::pin(self.refuse_moved(&point)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns what `segment` reveals about `revision`. A damaged file is reported when it is needed for a replay.
     async fn evidence_in(&self, segment: &StoredSegment, revision: i64) -> Result<Option<RevisionEvidence>, AppError> {
         let (name, keys, local) = (segment.name.clone(), self.keys.clone(), self.local.clone());

@@ -111,8 +111,8 @@ pub struct Catalog {
     pub(crate) directories: Vec<(PathBuf, Vec<ListedSnapshot>)>,
     /// All ordinary snapshots in the bucket.
     pub(crate) objects: Vec<BucketSnapshot>,
-    /// The keys of the snapshots and bases that have to be retrieved before they can be read.
-    cold: Vec<String>,
+    /// The keys of the listed files that have to be retrieved before they can be read.
+    cold: BTreeSet<String>,
     /// The bases that do not count.
     ignored_bases: ArchiveIndex,
     /// The revisions for which the bucket's segments are in `facts`, for each timeline that has segments there.

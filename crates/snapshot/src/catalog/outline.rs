@@ -53,6 +53,11 @@ impl Catalog {
         Ok(index)
     }
 
+    /// Like [`Self::outline`], but its windows only start at bases that can be read without a retrieval.
+    pub async fn restorable_outline(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Result<ArchiveIndex, AppError> {
+        Ok(self.outline(is_wanted).await?.without_bases(&self.cold_bases()))
+    }
+
     async fn outline_timeline(
         &self,
         bucket: &BucketArchive,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::archive::users::AuthVersion;
@@ -44,6 +45,9 @@ impl NewestFiles {
                 && let Some(page) = pages.next().await?
             {
                 listed.extend(page.iter().map(|segment| segment.name.path()));
+            }
+            if !pages.cold.is_empty() {
+                return Ok(false);
             }
         } else {
             let (bucket, prefix) = (&self.bucket.0.bucket, self.bucket.0.bucket.key(""));
@@ -88,6 +92,11 @@ impl Catalog {
     pub fn needs_retrieval(&self, history: &History) -> bool {
         let (Some(bucket), Some(newest)) = (&self.bucket, self.newest(history)) else { return false };
         let (index, point) = (&self.facts.index, &newest.point);
+        let first = choose_base(index, point).map_or(point.revision, |base| base.revision) + 1;
+        let is_cold = |one: &&StoredSegment| !one.is_local && self.cold.contains(&bucket.key(&one.name.path()));
+        if index.cover(&point.timeline, first, point.revision).segments.iter().any(is_cold) {
+            return true;
+        }
         let own = index.bases_of(&point.timeline).filter(|base| base.is_archive_base).max_by_key(|base| base.revision);
         let has_substitute = own.is_some_and(|own| {
             !self.cold.contains(&bucket.base_key(own))
@@ -95,6 +104,14 @@ impl Catalog {
         });
         !has_substitute
             && self.first_object(&newest).is_some_and(|(folder, name)| self.cold.contains(&folder.key(&name)))
+    }
+
+    /// Returns the bases that have to be retrieved before a restore can start from them.
+    #[must_use]
+    pub fn cold_bases(&self) -> Vec<BaseSnapshot> {
+        let Some(bucket) = &self.bucket else { return Vec::new() };
+        let in_bucket = self.facts.index.bases.iter().filter(|base| !base.is_local);
+        in_bucket.filter(|base| self.cold.contains(&bucket.store_of(base).bucket.key(&base.name))).cloned().collect()
     }
 
     /// Returns the files on which the newest state of `timeline` depends. The catalog must list only the bucket.

@@ -1,7 +1,7 @@
 //! Lists the stores for a catalog. In a bucket, it reads the records, the manifests, and each timeline's segments after
 //! its newest base, so the work does not grow with the age of the archive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -78,8 +78,8 @@ pub(super) struct BucketFiles {
     pub records: Vec<RecordFile>,
     /// The ordinary snapshots.
     pub objects: Vec<BucketSnapshot>,
-    /// The keys of the snapshots and bases that have to be retrieved before they can be read.
-    pub cold: Vec<String>,
+    /// The keys of the listed files that have to be retrieved before they can be read.
+    pub cold: BTreeSet<String>,
     /// The revisions that have been listed, for each timeline that has segments.
     pub listed: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
 }
@@ -95,7 +95,7 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing
     )?;
     let mut listing = UncheckedListing::default();
     listing.add_snapshots(objects.iter().map(|object| object.listed.clone()).collect(), false, false);
-    let cold =
+    let mut cold: BTreeSet<_> =
         objects.iter().chain(&bases).filter(|one| one.object.is_cold).map(|one| one.object.key.clone()).collect();
     listing.add_snapshots(bases.into_iter().map(|base| base.listed).collect(), false, true);
     // A planted base must not hide the segments before it, so check the signatures first.
@@ -109,7 +109,8 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing
     };
     let tails: Vec<_> = timelines.into_iter().map(tail).collect();
     let (mut tails, mut listed) = (stream::iter(tails).buffered(MAX_CONCURRENT_LISTINGS), BTreeMap::new());
-    while let Some(TimelineTail { timeline, from, segments }) = tails.try_next().await? {
+    while let Some(TimelineTail { timeline, from, segments, cold_keys }) = tails.try_next().await? {
+        cold.extend(cold_keys);
         listing.segments.extend(segments);
         check_segment_count(listing.segments.len())?;
         listed.insert(timeline, vec![from..=END]);
@@ -122,10 +123,11 @@ struct TimelineTail {
     timeline: Timeline,
     from: i64,
     segments: Vec<StoredSegment>,
+    cold_keys: Vec<String>,
 }
 
 async fn list_tail(bucket: &BucketArchive, timeline: Timeline, base: Option<i64>) -> Result<TimelineTail, AppError> {
-    let mut tail = TimelineTail { timeline, from: base.unwrap_or(0), segments: Vec::new() };
+    let mut tail = TimelineTail { timeline, from: base.unwrap_or(0), segments: Vec::new(), cold_keys: Vec::new() };
     let mut pages = bucket.pages(&tail.timeline, tail.from);
     while let Some(page) = pages.next().await? {
         if let Some(last) =
@@ -137,5 +139,5 @@ async fn list_tail(bucket: &BucketArchive, timeline: Timeline, base: Option<i64>
         tail.segments.extend(page);
         check_segment_count(tail.segments.len())?;
     }
-    Ok(tail)
+    Ok(TimelineTail { cold_keys: pages.cold, ..tail })
 }

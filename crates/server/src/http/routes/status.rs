@@ -272,6 +272,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
     let other_timelines = state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect();
     SnapshotsStatus {
         timeline_record: timelines::record_upload(&state.snapshots),
+        timeline: timelines::served_without_archive(&state.snapshots),
         other_timelines,
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {

@@ -23,6 +23,7 @@ use crate::snapshots::uploads::queue::MultipartUpload;
 pub(super) struct BucketSurvey {
     /// The bases, and an outline of the segments.
     pub index: ArchiveIndex,
+    pub cold_bases: Vec<BaseSnapshot>,
     pub is_enforced: bool,
     pub prune_failure: Option<ErrorReport>,
 }
@@ -67,7 +68,7 @@ pub(super) async fn survey(
         catalog = open_catalog(&service, &bucket, &timeline).await?;
     }
     let index = catalog.outline(own_timelines(&catalog)).await?;
-    Ok(BucketSurvey { index, is_enforced: catalog.is_enforced, prune_failure })
+    Ok(BucketSurvey { index, cold_bases: catalog.cold_bases(), is_enforced: catalog.is_enforced, prune_failure })
 }
 
 /// Uploads `base`. A multipart upload is recorded, so that its parts are removed if it is interrupted. Until the upload

@@ -31,7 +31,7 @@ use crate::snapshots::archive::compare::compare;
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::state::BucketComparison;
 use crate::snapshots::service::SnapshotService;
-use crate::snapshots::timelines::record_fork;
+use crate::snapshots::timelines::{record_fork, timeline_of_members};
 
 /// How long recording waits for the comparison with the bucket. Without the comparison, nothing is uploaded.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,16 +51,6 @@ struct BucketFinding {
     revision: i64,
     /// The timeline that has to be left, because it has writes that etcd lacks.
     left: Option<Timeline>,
-}
-
-/// Returns the latest timeline of the cluster `cluster_id` that another member has reported.
-pub(super) fn timeline_of_members(view: &ViewService, cluster_id: &str) -> Option<Timeline> {
-    let view = view.latest()?;
-    let serving = view.statuses.values().filter(|status| status.member.is_some());
-    serving
-        .filter_map(|status| status.archive.as_ref()?.timeline.clone())
-        .filter(|one| one.cluster_id == cluster_id)
-        .max()
 }
 
 /// Compares etcd with the bucket. `own` is the timeline that this server or another member has been recording.

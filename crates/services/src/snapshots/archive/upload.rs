@@ -19,11 +19,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::error::NotCompared;
-use crate::snapshots::archive::fork::{compare_with_bucket, timeline_of_members};
+use crate::snapshots::archive::fork::compare_with_bucket;
 use crate::snapshots::archive::state::BucketComparison;
 use crate::snapshots::archive::uploader::{PRUNE_INTERVAL, Uploader, list_interval};
 use crate::snapshots::bucket_watch::state::place_of;
 use crate::snapshots::service::SnapshotService;
+use crate::snapshots::timelines::timeline_of_members;
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the uploads may delay etcd's shutdown or restart.

@@ -157,6 +157,8 @@ pub(super) struct Uploader {
     published_keys: Option<Vec<KeyId>>,
     /// When the last listing of the whole archive began.
     outlined: Instant,
+    /// The bases in `index` that have to be retrieved before they can be read.
+    cold_bases: Vec<BaseSnapshot>,
     /// No file is overdue before the connection.
     connected: Instant,
     /// The timeline that was last listed, and when.
@@ -187,12 +189,13 @@ impl Uploader {
         log_ignored(&catalog.ignored);
         let is_own = bucket_upkeep::own_timelines(&catalog);
         let outline = timeout(OUTLINE_TIMEOUT, Box::pin(catalog.outline(&is_own))).await.ok().transpose()?;
-        let is_outlined = outline.is_some();
+        let (is_outlined, cold_bases) = (outline.is_some(), catalog.cold_bases());
         let mut index = outline.unwrap_or(catalog.facts.index);
         index.retain_timelines(is_own);
         let mut uploader = Self {
             bucket,
             index,
+            cold_bases,
             is_outlined,
             is_enforced: catalog.is_enforced,
             encryption,
@@ -251,6 +254,9 @@ impl Uploader {
         let behind_since_ms = self.missing(service, true).oldest_ms();
         service.archive.note(|state| {
             state.bucket.describe(&self.index);
+            if !self.cold_bases.is_empty() {
+                state.bucket.windows = self.index.clone().without_bases(&self.cold_bases).windows();
+            }
             (state.bucket.behind_since_ms, state.is_uploading) = (behind_since_ms, self.is_uploading);
         });
     }
@@ -567,7 +573,8 @@ impl Uploader {
 
     fn finish_survey(&mut self, service: &SnapshotService, done: Result<Result<BucketSurvey, AppError>, JoinError>) {
         let failure = match done.unwrap_or_else(|_| Err(WorkerPanicked.into())) {
-            Ok(BucketSurvey { mut index, is_enforced, prune_failure }) => {
+            Ok(BucketSurvey { mut index, cold_bases, is_enforced, prune_failure }) => {
+                self.cold_bases = cold_bases;
                 // The survey may have missed what was uploaded while it ran.
                 let (segments, bases) = std::mem::take(&mut self.before_survey);
                 let is_outlined = |new: &StoredSegment| {
