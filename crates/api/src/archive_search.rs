@@ -49,6 +49,8 @@ pub struct ArchiveSearchResponse {
     pub moment: Option<RestorableMoment>,
     /// True if later revisions may also have been written before the requested time. `notes` says why.
     pub is_moment_uncertain: bool,
+    /// The requested moment in Unix milliseconds, if it is a time.
+    pub requested_ms: Option<u64>,
     /// The reason why the requested moment cannot be restored, or why no key opens the changes. No changes are
     /// listed in either case.
     pub moment_failure: Option<ErrorReport>,
@@ -62,6 +64,8 @@ pub struct ArchiveSearchResponse {
     pub before_deletion: Option<RestorableMoment>,
     /// The number of keys without a lease in that deletion.
     pub deleted_keys: usize,
+    /// True if that deletion took several revisions, so that `before_deletion` may have outdated values.
+    pub is_deletion_spread: bool,
     /// Warnings about the result, such as damaged segments or an unreachable bucket.
     pub notes: Vec<String>,
 }

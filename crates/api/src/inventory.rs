@@ -242,7 +242,7 @@ impl InventoryEntry {
     #[must_use]
     pub fn comparable_revision(&self, status: &ServerStatus) -> Option<i64> {
         let is_same_cluster = self.manifest.as_ref()?.cluster_id == status.member.as_ref()?.cluster_id;
-        self.revision.filter(|_| is_same_cluster)
+        if is_same_cluster { self.revision } else { None }
     }
 
     fn add(&mut self, copy: SnapshotCopy) {

@@ -4,6 +4,7 @@
 //! described, and never sent in full.
 
 use quorate_base::error::ErrorReport;
+use quorate_base::shell::quote;
 use quorate_snapshot::display::ValueDescription;
 use serde::{Deserialize, Serialize};
 
@@ -172,6 +173,39 @@ pub struct CopyKeysRequest {
     pub plan: String,
 }
 
+impl CopyKeysRequest {
+    /// Returns the command that makes the same kind of repair. `keys` are the flags that select the keys. `source` is
+    /// the name of the data, and `last` is its revision, if that is known.
+    #[must_use]
+    pub fn command_line(&self, keys: &str, source: &str, last: Option<i64>) -> String {
+        let timeline = source.split_once(':').map(|(_, timeline)| format!(":{timeline}")).unwrap_or_default();
+        let at = |revision: i64| quote(&format!("{revision}{timeline}"));
+        let undone = self.revision.map(|before| before.saturating_add(1)).or(last);
+        let earlier = self.revision.or(last);
+        match undone {
+            Some(undone) if self.deleted => format!("quorate undelete {keys} --since={undone} --until={}", at(undone)),
+            Some(undone) if self.revert => {
+                format!("quorate revert {keys} --to={} --until={}", at(undone - 1), at(undone))
+            }
+            // copy-back --overwrite would turn a lock into a permanent key.
+            _ if self.skip_leased && self.overwrite => {
+                format!("quorate revert {keys} --to={}", earlier.map_or_else(|| quote(source), at))
+            }
+            _ => {
+                let revision = self.revision.map(|revision| format!(" --rev={revision}")).unwrap_or_default();
+                let policy = if self.overwrite {
+                    " --overwrite"
+                } else if self.skip_leased {
+                    " --skip-leased"
+                } else {
+                    ""
+                };
+                format!("quorate etcd-snapshot copy-back {} {keys}{revision}{policy}", quote(source))
+            }
+        }
+    }
+}
+
 /// The preview or the result of a copy.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -205,4 +239,23 @@ pub struct PlannedKey {
     pub current: Option<String>,
     /// The start of the value that is written, if the values were requested.
     pub restored: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_command_treats_leased_keys_as_the_request_does() {
+        for (skip_leased, overwrite, expected) in [
+            (false, false, "copy-back"),
+            (false, true, "--overwrite"),
+            (true, false, "--all --skip-leased"),
+            (true, true, "revert --all --to=7:c1-1"),
+        ] {
+            let request = CopyKeysRequest { skip_leased, overwrite, ..CopyKeysRequest::default() };
+            let command = request.command_line("--all", "@7:c1-1", Some(7));
+            assert!(command.contains(expected), "{command}");
+        }
+    }
 }

@@ -14,6 +14,7 @@ use quorate_api::snapshots::{SaveAllResponse, SaveSnapshotResponse};
 use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::text::format_bytes;
+use quorate_plan::archive::moment::{ArchivePosition, Moment};
 use quorate_plan::archive::resolve::ArchivePoint;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,17 +30,17 @@ pub enum RestoreSubject {
     /// The snapshot with this name.
     Snapshot(String),
     /// A moment in the archive. Its name has the form `@REVISION:TIMELINE`, so the dry run and the restore use the same
-    /// data.
-    Moment { name: String, point: ArchivePoint },
+    /// data. If the operator has entered a time, that time also selects the users and roles, which have no revision.
+    Moment { name: String, point: ArchivePoint, time_ms: Option<u64> },
     /// The data from before the restore with this ID.
     Undo(String),
 }
 
-/// The query parameter or form field that identifies a [`RestoreSubject`].
-#[derive(Clone, Copy, Debug)]
-pub struct SubjectParameter<'a> {
+/// A query parameter or form field that identifies a [`RestoreSubject`].
+#[derive(Clone, Debug)]
+pub struct SubjectParameter {
     pub name: &'static str,
-    pub value: &'a str,
+    pub value: String,
 }
 
 impl RestoreSubject {
@@ -66,11 +67,25 @@ impl RestoreSubject {
         typed == self.confirmation() || matches!(self, Self::Moment { name, .. } if name == typed)
     }
 
-    /// Returns the parameter that identifies the subject in a URL or a form.
-    pub fn parameter(&self) -> SubjectParameter<'_> {
+    /// Returns the value that identifies the subject in a command or a request.
+    pub fn argument(&self) -> String {
         match self {
-            Self::Snapshot(name) | Self::Moment { name, .. } => SubjectParameter { name: "name", value: name },
-            Self::Undo(operation) => SubjectParameter { name: "undo", value: operation },
+            Self::Moment { point, time_ms: Some(ms), .. } => {
+                Moment { position: ArchivePosition::Time(*ms), timeline: Some(point.timeline.clone()) }.to_string()
+            }
+            Self::Snapshot(name) | Self::Moment { name, .. } | Self::Undo(name) => name.clone(),
+        }
+    }
+
+    /// Returns the parameters that identify the subject in a URL or a form.
+    pub fn parameters(&self) -> Vec<SubjectParameter> {
+        let parameter = |name, value: &str| SubjectParameter { name, value: value.to_owned() };
+        match self {
+            Self::Moment { name, time_ms: Some(ms), .. } => {
+                vec![parameter("name", name), parameter("time", &ms.to_string())]
+            }
+            Self::Snapshot(name) | Self::Moment { name, .. } => vec![parameter("name", name)],
+            Self::Undo(operation) => vec![parameter("undo", operation)],
         }
     }
 }

@@ -8,11 +8,14 @@ use maud::{Markup, html};
 use quorate_api::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, ListedRevision};
 use quorate_api::endpoints;
 use quorate_api::keys::KeySource;
+use quorate_base::error::with_given_flags;
+use quorate_base::shell::quote;
 use quorate_plan::archive::moment::Moment;
 
 use super::context::DashboardContext;
 use super::formatting::with_thousands_separators;
-use super::key_source::{format_recorded, page_link};
+use super::key_source::{format_recorded, page_link, pasteable};
+use super::next_step::render_command;
 
 /// How long a page waits for the times in a key's history.
 const TIMES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +42,15 @@ pub async fn render_last_deletion(dashboard: &DashboardContext, prefix: &str) ->
     let request = ArchiveSearchRequest { last_deletion: Some(prefix.to_owned()), ..Default::default() };
     let found = search(dashboard, request, DELETION_TIMEOUT).await;
     let (Some(moment), count) = (found.before_deletion, found.deleted_keys) else { return Markup::default() };
+    if found.is_deletion_spread {
+        let prefix = quote(&format!("--prefix={}", pasteable(prefix).unwrap_or_else(|| "PREFIX".to_owned())));
+        return html! {
+            div.stack id="deletion" {
+                p { "Keys were deleted here in several steps, starting at " (format_recorded(moment.time_ms.unwrap_or_default())) ". To preview bringing back their last values, run:" }
+                (render_command(&format!("{} {prefix} --dry-run", with_given_flags("quorate undelete"))))
+            }
+        };
+    }
     let before =
         KeySource { source: Moment::exact(moment.timeline, moment.revision).to_string(), handle: String::new() };
     html! {

@@ -201,14 +201,12 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
 
 fn render_external_help(request: &CopyKeysRequest) -> Markup {
     let prefix = key_source::pasteable(&request.prefix).unwrap_or_else(|| "PREFIX".to_owned());
-    let mut words = vec![
-        with_given_flags("quorate etcd-snapshot copy-back"),
-        quote(&request.from.source),
-        quote(&format!("--prefix={prefix}")),
-    ];
-    words.extend(request.revision.map(|revision| format!("--rev={revision}")));
-    words.extend(request.overwrite.then(|| "--overwrite".to_owned()));
-    let command = words.join(" ");
+    let (keys, source) = (quote(&format!("--prefix={prefix}")), &request.from.source);
+    let last = key_source::pinned_point(source).map(|point| point.revision);
+    let command = request.command_line(&keys, source, last);
+    // The flags of this server follow the command's name, because the keys can contain any text.
+    let (name, arguments) = command.split_at(command.find(&format!(" {keys}")).unwrap_or(command.len()));
+    let command = with_given_flags(name) + arguments;
     html! {
         section.answer id="answer" {
             (layout::page_heading("", "Copy these keys back from the command line."))

@@ -77,13 +77,19 @@ impl RestoreView {
 }
 
 /// Parses `@REVISION:TIMELINE`. Returns `None` for any other name, including a moment whose meaning can change.
-fn parse_pinned_moment(name: &str) -> Option<RestoreSubject> {
+fn parse_pinned_moment(name: &str, time_ms: Option<u64>) -> Option<RestoreSubject> {
     let point = key_source::pinned_point(name)?;
-    Some(RestoreSubject::Moment { name: Moment::exact(point.timeline.clone(), point.revision).to_string(), point })
+    Some(RestoreSubject::Moment {
+        name: Moment::exact(point.timeline.clone(), point.revision).to_string(),
+        point,
+        time_ms,
+    })
 }
 
 fn parse_subject(asked: &RequestParams) -> Option<RestoreSubject> {
-    let parse = |name: &str| parse_pinned_moment(name).unwrap_or_else(|| RestoreSubject::Snapshot(name.to_owned()));
+    let time_ms = asked.get("time").and_then(|text| text.parse().ok());
+    let parse =
+        |name: &str| parse_pinned_moment(name, time_ms).unwrap_or_else(|| RestoreSubject::Snapshot(name.to_owned()));
     let snapshot = asked.get("name").map(parse);
     snapshot.or_else(|| asked.get("undo").map(|operation| RestoreSubject::Undo(operation.to_owned())))
 }
@@ -208,8 +214,8 @@ async fn find_restore_source(
             let point = RestorePoint { revision: row.comparable_revision(status), undone: None };
             Ok(RestoreSource { coordinator: dashboard.target.clone(), request, point })
         }
-        RestoreSubject::Moment { name, point } => {
-            let request = RestoreRequest { snapshot: name.clone(), ..RestoreRequest::default() };
+        RestoreSubject::Moment { point, .. } => {
+            let request = RestoreRequest { snapshot: subject.argument(), ..RestoreRequest::default() };
             let current = status.archive.as_ref().and_then(|archive| archive.timeline.as_ref());
             let revision = (current == Some(&point.timeline)).then_some(point.revision);
             let point = RestorePoint { revision, undone: None };
@@ -310,6 +316,17 @@ pub async fn submit(
     layout::page(&frame, dashboard.status().await.ok().as_ref(), &layout::error_heading(&refusal.to_report()))
 }
 
+/// Returns the exact name of the data in the last plan, if that plan was for `subject`.
+fn planned_name(dashboard: &DashboardContext, subject: &RestoreSubject) -> Option<String> {
+    let action = dashboard.actions.last()?;
+    match (action.what, action.end) {
+        (ActionKind::Plan(inputs), Some(Ok(ActionOutcome::Planned(plan, _)))) if inputs.subject == *subject => {
+            plan.exact_name
+        }
+        _ => None,
+    }
+}
+
 async fn start_restore(
     dashboard: &DashboardContext,
     subject: RestoreSubject,
@@ -318,6 +335,7 @@ async fn start_restore(
     let status = dashboard.status().await?;
     let RestoreSource { coordinator, request, .. } = find_restore_source(dashboard, &status, &subject).await?;
     let request = RestoreRequest {
+        snapshot: planned_name(dashboard, &subject).unwrap_or(request.snapshot),
         exclude: form.all(EXCLUDE_PARAMETER),
         without_quorum: form.get(WITHOUT_QUORUM_FIELD).is_some(),
         ..request

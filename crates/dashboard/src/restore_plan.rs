@@ -33,10 +33,14 @@ pub fn render_steps(current: usize) -> Markup {
 
 /// Returns the URL of the plan for `subject` without the servers in `exclude`.
 pub fn plan_url(subject: &RestoreSubject, exclude: &[String]) -> String {
-    let SubjectParameter { name, value } = subject.parameter();
     let mut query = form_urlencoded::Serializer::new(String::new());
-    query.append_pair(name, value).extend_pairs(exclude.iter().map(|node| (EXCLUDE_PARAMETER, node)));
+    query.extend_pairs(subject.parameters().into_iter().map(|parameter| (parameter.name, parameter.value)));
+    query.extend_pairs(exclude.iter().map(|node| (EXCLUDE_PARAMETER, node)));
     format!("restore?{}", query.finish())
+}
+
+fn render_subject_fields(subject: &RestoreSubject) -> Markup {
+    html! { @for SubjectParameter { name, value } in subject.parameters() { input type="hidden" name=(name) value=(value); } }
 }
 
 /// Returns the sorted names of the servers that do not take part.
@@ -73,7 +77,7 @@ pub fn dry_run_progress(action: &DashboardAction, subject: &RestoreSubject) -> M
 
 /// Renders a failed dry run or restore, with the ways to continue.
 pub fn render_failure(status: &ServerStatus, inputs: &PlanInputs, report: &ErrorReport) -> Markup {
-    let SubjectParameter { name, value } = inputs.subject.parameter();
+    let (subject, value) = (&inputs.subject, &inputs.subject.argument());
     let command = match inputs.subject {
         RestoreSubject::Undo(_) => format!("quorate etcd snapshot-restore --undo {}", quote(value)),
         _ => format!("quorate restore {}", quote(value)),
@@ -86,7 +90,7 @@ pub fn render_failure(status: &ServerStatus, inputs: &PlanInputs, report: &Error
             p { a.button id="again" href=(plan_url(&inputs.subject, &inputs.exclude)) { "Try again" } }
             @if !others.is_empty() && !status.datastore.is_shared() {
                 form.stack action="restore" {
-                    input type="hidden" name=(name) value=(value);
+                    (render_subject_fields(subject))
                     fieldset.options {
                         legend { "Exclude servers" }
                         @for node in others {
@@ -135,7 +139,7 @@ impl RestoreConfirmation<'_> {
                         @if self.is_on_earlier_timeline(status) { li id="earlier" { "This moment is on an earlier timeline, so it is from before the last restore or reset." } }
                         li { "The data passed a test restore: " (spell_count(usize::try_from(plan.keys).unwrap_or(usize::MAX), "key")) " at revision " (with_thousands_separators(plan.revision.unsigned_abs())) "." }
                         @if let Some(discards) = &plan.discards { li id="discards" { "This discards " (discards) "." } }
-                        @if plan.loss.is_some_and(|loss| loss.drops_leases) { li id="leases" { "All leases are deleted, together with their keys." } }
+                        @if plan.loss.is_some_and(|loss| loss.drops_leases) { li id="leases" { "All leases are deleted, together with their keys. To keep them, run " code { "quorate restore" } " with " code { "--keep-leases" } " instead." } }
                         li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
                         li { "Watches end with the error " code { "compacted" } ", so clients list their keys again." }
                         li { "The current data is kept, so you can undo this." }
@@ -185,7 +189,6 @@ impl RestoreConfirmation<'_> {
 
     fn render_form(&self, session: &BrowserSession) -> Markup {
         let (plan, subject) = (self.plan, &self.inputs.subject);
-        let SubjectParameter { name, value } = subject.parameter();
         let (act, verb, back) = match subject {
             RestoreSubject::Snapshot(name) => ("restore", "Restore", link("snapshot", "name", name)),
             RestoreSubject::Moment { name, .. } => ("restore", "Restore", link("timeline", "at", name)),
@@ -194,7 +197,7 @@ impl RestoreConfirmation<'_> {
         html! {
             form.stack id="confirm" method="post" action="restore" data-restarts {
                 (layout::csrf_field(session))
-                input type="hidden" name=(name) value=(value);
+                (render_subject_fields(subject))
                 @for server in plan.servers.iter().filter(|server| server.role == RestoreRole::Excluded) {
                     input type="hidden" name=(EXCLUDE_PARAMETER) value=(server.node);
                 }

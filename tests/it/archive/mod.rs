@@ -13,7 +13,7 @@ mod recording;
 mod restore;
 mod rotation;
 mod status;
-mod users;
+pub mod users;
 
 use std::path::{Path, PathBuf};
 

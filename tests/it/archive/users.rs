@@ -95,6 +95,11 @@ fn changed_users_of_an_external_etcd_get_a_base_without_a_raft_entry() {
 /// Regression test. The base that recorded the mistake was used, because it has the same revision.
 #[test]
 fn restore_to_a_time_brings_back_a_deleted_user() {
+    check_restore_of_deleted_user(|node, time| _ = node.quorate(&["restore", "--to", time, "--yes"]).succeeds());
+}
+
+/// Deletes a user, and checks that `restore` brings it back, given the time of the last write before the deletion.
+pub fn check_restore_of_deleted_user(restore: impl FnOnce(&Node, &str)) {
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store);
     node.start_settled();
@@ -104,7 +109,7 @@ fn restore_to_a_time_brings_back_a_deleted_user() {
     let time = super::time_of(&node, "key");
     node.etcdctl(&["user", "delete", "app"]);
     wait_archived(&node, &store, (3, false));
-    node.quorate(&["restore", "--to", &time, "--yes"]).succeeds();
+    restore(&node, &time);
     assert_eq!(node.etcdctl(&["user", "list"]).trim(), "app");
     node.stop();
 }

@@ -228,6 +228,9 @@ fn a_deletion_leads_to_exactly_its_keys() {
     browser.wait("#missing", "60 keys are missing");
     browser.wait("#folders", "/shop/orders/");
     browser.assert_readable("keys-before-deletion");
+    // No single moment need have the last values of keys that were deleted one by one.
+    browser.open(&format!("{}keys?prefix=/users/1", pages.address));
+    browser.wait("#deletion", "quorate undelete");
 
     browser.open(&format!("{}timeline?deleted=on", pages.address));
     browser.wait("#list li:first-child .links a:first-child", "Copy these 60 keys back");
@@ -254,4 +257,20 @@ fn a_deletion_leads_to_exactly_its_keys() {
     let copied = node.etcdctl(&["get", "--prefix", "/pg/", "--keys-only"]);
     assert_eq!([copied.split_whitespace().collect(), keys(&plan["keys"])], [["/pg/config"]; 2]);
     node.stop();
+}
+
+/// Regression test. The page turned the time into a revision, which selected later users.
+#[test]
+fn restore_to_a_time_has_the_users_of_that_time() {
+    let Some(browser) = Browser::start() else { return };
+    crate::archive::users::check_restore_of_deleted_user(|node, time| {
+        let pages = Pages::open(node, &browser);
+        browser.open(&format!("{}timeline", pages.address));
+        search(&browser, time);
+        browser.wait("#moment", "Restore this moment");
+        browser.click("#moment a.first");
+        confirm_restore(&browser);
+        browser.wait("#undo", "Undo the restore");
+        eventually("the restored data", || node.is_serving().then_some(()));
+    });
 }

@@ -60,10 +60,13 @@ fn only_the_deleted_keys_come_back() {
     put_leased(&node, "/jobs/lock", "held");
     node.etcdctl(&["del", "/jobs/1"]);
     put_leased(&node, "/jobs/lock", "taken over");
+    let before = format!("@{}", put(&node, "/jobs/2", "old"));
     node.etcdctl(&["del", "--prefix", "/jobs/"]);
     let plan = json(&node.quorate(&["undelete", "/jobs/", "--dry-run", "-ojson"]));
     let get = plan["notes"].as_array().unwrap().iter().find_map(|note| note.as_str()?.split_once("/jobs/lock, run: "));
     assert_eq!(node.type_hint(get.unwrap().1)[0].out.trim(), "taken over");
+    node.quorate(&["etcd-snapshot", "copy-back", &before, "--prefix=/jobs/", "--skip-leased"]).succeeds();
+    assert_eq!([value(&node, "/jobs/2"), value(&node, "/jobs/lock")], ["old", ""]);
     node.stop();
 }
 

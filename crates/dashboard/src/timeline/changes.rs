@@ -8,11 +8,14 @@ use quorate_api::status::ServerStatus;
 use quorate_base::error::ErrorReport;
 use quorate_plan::archive::moment::{Moment, to_utc};
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
 
 use super::query::{ListPosition, TimelineQuery};
 use super::summary::{format_exact_time, window_before};
+use crate::actions::RestoreSubject;
 use crate::document::{link, link_with_all};
 use crate::layout::{capitalize, with_thousands_separators};
+use crate::restore_plan::plan_url;
 use crate::{external, layout};
 
 fn moment_name(timeline: &Timeline, revision: i64) -> String {
@@ -34,7 +37,7 @@ pub fn render(status: &ServerStatus, found: &ArchiveSearchResponse, query: &Time
             @if let Some(failure) = &found.moment_failure {
                 (render_failure(failure, &found.nearest, query))
             } @else {
-                @if let Some(moment) = &found.moment { (render_moment(moment, query, is_external)) }
+                @if let Some(moment) = &found.moment { (render_moment(moment, found.requested_ms, query, is_external)) }
                 (render_list(status, found, query))
             }
         }
@@ -80,14 +83,16 @@ fn render_failure(failure: &ErrorReport, nearest: &[RestorableMoment], query: &T
     }
 }
 
-fn render_moment(moment: &RestorableMoment, query: &TimelineQuery, is_external: bool) -> Markup {
+fn render_moment(moment: &RestorableMoment, time_ms: Option<u64>, query: &TimelineQuery, is_external: bool) -> Markup {
     let name = moment_name(&moment.timeline, moment.revision);
+    let point = ArchivePoint { timeline: moment.timeline.clone(), revision: moment.revision };
+    let subject = RestoreSubject::Moment { name: name.clone(), point, time_ms };
     html! {
         div.stack.picked id="moment" {
             p { strong { (describe_moment(moment)) } }
-            @if is_external { (external::restore_commands(&name)) }
+            @if is_external { (external::restore_commands(&subject.argument())) }
             div.actions {
-                @if !is_external { a.button.first href=(link("restore", "name", &name)) { "Restore this moment…" } }
+                @if !is_external { a.button.first href=(plan_url(&subject, &[])) { "Restore this moment…" } }
                 a.button href=(keys_link(&name, &query.prefix)) { "Browse keys" }
             }
         }

@@ -9,7 +9,6 @@ use quorate_api::copy_back::CopyBackSummary;
 use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse};
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::{JobControl, blocking};
-use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_boltdb::walk::CONTINUE;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
@@ -119,18 +118,8 @@ fn select_keys(snapshot: &OpenSnapshot, request: &CopyKeysRequest) -> Result<Sel
 
 /// Returns the command that previews the same repair as `request`.
 fn command_line(snapshot: &OpenSnapshot, request: &CopyKeysRequest) -> String {
-    let (name, keys, undone) =
-        (snapshot.name(), selection(request).to_shell_options(), undone_revision(snapshot, request));
-    let timeline = name.split_once(':').map(|(_, timeline)| format!(":{timeline}")).unwrap_or_default();
-    if request.deleted {
-        return format!("quorate undelete {keys} --since={undone} --until={undone}{timeline}");
-    }
-    if request.revert {
-        return format!("quorate revert {keys} --to={}{timeline} --until={undone}{timeline}", undone - 1);
-    }
-    let revision = request.revision.map(|revision| format!(" --rev={revision}")).unwrap_or_default();
-    let overwrite = if request.overwrite { " --overwrite" } else { "" };
-    format!("quorate etcd-snapshot copy-back {} {keys}{revision}{overwrite} --dry-run", quote(name))
+    request.command_line(&selection(request).to_shell_options(), snapshot.name(), Some(snapshot.revision))
+        + " --dry-run"
 }
 
 fn plan_and_write(

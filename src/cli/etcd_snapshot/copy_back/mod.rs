@@ -60,6 +60,9 @@ pub(super) struct CopyBackArgs {
     /// Also overwrite existing keys that have a different value
     #[arg(long)]
     overwrite: bool,
+    /// Skip keys that had a lease, such as locks, instead of copying them as permanent keys
+    #[arg(long, conflicts_with = "overwrite")]
+    skip_leased: bool,
     /// List the keys, without writing any
     #[arg(long)]
     dry_run: bool,
@@ -104,9 +107,15 @@ impl CopyBackArgs {
 /// a snapshot from after the keys were deleted.
 fn retry_command(config: &Config, snapshot: &str, args: &CopyBackArgs) -> String {
     let command = config.invocation.command("etcd-snapshot copy-back");
-    let overwrite = if args.overwrite { " --overwrite" } else { "" };
+    let policy = if args.overwrite {
+        " --overwrite"
+    } else if args.skip_leased {
+        " --skip-leased"
+    } else {
+        ""
+    };
     format!(
-        "{command} {} {}{overwrite}{}",
+        "{command} {} {}{policy}{}",
         quote(snapshot),
         args.selection_options(&args.keys.selection()),
         args.etcd.to_shell_options()
@@ -136,6 +145,8 @@ pub(super) fn run(
     let selection = args.keys.selection();
     let (policy, content) = if args.overwrite {
         (RepairPolicy::Overwrite, browse::ValueDetail::Digest)
+    } else if args.skip_leased {
+        (RepairPolicy::Undelete, browse::ValueDetail::Length)
     } else {
         (RepairPolicy::CopyMissing, browse::ValueDetail::Length)
     };
@@ -161,7 +172,11 @@ pub(super) fn run(
         dry_run: args.dry_run,
         ..wanted.summary()
     };
-    let skipped = skipped_note(&snapshot, &summary, &mut writer, args);
+    let skipped = if args.skip_leased {
+        format!("quorate: left out {} with a lease\n", plural(wanted.leased.len(), "key"))
+    } else {
+        skipped_note(&snapshot, &summary, &mut writer, args)
+    };
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
         return print_dry_run(&summary, &wanted, args).inspect(|_| output::print_note(&skipped));

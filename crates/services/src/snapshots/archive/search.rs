@@ -9,6 +9,7 @@ use quorate_api::archive_search::{
     ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, HourlyRevisions, ListedKeys, ListedRevision,
     RestorableMoment, parse_utc_moment,
 };
+use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::text::{escape_control, is_control};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
@@ -59,7 +60,7 @@ async fn search_stores(
     let mut reader = ArchiveReader::open(&locator).await?;
     let mut response = ArchiveSearchResponse::default();
     if let Ok(history) = reader.select(None, "the archive") {
-        let index = reader.catalog.outline(|timeline| history.contains(timeline)).await?;
+        let index = reader.catalog.restorable_outline(|timeline| history.contains(timeline)).await?;
         response.windows = index.windows();
         response.is_current = position.is_some_and(|position| contains(&response.windows, &position));
         response.hours = count_by_hour(&index);
@@ -78,6 +79,7 @@ async fn search_stores(
                 let (revision, time_ms) = (deletion.first_revision - 1, Some(deletion.first_ms));
                 response.before_deletion = Some(RestorableMoment { timeline, revision, time_ms });
                 response.deleted_keys = deletion.keys;
+                response.is_deletion_spread = deletion.first_revision != deletion.last_revision;
             }
             Ok::<_, AppError>(())
         };
@@ -148,6 +150,10 @@ async fn look_up(
         Ok(point) => {
             let time_ms = recorded_at(reader, &point).await?;
             response.is_moment_uncertain = reader.doubt.is_some();
+            if let ArchivePosition::Time(ms) = moment.position {
+                // A time may be slightly in the future, and would then select later writes in a restore.
+                response.requested_ms = Some(ms.min(clock::unix_millis(clock::now())));
+            }
             response.moment = Some(RestorableMoment { timeline: point.timeline, revision: point.revision, time_ms });
         }
         Err(failure) if is_key_missing(&failure) => return Err(failure),

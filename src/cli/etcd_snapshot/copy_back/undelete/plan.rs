@@ -54,11 +54,11 @@ pub(super) fn to_text(plan: &UndeletePlan, summary: &CopyBackSummary, values: &[
 
 pub(super) fn to_json<'a>(
     plan: &'a UndeletePlan,
-    summary: &CopyBackSummary,
+    summary: &'a CopyBackSummary,
     values: &'a [PlannedKey],
 ) -> impl Serialize {
     #[derive(Serialize)]
-    struct Report<'a, K, L> {
+    struct Report<'a, K, E, L> {
         dry_run: bool,
         complete: bool,
         source: &'a str,
@@ -69,7 +69,7 @@ pub(super) fn to_json<'a>(
         others_searched_from: Option<String>,
         keys: K,
         copied: usize,
-        skipped_existing: L,
+        skipped_existing: E,
         skipped_leased: L,
         notes: &'a [String],
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -85,7 +85,7 @@ pub(super) fn to_json<'a>(
         others_searched_from: plan.others_from_ms.map(format_time),
         keys: KeyItems(plan.wanted.keys.keys()),
         copied: summary.copied,
-        skipped_existing: KeyItems(plan.wanted.existing.iter()),
+        skipped_existing: KeyItems(plan.wanted.existing.iter().chain(&summary.changed)),
         skipped_leased: KeyItems(plan.wanted.leased.iter()),
         notes: &plan.notes,
         values,
