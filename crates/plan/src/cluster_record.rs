@@ -135,6 +135,9 @@ pub struct ClusterRecord {
     /// True if a cluster of several servers was reset or restored here, and no other server has joined since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expects_others: bool,
+    /// The most members that the cluster has had since its last recovery, if it has ever been recovered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub most_members: Option<usize>,
     /// Why the local data must no longer be used. It is replaced once the other servers respond with a quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub distrusted: Option<String>,

@@ -7,6 +7,10 @@ use quorate_plan::restore::AuthChange;
 use quorate_snapshot::browse;
 use quorate_sql::datastore;
 
+/// The note for restored data without authentication, if the data in use cannot be read.
+pub(crate) const UNKNOWN_BEFORE_NOTE: &str =
+    "authentication is disabled in the restored data, so enable it again afterwards if this cluster has been using it";
+
 /// Combines the state of authentication before and after a restore with this server's configuration.
 pub fn change(config: &Config, before: Option<bool>, after: bool) -> AuthChange {
     AuthChange { before, after, has_open_urls: config.client_urls.iter().any(|url| url.access == ClientAccess::Open) }

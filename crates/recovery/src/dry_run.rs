@@ -79,7 +79,10 @@ impl RecoveryOperation<'_> {
         }
         let data = self.data.clone();
         let before = blocking(move || authentication::is_enabled_in_use(&data, lock::is_taken(&data))).await?;
-        report.notes.extend(authentication::change(self.config, before, inspection.auth_enabled).note());
+        let note = authentication::change(self.config, before, inspection.auth_enabled).note();
+        // The file of a SQL datastore cannot be read beside its server, and a warning must not follow the confirmation.
+        let is_unread = before.is_none() && self.data.datastore().is_some();
+        report.notes.extend(note.or_else(|| is_unread.then(|| authentication::UNKNOWN_BEFORE_NOTE.to_owned())));
         report.from = Some(verified.path);
         report.has_kubernetes_keys = inspection.has_kubernetes_keys;
         report.cleared_alarms = inspection.alarms;

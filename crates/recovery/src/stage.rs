@@ -291,6 +291,7 @@ impl RecoveryOperation<'_> {
         let mut former_servers = before.map(ClusterRecord::servers_left_behind).unwrap_or_default();
         former_servers.retain(|url| !servers.iter().any(|server| server.control_url.as_ref() == Some(url)));
         ClusterRecord {
+            most_members: None,
             cluster_id: format!("{:x}", spec.membership.cluster_id),
             epoch: before
                 .map(|cluster| cluster.epoch)

@@ -58,10 +58,9 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
         ConfiguredServer { url: url.to_string(), is_address: url.address().is_some(), matches }
     };
     let servers: Vec<_> = config.servers.iter().map(describe).collect();
-    let absent = AbsentServers::find(context.epoch, members.len(), &servers);
-    let mut is_complete = context.has_seen_all_servers.lock();
-    *is_complete |= absent.is_none();
-    if *is_complete { None } else { absent }
+    let mut most = context.most_members.lock();
+    *most = members.len().max(*most);
+    AbsentServers::find(context.epoch, members.len(), &servers).filter(|absent| *most < absent.configured)
 }
 
 /// Assesses this server alone, without its view of the other servers. This is what it reports to them.

@@ -80,8 +80,8 @@ pub struct ServerContext {
     pub pending_restart: Mutex<Vec<&'static str>>,
     /// The warnings about the configuration, as of the start or the last successful reload.
     pub config_warnings: Mutex<Vec<quorate_config::ConfigProblem>>,
-    /// Whether this process has seen as many members as `server` lists. Later removals are deliberate.
-    pub has_seen_all_servers: Mutex<bool>,
+    /// The most members that the cluster has had since its last recovery. Later removals are deliberate.
+    pub most_members: Mutex<usize>,
     /// Becomes true as soon as the server begins to stop.
     pub stopping: watch::Receiver<bool>,
 }

@@ -79,9 +79,9 @@ impl RestoreContext<'_> {
         let folder = bucket.0.bucket.url(&bucket.0.bucket.key(""));
         let choices = histories.iter().filter_map(|history| {
             let newest = catalog.newest(history)?;
-            let mut args = match newest.snapshot.filter(|_| !newest.is_archived) {
-                Some(snapshot) => vec![format!("{folder}{}", snapshot.name)],
-                None => vec![folder.clone(), format!("--to={}", newest.point)],
+            let mut args = match newest.snapshot {
+                Some(snapshot) if !newest.is_archived => vec![format!("{folder}{}", snapshot.name)],
+                _ => vec![folder.clone(), format!("--to={}", newest.point)],
             };
             args.extend(self.args.repeated_flags());
             let args: Vec<String> = args.iter().map(|arg| quote(&escape_control(arg))).collect();

@@ -38,7 +38,10 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     let mut context = assess(&given, args, first)?;
     let is_ambiguous =
         context.found.backups_failure.as_ref().is_some_and(|one| one.code == ErrorCode::SnapshotAmbiguous);
-    if let Some(second) = second.filter(|_| context.found.newest.is_none() && !is_ambiguous) {
+    if let Some(second) = second
+        && context.found.newest.is_none()
+        && !is_ambiguous
+    {
         context = assess(&given, args, second)?;
     }
     context.improve_advice();

@@ -18,7 +18,7 @@ use super::new_machine::{self, NewConfiguration};
 use super::plan::{RestoreSummary, sentence_list};
 use crate::cli::output::{OutputFormat, plural};
 use crate::cli::recovery_host::{self, RecoveryHost};
-use crate::cli::{interrupt, process};
+use crate::cli::{confirm, interrupt, process};
 
 fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<RecoverRequest, AppError> {
     let args = context.args;
@@ -66,6 +66,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
         return Ok(());
     }
     if let Some(origin) = planned.origin {
+        if confirm::will_prompt(context.args.yes) {
+            context.order().check_still_newest(&context.found, |request| context.host.assess(request))?;
+        }
         request.action = RequestedRecovery::Restore(origin.name);
     }
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
@@ -200,7 +203,10 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         format!("Start the server: {}", service("enable --now"))
     };
     let mut paragraphs = vec![format!("{done} {next}")];
-    if let Some(etcd) = report.needed_etcd.as_ref().filter(|_| plan.needs_start && plan.writes.is_empty()) {
+    if let Some(etcd) = &report.needed_etcd
+        && plan.needs_start
+        && plan.writes.is_empty()
+    {
         paragraphs.push(format!("Before you start it, make sure that the server uses `etcd-binary: {etcd}`."));
     }
     if context.found.situation.has_peers && report.serving.is_empty() {

@@ -1,15 +1,18 @@
 //! Different commands must give the same answer about the same server.
 
 use std::fs;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
 use quorate_base::error::ErrorCode;
+use quorate_base::shell::quote;
 use serde_json::Value;
 
 use super::{json, restore, restored};
 use crate::archive::{archiving, flush, put, start_archiving};
 use crate::kit::client_urls::enable_auth;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node};
+use crate::kit::{Etcd, Node, TOKEN, eventually_or};
 
 #[test]
 fn prompt_warns_about_a_snapshot_in_the_bucket_and_downloads_it_once() {
@@ -40,6 +43,12 @@ fn prompt_warns_about_a_snapshot_in_the_bucket_and_downloads_it_once() {
 fn start_dry_run_doctor_and_restore_agree_about_the_data() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     node.run_server_with(&["--dry-run"]).succeeds();
+    let foreign = tempfile::tempdir().unwrap();
+    if std::os::unix::fs::chown(foreign.path(), Some(65534), None).is_ok() {
+        let flag = format!("--etcd-snapshot-dir={}", foreign.path().display());
+        let [predicted, real] = [&[&flag, "--dry-run"][..], &[&flag]].map(|args| node.run_server_with(args));
+        assert!(predicted.code != Some(0) && predicted.error_code() == real.error_code(), "{predicted:?} {real:?}");
+    }
     start_archiving(&mut node);
     put(&node, "key", &"x".repeat(8192));
     flush(&node);
@@ -66,4 +75,50 @@ fn start_dry_run_doctor_and_restore_agree_about_the_data() {
     all_refuse(ErrorCode::DataIncomplete);
     fs::remove_dir_all(node.etcd_dir()).unwrap();
     all_refuse(ErrorCode::DataLost);
+}
+
+/// Runs `command` on a terminal, and calls `meanwhile` before it answers the prompt with yes. Returns the output of the
+/// command, which must fail.
+fn refused_after_prompt(command: &Command, meanwhile: impl FnOnce()) -> String {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let line = words.map(|word| quote(word.to_str().unwrap())).collect::<Vec<_>>().join(" ");
+    let (mut terminal, screen) = (Command::new("script"), tempfile::NamedTempFile::new().unwrap());
+    terminal.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh");
+    terminal.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let mut child = terminal.stdin(Stdio::piped()).stdout(screen.reopen().unwrap()).spawn().unwrap();
+    let (mut keyboard, output) = (child.stdin.take().unwrap(), || fs::read_to_string(screen.path()).unwrap());
+    eventually_or(|| format!("the prompt: {}", output()), || output().contains("[y/N]").then_some(()));
+    meanwhile();
+    writeln!(keyboard, "y").unwrap();
+    assert!(!child.wait().unwrap().success(), "{}", output());
+    output()
+}
+
+/// Regression test. A restore used a file that was replaced during the prompt, and ignored a backup that arrived then.
+#[test]
+fn backups_that_change_during_the_prompt_stop_the_restore() {
+    let store = Store::start();
+    let machine = || Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\n", store.config()));
+    let mut node = machine();
+    node.start_settled();
+    let [planned, other] = ["planned", "other"].map(|value| {
+        put(&node, "key", value);
+        let saved = json(&node.quorate(&["backup", "-ojson"]));
+        let file = node.dir.path().join(value);
+        fs::copy(node.server_dir().join("db/snapshots").join(saved["name"].as_str().unwrap()), &file).unwrap();
+        file
+    });
+    let online = node.quorate_command(&["restore", planned.to_str().unwrap()]);
+    let output = refused_after_prompt(&online, || fs::rename(&other, &planned).unwrap());
+    assert!(output.contains(ErrorCode::DatabaseChanged.name()), "{output}");
+    node.stop();
+
+    let new = machine();
+    let output = refused_after_prompt(&new.with_server_flags(&["restore"]), || {
+        node.start_ready();
+        put(&node, "key", "last");
+        node.quorate(&["backup"]).succeeds();
+        node.stop();
+    });
+    assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{output}");
 }

@@ -57,7 +57,16 @@ fn a_lost_quorum_is_recovered_while_the_survivor_runs() {
     assert_eq!(value(&cluster[2], "key"), "acknowledged");
     cluster[0].quorate(&["undelete", "deleted", "--yes"]).succeeds();
     assert_eq!(value(&cluster[0], "deleted"), "value");
-    cluster.stop();
+
+    // A later removal is deliberate, even after a restart.
+    cluster[2].stop();
+    cluster[0].quorate(&["member", "remove", "node3", "--yes"]).succeeds();
+    cluster[0].stop();
+    cluster[0].start_ready();
+    let problems = cluster[0].status_json()["problems"].to_string();
+    assert!(!problems.contains(&cluster[2].control_url()), "{problems}");
+    cluster[0].stop();
+    cluster[1].stop();
 }
 
 /// Regression test: the emptied servers took the restarted survivor for empty too, and its plan promised to lose
@@ -132,6 +141,7 @@ fn lost_data_is_replaced_by_the_newest_backup(mut node: Node, database: &str) {
     restore(&node, &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["start"]);
 
     fs::write(node.etcd_dir().join(database), vec![7; 65_536]).unwrap();
+    assert_ne!(node.run_server_with(&["--dry-run"]).code, Some(0));
     assert!(restored(&node, &[], "offline")["notes"].to_string().contains("damaged"));
     start_archiving(&mut node);
     assert_eq!(value(&node, "key"), "in the archive");

@@ -35,7 +35,7 @@ impl RestoreLoss {
     /// Drops the count if `is_partial` is true, because there may be more writes than the counted data has.
     #[must_use]
     pub fn uncounted_if(self, is_partial: bool) -> Self {
-        Self { revisions: self.revisions.filter(|_| !is_partial), ..self }
+        if is_partial { Self { revisions: None, ..self } } else { self }
     }
 
     /// Drops the count if it ends before `revision`, which the cluster is known to have reached.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_api::recovery::{BackupAccess, RecoveryAssessment};
-use quorate_base::error::{Advice, AdvisedAction, AppError, ErrorReport, ServiceVerb, diagnostic};
+use quorate_api::recovery::{AssessRequest, BackupAccess, RecoveryAssessment};
+use quorate_base::error::{Advice, AdvisedAction, AppError, ErrorCode, ErrorReport, ServiceVerb, diagnostic};
 use quorate_base::text::escape_control;
 use quorate_config::Config;
 use quorate_plan::command::advise;
@@ -66,6 +66,14 @@ diagnostic! { RestoreUsageError {
     }),
     Self::NewIdentity => Usage("omit the flag. A running cluster keeps its CAs anyway"),
 }}
+
+#[derive(Debug, thiserror::Error)]
+#[error("newer data has been backed up since the plan was made; nothing was changed")]
+struct NewerBackup;
+
+diagnostic!(NewerBackup => NewerDataElsewhere(
+    "stop any server that is still uploading, and run this command again. To continue anyway, add --accept-loss"
+));
 
 /// What the operator has asked `quorate restore` to do.
 pub struct RestoreOrder<'a> {
@@ -131,6 +139,28 @@ impl RestoreOrder<'_> {
             RestoreMethod::Online if self.new_identity => Err(RestoreUsageError::NewIdentity.into()),
             _ => Ok(method),
         }
+    }
+
+    /// Fails if the backups have gained writes while the operator was reading the plan for `found`, for example because
+    /// the old server was only stopped then. `assess` is only called if that is an obstacle.
+    pub fn check_still_newest(
+        &self,
+        found: &RecoveryAssessment,
+        assess: impl FnOnce(&AssessRequest) -> Result<RecoveryAssessment, AppError>,
+    ) -> Result<(), AppError> {
+        if !self.intent.wants_newest() || !self.intent.stops_at(RestoreObstacle::NewerData) {
+            return Ok(());
+        }
+        let access = self.access.clone();
+        let now = assess(&AssessRequest { access, needs_backups: true, needs_comparison: false, is_quick: true })?;
+        // An outage of the bucket is no obstacle, because the plan has already fetched the backup.
+        if let Some(failure) = now.backups_failure
+            && matches!(failure.code, ErrorCode::SnapshotAmbiguous | ErrorCode::WrongToken)
+        {
+            return Err(failure.into());
+        }
+        let is_newer = now.newest_cluster_id != found.newest_cluster_id || now.newest_revision > found.newest_revision;
+        if found.newest.is_some() && now.newest.is_some() && is_newer { Err(NewerBackup.into()) } else { Ok(()) }
     }
 
     /// Advises restoring the end of the timeline that the last restore has replaced.

@@ -206,7 +206,9 @@ async fn run_operation(
     let is_partial = !peers.silent.is_empty() || peers.fresher_node().is_some() || source_datastore.is_shared();
     report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
     report.notes.splice(0..0, notes);
-    if let Some((kept, _)) = report.revision.filter(|_| kind == OperationKind::Reset) {
+    if let Some((kept, _)) = report.revision
+        && kind == OperationKind::Reset
+    {
         let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;
         report.notes.splice(0..0, note);
     }

@@ -151,7 +151,9 @@ impl PeerCheck {
         if !peers.configured_serving.is_empty() && !force {
             return Err(ResetRefusal::HasQuorum { nodes: peers.configured_serving, is_restore, again }.into());
         }
-        if let Some(newer) = peers.newer_cas.take().filter(|_| !force) {
+        if let Some(newer) = peers.newer_cas.take()
+            && !force
+        {
             return Err(newer.into());
         }
         // The operator has given up any newer data on an excluded server.

@@ -138,7 +138,12 @@ pub(super) fn assemble(
         separate_cluster: Mutex::default(),
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
         root_setup_failure: Mutex::default(),
-        has_seen_all_servers: Mutex::default(),
+        most_members: Mutex::new(
+            remembered
+                .filter(|record| record.epoch == prepared.epoch)
+                .and_then(|record| record.most_members)
+                .unwrap_or(0),
+        ),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         binary,

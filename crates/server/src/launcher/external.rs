@@ -149,7 +149,7 @@ fn assemble(
         separate_cluster: Mutex::default(),
         host_not_switched: None,
         root_setup_failure: Mutex::default(),
-        has_seen_all_servers: Mutex::default(),
+        most_members: Mutex::default(),
         pending_restart: Mutex::default(),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         stopping: stopping_seen,

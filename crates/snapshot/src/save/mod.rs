@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use copy::CopyError;
 pub use error::SaveError;
-pub use publish::{prepare_dir, prepare_own_dir};
+pub use publish::{check_own_dir, prepare_dir, prepare_own_dir};
 use publish::{publish, write_manifest};
 use quorate_base::compression::Compression;
 use quorate_base::datadir::DataDir;

@@ -137,11 +137,20 @@ pub fn prepare_dir(dir: &Path) -> Result<(), SaveError> {
 /// # Errors
 /// If [`prepare_dir`] fails, the directory belongs to another user, or its permissions cannot be fixed.
 pub fn prepare_own_dir(dir: &Path) -> Result<(), SaveError> {
-    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     prepare_dir(dir)?;
     share::record_mount(dir);
+    if let Some(mode) = check_own_dir(dir)? {
+        durable::set_mode(dir, mode)?;
+        tracing::warn!(path = %dir.display(), "the snapshot directory was writable by all users; fixed its permissions");
+    }
+    Ok(())
+}
+
+/// Fails if another user controls the existing directory `dir`. Returns the mode to set if all users can write to it.
+pub fn check_own_dir(dir: &Path) -> Result<Option<u32>, SaveError> {
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     if host::file_system(dir) == FileSystemKind::Network {
-        return Ok(());
+        return Ok(None);
     }
     let found = std::fs::metadata(dir).on("stat", dir)?;
     let us = nix::unistd::geteuid().as_raw();
@@ -151,12 +160,10 @@ pub fn prepare_own_dir(dir: &Path) -> Result<(), SaveError> {
     }
     let mode = found.permissions().mode();
     if mode & 0o1002 != 0o0002 {
-        return Ok(());
+        return Ok(None);
     }
     if found.uid() != us {
         return Err(exposed("it is writable by all users".into()));
     }
-    durable::set_mode(dir, mode & 0o7775)?;
-    tracing::warn!(path = %dir.display(), "the snapshot directory was writable by all users; fixed its permissions");
-    Ok(())
+    Ok(Some(mode & 0o7775))
 }

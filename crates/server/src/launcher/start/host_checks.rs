@@ -142,9 +142,9 @@ pub(crate) fn quota_warning(config: &Config, data: &DataDir) -> Option<(String, 
     disk_space::quota_warning(config.known_quota(), host::disk::disk_usage(&data.storage()).ok()?)
 }
 
-fn check_space(data: &DataDir, is_new: bool) -> Result<(), HostCheckError> {
+pub(super) fn check_space(data: &DataDir, is_new: bool) -> Result<(), HostCheckError> {
     let dir = data.storage();
-    let Some(free) = host::free_bytes(&dir) else { return Ok(()) };
+    let Some(free) = dir.ancestors().find_map(host::free_bytes) else { return Ok(()) };
     match disk_space::assess(free, is_new) {
         FreeSpace::Enough => {}
         FreeSpace::Low => {

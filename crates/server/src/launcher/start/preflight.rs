@@ -20,10 +20,11 @@ use quorate_plan::start::{self, DataState, StartDecision, StartFacts, StartPlan}
 use quorate_recovery::adopt;
 use quorate_recovery::known_backups::{self, KnownSnapshots};
 use quorate_recovery::offline::is_restore_unfinished;
-use quorate_snapshot::data_checks;
+use quorate_snapshot::save::check_own_dir;
+use quorate_snapshot::{data_checks, share};
 
 use crate::launcher::start::empty_start::StartStep;
-use crate::launcher::start::host_checks::HostCheckError;
+use crate::launcher::start::host_checks::{self, HostCheckError};
 use crate::launcher::start::{clone_detection, empty_start, removed};
 
 /// The state of the data directory after any interrupted recovery has been finished or rolled back.
@@ -157,8 +158,10 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
         return notice("this server was removed from its cluster, and will join it again", None);
     }
     let record = found.remembered.clone().unwrap_or_default();
-    if state == DataState::Present && datastore.is_etcd() {
-        clone_detection::own_identity(data, &record).await?;
+    if state == DataState::Present {
+        if datastore.is_etcd() {
+            clone_detection::own_identity(data, &record).await?;
+        }
         let stored = data.clone();
         if !is_running && let Some(fault) = blocking(move || data_checks::find_fault(&stored)).await?? {
             if record.member_count() > 1 {
@@ -176,6 +179,15 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
         }
         StartStep::Ready(plan) => plan.decision,
     };
+    if decision == StartDecision::NewCluster {
+        host_checks::check_space(data, true)?;
+        if let Some(dir) = config.snapshot.dir.clone() {
+            blocking(
+                move || if share::check(&dir).is_ok() && dir.exists() { check_own_dir(&dir).map(drop) } else { Ok(()) },
+            )
+            .await??;
+        }
+    }
     match decision {
         StartDecision::Resume => Ok(None),
         StartDecision::NewCluster if found.remembered.is_none() && empty_start::is_undecided(config, &known) => {
