@@ -243,6 +243,10 @@ fn a_rehearsal_never_replaces_its_original() {
     let (original, rehearsed) = (timeline(&production), timeline(&copy));
     // Production is idle, so only its record shows that it is still running.
     wait_record(&store, &[&original, "outlived"]);
+    for (node, other) in [(&production, &rehearsed), (&copy, &original)] {
+        let command = format!("backups abandon {other}");
+        eventually("the warning", || node.status_json()["warnings"].to_string().contains(&command).then_some(()));
+    }
     for moment in ["@latest", "@-0s", "latest"] {
         assert_eq!([value_at(&production, moment, "key"), value_at(&copy, moment, "key")], ["original", "rehearsed"]);
     }

@@ -36,6 +36,20 @@ impl TimelineGraph {
         self.rivals(own).into_iter().filter_map(conflict).collect()
     }
 
+    /// Returns a history that has run beside `own`, because one of them was reset or restored from the other, which has
+    /// then voided that claim. A restore on a new machine has to choose between them.
+    #[must_use]
+    pub fn recovered_copy(&self, own: &History) -> Option<History> {
+        let joins = |one: &History, other: &History| {
+            let is_only_in = |timeline| one.contains(timeline) && !other.contains(timeline);
+            self.links.iter().any(|link| link.is_outlived && is_only_in(&link.newer) && other.contains(&link.older))
+        };
+        let conflicts = self.conflicts(own);
+        self.rivals(own).into_iter().find(|other| {
+            (joins(own, other) || joins(other, own)) && conflicts.iter().all(|conflict| conflict.other != *other)
+        })
+    }
+
     fn began_with(&self, timeline: &Timeline, reason: RecordReason) -> bool {
         self.summary(timeline).origin.as_ref().is_some_and(|origin| origin.reason == reason)
     }
@@ -168,6 +182,22 @@ mod tests {
             let graph = folder.graph();
             let causes: Vec<_> = graph.conflicts(&graph.history(&timeline(own))).iter().map(|one| one.cause).collect();
             assert_eq!(causes, Vec::from_iter(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn recovered_copy_is_found_from_both_sides_until_it_is_abandoned() {
+        for reason in [Reset, Restored] {
+            let recovered = original().record("b", reason, 50, &[("a", 15)]).snapshot("b", 99, 51);
+            let beside = recovered.clone().outlive("a", 60);
+            let abandoned = beside.clone().record("a", Abandoned, 70, &[("b", 99)]);
+            for (folder, own, expected) in
+                [(&recovered, "b", None), (&beside, "a", Some("b")), (&beside, "b", Some("a")), (&abandoned, "a", None)]
+            {
+                let graph = folder.graph();
+                let found = graph.recovered_copy(&graph.history(&timeline(own))).map(|other| other.head);
+                assert_eq!(found, expected.map(timeline), "{reason:?} {own}");
+            }
         }
     }
 

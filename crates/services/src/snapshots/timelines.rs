@@ -129,12 +129,15 @@ pub(crate) fn is_leader(service: &SnapshotService) -> bool {
     service.context.external.is_some() || service.context.facts().is_ok_and(|facts| facts.is_leader)
 }
 
-/// Checks whether this server lists the records. A server has to notice a conflict that another server reports, and the
-/// decision on any conflict that it reports itself.
+/// Checks whether this server lists the records. A server has to notice a conflict or a timeline that another server
+/// reports, and the decision on any conflict that it reports itself.
 fn polls(service: &SnapshotService, view: &ViewService) -> bool {
     let is_conflict = |code| [ErrorCode::EtcdWentBack, ErrorCode::SnapshotAmbiguous].contains(&code);
     let is_reported = view.latest().is_some_and(|view| {
-        view.statuses.values().flat_map(|status| &status.problems).any(|problem| is_conflict(problem.code))
+        view.statuses.values().any(|status| {
+            status.problems.iter().any(|one| is_conflict(one.code))
+                || status.snapshots.other_timelines.len() > service.timelines.borrow().rivals.len()
+        })
     });
     is_reported || is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
 }

@@ -287,7 +287,8 @@ impl Catalog {
     pub fn rival_notes(&self, history: &History) -> Vec<String> {
         let describe = |rival: &History| {
             format!(
-                "passed over the backups of another timeline: {}. If no cluster uses it any more, run: {}",
+                "passed over the backups of another timeline: {}. If no cluster uses it, and you do not need \
+                 its data, run: {}",
                 self.describe_history(rival),
                 abandon_command(&rival.head)
             )

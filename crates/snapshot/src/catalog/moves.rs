@@ -81,19 +81,25 @@ impl Catalog {
         if self.has_taken_part(&moves) { confirming_record(own, &moves, &self.viewer.node) } else { None }
     }
 
-    /// Returns a warning if the viewer's cluster has moved, and a restore on a new machine would therefore stop to ask.
+    /// Returns a warning if the viewer's cluster has been moved or copied, and a restore on a new machine would
+    /// therefore stop to ask.
     #[must_use]
     pub fn move_warning(&self, invocation: &CliInvocation) -> Option<SecurityWarning> {
-        let time = zoned_second(self.move_confirmation()?.time_ms);
+        let (cause, command) = if let Some(confirmation) = self.move_confirmation() {
+            let time = zoned_second(confirmation.time_ms);
+            let cause = format!("this cluster was moved or copied before {time}, so it prunes nothing in the bucket");
+            (cause, "backups confirm".to_owned())
+        } else {
+            let other = self.graph.recovered_copy(&self.graph.history(self.viewer.timeline.as_ref()?))?;
+            let cause = "another copy of this cluster has written to the same backups".to_owned();
+            (cause, format!("backups abandon {}", other.head))
+        };
         Some(SecurityWarning {
             code: ErrorCode::SnapshotAmbiguous,
-            message: format!(
-                "this cluster was moved or copied before {time}, so it prunes nothing in the bucket, and a restore on \
-                 a new machine asks which state to use"
-            ),
+            message: format!("{cause}, and a restore on a new machine asks which state to use"),
             next: format!(
-                "if this is a clone, set `etcd-s3: false`. If this is the real cluster, run: {}",
-                invocation.command("backups confirm")
+                "if this is a clone, set `etcd-s3: false`. If this is the real cluster, stop any copy, and run: {}",
+                invocation.command(&command)
             ),
         })
     }
