@@ -215,7 +215,8 @@ fn primary_keeps_its_lock_while_debians_etcd_moves_in_and_out() {
         add_peer_certificate(machine, is_last);
         patroni.verify(machine);
     }
-    for machine in &machines {
+    // The last host is already prepared, so it goes first.
+    for machine in machines.iter().rev() {
         take_over(machine);
         patroni.verify(machine);
     }
