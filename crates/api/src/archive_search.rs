@@ -38,6 +38,7 @@ pub struct ChangeQuery {
 /// The response to `POST /v1/archive/search`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "each answers a separate part of the request")]
 pub struct ArchiveSearchResponse {
     /// The ranges that can be restored from this server and the bucket together, oldest first.
     pub windows: Vec<ArchiveWindow>,

@@ -123,8 +123,7 @@ pub(super) fn assemble(
         defragmentation: signals.clone(),
         member_name: prepared.identity.name.clone(),
         epoch: prepared.epoch,
-        directory: ServerDirectory::from_record(remembered.or(prepared.intended.as_ref()))
-            .adopted_if(data.adoption().exists()),
+        directory: first_directory(&data, remembered.or(prepared.intended.as_ref())),
         token: prepared.token,
         seal: seal_seen,
         uploads_by_default: watch::Sender::new(None),
@@ -138,12 +137,7 @@ pub(super) fn assemble(
         separate_cluster: Mutex::default(),
         host_not_switched: prepared.kept_host.map(|kept| kept.problem),
         root_setup_failure: Mutex::default(),
-        most_members: Mutex::new(
-            remembered
-                .filter(|record| record.epoch == prepared.epoch)
-                .and_then(|record| record.most_members)
-                .unwrap_or(0),
-        ),
+        most_members: Mutex::new(most_members(remembered, prepared.epoch)),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         binary,
@@ -484,4 +478,13 @@ impl ServiceInputs<'_> {
             answers: watch::Sender::new(()),
         })
     }
+}
+
+fn first_directory(data: &DataDir, record: Option<&ClusterRecord>) -> ServerDirectory {
+    ServerDirectory::from_record(record).adopted_if(data.adoption().exists())
+}
+
+/// Returns the most members that the cluster has had in this `epoch`.
+fn most_members(record: Option<&ClusterRecord>, epoch: u64) -> usize {
+    record.filter(|record| record.epoch == epoch).and_then(|record| record.most_members).unwrap_or(0)
 }

@@ -82,7 +82,7 @@ pub async fn prepare(
         LocalSnapshot { path, input: SnapshotInput::default() }
     };
     let _key = request.file_key.clone().map(LentFileKey::new);
-    let built = build(service, request, own, snapshot, job).await;
+    let built = Box::pin(build(service, request, own, snapshot, job)).await;
     if is_download {
         durable::remove_dir_all(&context.data.downloads())?;
         // The coordinator does this last, because it usually has to wait for the other servers.

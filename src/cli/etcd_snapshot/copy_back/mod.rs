@@ -48,6 +48,7 @@ Examples:
   quorate etcd-snapshot copy-back latest --prefix /prod/
   quorate etcd-snapshot copy-back monday --prefix /prod/ --overwrite
   quorate etcd-snapshot copy-back latest --namespace shop")]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub(super) struct CopyBackArgs {
     /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, or a moment such as `@-15m`
     #[arg(value_name = "SNAPSHOT")]
