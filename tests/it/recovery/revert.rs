@@ -23,7 +23,9 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     node.etcdctl(&["del", "/app/gone"]);
     put(&node, "/app/new", "created");
     let bad = put(&node, "/app/a", "bad");
+    let held = crate::archive::revision(&node).to_string();
     put_leased(&node, "/app/lock", "second");
+    node.quorate(&["revert", "/app/lock", "--to", &held, "--yes"]).fails(ErrorCode::KeysChanged, &["/app/lock"]);
     put(&node, "/other", "later");
     put_leased(&node, "/app/expired", "held");
     node.etcdctl(&["del", "/app/expired"]);

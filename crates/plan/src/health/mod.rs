@@ -445,7 +445,7 @@ fn retired_writes_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthPro
         let (old, invocation) = (&path.to_string_lossy(), &seen.invocation);
         let save = invocation.action(&["etcd-snapshot", "save"]);
         let diff = invocation.action(&["etcd-snapshot", "diff", "latest", old]);
-        let copy = invocation.action(&["etcd-snapshot", "copy-back", old, "--all"]);
+        let copy = invocation.action(&["etcd-snapshot", "copy-back", old, "--all", "--skip-leased"]);
         let delete = invocation.action(&["space", "--delete-old", old]).when(ActionCondition::LossAccepted);
         let text = format!(
             "see which keys differ (+ marks keys that are only in the old data): {save} && {diff}. To copy back the \

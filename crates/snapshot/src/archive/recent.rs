@@ -33,8 +33,8 @@ pub struct PrefixChanges {
 impl fmt::Display for DiscardedChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |one: &PrefixChanges| format!("{} under {}", plural(one.changes, "change"), one.prefix);
-        let rest = if self.complete { "" } else { ", and possibly others" };
-        write!(f, "{}{rest}", self.prefixes.iter().map(describe).collect::<Vec<_>>().join(", "))
+        let (bound, rest) = if self.complete { ("", "") } else { ("at least ", ", and possibly others") };
+        write!(f, "{bound}{}{rest}", self.prefixes.iter().map(describe).collect::<Vec<_>>().join(", "))
     }
 }
 

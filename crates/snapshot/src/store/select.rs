@@ -285,7 +285,7 @@ pub(super) async fn newest_good(
         log.warn(signature_warning(&known.all[at]));
         return known.to_located(at).await;
     }
-    let hint = other_server_hint(&origins, word).or_else(|| no_match_hint(&candidates, word, owner));
+    let hint = other_server_hint(catalog, &origins, word).or_else(|| no_match_hint(&candidates, word, owner));
     Err(not_found(catalog, word, hint, list).into())
 }
 
@@ -452,7 +452,7 @@ fn no_match_hint(candidates: &[SelectCandidate], word: &str, owner: &SnapshotOwn
 }
 
 /// Returns a hint that names the newest snapshot that another server took with the base name `word`.
-fn other_server_hint(origins: &[(&StoreCandidates, usize)], word: &str) -> Option<String> {
+fn other_server_hint(catalog: &Catalog, origins: &[(&StoreCandidates, usize)], word: &str) -> Option<String> {
     let all = origins.iter().map(|(known, index)| (*known, *index));
     // Without a manifest, the node name is unknown, and so is the end of the base name.
     let is_alike = |(known, index): &(&StoreCandidates, usize)| {
@@ -460,7 +460,10 @@ fn other_server_hint(origins: &[(&StoreCandidates, usize)], word: &str) -> Optio
         let base = listed.origin().base;
         base == word || (base.is_empty() && listed.name.starts_with(&format!("{word}-")))
     };
-    let (known, index) = all.filter(is_alike).max_by_key(|(known, index)| known.all[*index].created)?;
+    let recency = |listed: &ListedSnapshot| {
+        (catalog.choice.chosen().and_then(|history| catalog.position_of(history, listed)), listed.created)
+    };
+    let (known, index) = all.filter(is_alike).max_by_key(|(known, index)| recency(&known.all[*index]))?;
     let name = escape_control(&known.all[index].name);
     Some(format!(
         "{name} has this base name, but was taken by {}, so specify it by its full name.",

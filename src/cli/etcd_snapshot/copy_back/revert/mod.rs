@@ -43,12 +43,18 @@ enum RevertError {
     Unconfirmed { command: String },
     #[error("clients have changed {} again, which the revert has left alone: {keys}", plural(*count, "key"))]
     Changed { count: usize, keys: String, again: String },
+    #[error("{0} was not reverted, because it has or had a lease")]
+    Leased(String),
 }
 
 diagnostic! { RevertError {
     Self::NoTarget { preview } => Usage("find the revision with a preview, and pass it to --to: {preview}"),
     Self::Unconfirmed { command } => Usage("to carry out this plan, run: {command}"),
     Self::Changed { again, .. } => KeysChanged("check those keys. {again}"),
+    Self::Leased(_) => KeysChanged(
+        "let the client that owns the lease write it again. To write the earlier value as a permanent key, use: quorate \
+         etcd-snapshot copy-back @REVISION --prefix KEY --overwrite"
+    ),
 }}
 
 /// A plan, and its result once it has been carried out.
@@ -225,11 +231,15 @@ impl Revert {
         written
     }
 
-    /// Fails if clients have changed some keys again, whether before or after the plan was made.
+    /// Fails if clients have changed some keys again, whether before or after the plan was made. Also fails if the
+    /// operator has named a key with a lease, so that nothing was reverted.
     fn check_conflicts(&self, request: &RepairRequest<'_>, args: &RevertArgs) -> Result<AppExitCode, AppError> {
         let (changed, to) =
             ([&self.plan.conflicts[..], &self.summary.changed].concat(), exact_moment(&self.target.point));
         let deletes = if args.delete_created { " --delete-created" } else { "" };
+        if !args.flags.dry_run && self.reverted() == 0 && self.plan.leased.contains(&request.scope.prefix) {
+            return Err(RevertError::Leased(shortened_key(&request.scope.prefix)).into());
+        }
         if changed.is_empty() || args.flags.dry_run {
             return Ok(AppExitCode::Done);
         }
@@ -267,6 +277,7 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
     let (planned, count) = (request.command(&revert.flags), revert.plan.changed_keys().count());
     if flags.dry_run || count == 0 {
         revert.plan.count_dry_run(&mut revert.summary);
+        revert.summary.complete &= count > 0 || !revert.plan.leased.contains(&request.scope.prefix);
         if !output::print_structured(&revert.to_json(), flags.output)? {
             let result = match count {
                 0 if args.to.is_none() => format!(
