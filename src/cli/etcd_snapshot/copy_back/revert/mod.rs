@@ -52,8 +52,8 @@ diagnostic! { RevertError {
     Self::Unconfirmed { command } => Usage("to carry out this plan, run: {command}"),
     Self::Changed { again, .. } => KeysChanged("check those keys. {again}"),
     Self::Leased(_) => KeysChanged(
-        "let the client that owns the lease write it again. To write the earlier value as a permanent key, use: quorate \
-         etcd-snapshot copy-back @REVISION --prefix KEY --overwrite"
+        "let the client that owns the lease write it again. To read the earlier value, use: quorate etcd-snapshot get \
+         @REVISION KEY"
     ),
 }}
 
