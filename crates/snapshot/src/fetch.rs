@@ -295,11 +295,11 @@ impl SnapshotLocator {
                 }
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
-            if let (Some(catalog), Some(manifest)) = (&mut catalog, &manifest)
-                && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), manifest)
+            if let (Some(catalog), Some(listed)) = (&mut catalog, manifest.as_ref().map(listed_from))
+                && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), &listed)
             {
                 let is_remote = matches!(located, LocatedSnapshot::Remote(_));
-                Box::pin(catalog.refuse_contested_snapshot(&listed_from(manifest), is_remote)).await?;
+                Box::pin(catalog.refuse_contested_snapshot(&listed, is_remote)).await?;
             }
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };

@@ -253,6 +253,10 @@ fn a_rehearsal_never_replaces_its_original() {
     let pruned = json(&copy, &["prune", "--name=on-demand", "--snapshot-retention=1", "--s3"]).to_string();
     assert_eq!(store.objects("prod").len(), 2, "{pruned}");
     production.quorate(&["backups", "abandon", &original, "--yes"]).fails(ErrorCode::RequestRefused, &[&original]);
+    for _ in 0..2 {
+        copy.quorate(&["etcd-snapshot", "save", "--name=nightly"]).succeeds();
+        production.quorate(&["restore", "nightly", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["full name"]);
+    }
     production.stop();
     copy.stop();
 
@@ -260,6 +264,7 @@ fn a_rehearsal_never_replaces_its_original() {
         for moment in ["@latest", "latest", "@-1s"] {
             restore(&machine(&store, name), moment).fails(ErrorCode::SnapshotAmbiguous, &[&original, &rehearsed]);
         }
+        restore(&machine(&store, name), "nightly").fails(ErrorCode::SnapshotAmbiguous, &["full name"]);
     }
     let mut replacement = machine(&store, "n1");
     let abandon = ["backups", "abandon", &rehearsed, "--yes"];

@@ -111,9 +111,41 @@ impl TimelineGraph {
             |one: &Timeline| one.cluster_id == timeline.cluster_id && self.summary(one).diverged_from().is_some();
         let is_left = own.abandoned.contains(timeline)
             || (!own.contains(timeline) && self.conflicts(own).iter().any(|one| one.other.contains(timeline)));
-        is_left
+        let is_forked = is_left
             && self.timelines().any(is_fork)
-            && self.last_shared(facts, &self.with_shared_past(own.clone()), point) < Some(point.revision)
+            && self.last_shared(facts, &self.with_shared_past(own.clone()), point) < Some(point.revision);
+        is_forked || self.is_beside(own, point)
+    }
+
+    /// Checks whether `point` was written beside `own`, after a reset or restore that did not replace its original.
+    fn is_beside(&self, own: &History, point: &ArchivePoint) -> bool {
+        let replaced_by = |history: &History| -> Vec<&ArchivePoint> {
+            let origins = history.past.iter().filter_map(|timeline| self.summary(timeline).origin.as_ref());
+            origins.flat_map(|origin| &origin.replaces).filter(|end| !history.contains(&end.timeline)).collect()
+        };
+        let claims = |one: &History, other: &History| replaced_by(one).iter().any(|end| other.contains(&end.timeline));
+        let is_inherited = replaced_by(own).into_iter().any(|end| {
+            if end.timeline == point.timeline {
+                point.revision <= end.revision
+            } else {
+                self.history(&end.timeline).contains(&point.timeline)
+            }
+        });
+        // A claim on `own` is still valid until its cluster has noticed it.
+        let is_joined = |other: &History| claims(own, other) || claims(other, own) || other.contains(&own.head);
+        !own.contains(&point.timeline)
+            && !is_inherited
+            && self.rivals(own).iter().any(|other| other.contains(&point.timeline) && is_joined(other))
+    }
+
+    /// Checks whether `point` has a copy's writes, as opposed to writes that `own` has lost or abandoned.
+    #[must_use]
+    pub fn is_of_copy(&self, facts: &BackupFacts, own: &History, point: &ArchivePoint) -> bool {
+        let has_lost =
+            |one: &HistoryConflict| one.cause == DivergenceCause::WentBack && one.other.contains(&point.timeline);
+        self.is_diverged(facts, own, point)
+            && !own.abandoned.contains(&point.timeline)
+            && !self.conflicts(own).iter().any(has_lost)
     }
 
     /// Returns the revision at which `history` has diverged from the timeline of `point`.
@@ -198,6 +230,37 @@ mod tests {
                 let found = graph.recovered_copy(&graph.history(&timeline(own))).map(|other| other.head);
                 assert_eq!(found, expected.map(timeline), "{reason:?} {own}");
             }
+        }
+    }
+
+    #[test]
+    fn writes_beside_a_recovered_copy_are_diverged() {
+        for reason in [Reset, Restored] {
+            let recovered = original().record("b", reason, 50, &[("a", 15)]).snapshot("b", 99, 51);
+            let (voided, overtaken) = (recovered.clone().outlive("a", 60), recovered.clone().segment("a", 16, 20, 60));
+            for (folder, own, at, expected) in [
+                (&recovered, "b", point("a", 4), false),
+                (&recovered, "b", point("b", 99), false),
+                (&recovered, "a", point("b", 99), true),
+                (&voided, "a", point("b", 99), true),
+                (&overtaken, "a", point("b", 99), true),
+                (&overtaken, "a", point("a", 20), false),
+                (&overtaken, "b", point("a", 15), false),
+                (&overtaken, "b", point("a", 16), true),
+            ] {
+                let graph = folder.graph();
+                let found = graph.is_diverged(&folder.facts, &graph.history(&timeline(own)), &at);
+                assert_eq!(found, expected, "{reason:?}: {at} for {own}");
+            }
+        }
+    }
+
+    #[test]
+    fn lost_writes_are_not_those_of_a_copy() {
+        for (cause, revision, expected) in [(Copied, 4, false), (Copied, 5, true), (WentBack, 5, false)] {
+            let (folder, at) = (diverged(cause), point("a", revision));
+            let graph = folder.graph();
+            assert_eq!(graph.is_of_copy(&folder.facts, &graph.history(&timeline("a-2")), &at), expected, "{cause:?}");
         }
     }
 

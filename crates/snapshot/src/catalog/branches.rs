@@ -10,14 +10,12 @@ use quorate_base::text::escape_control;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::snapshot_name::{ON_DEMAND, stem};
 
 use crate::archive::describe::zoned_second;
 use crate::archive::protect::RevisionEvidence;
 use crate::catalog::Catalog;
 use crate::list::ListedSnapshot;
-use crate::manifest::Manifest;
 
 /// The number of segments that are compared at one revision.
 const MAX_COMPARED_SEGMENTS: usize = 8;
@@ -44,7 +42,9 @@ diagnostic! { MixedTimeline {
 }}
 
 #[derive(Debug, thiserror::Error)]
-#[error("the newest matching snapshot, {0}, may be a clone's, or have writes that were lost in a rollback")]
+#[error(
+    "the newest matching snapshot, {0}, may be from a copy of the cluster, or have writes that were lost in a rollback"
+)]
 struct DivergedSnapshot(String);
 
 diagnostic! { DivergedSnapshot {
@@ -54,12 +54,16 @@ diagnostic! { DivergedSnapshot {
 }}
 
 impl Catalog {
-    /// Checks whether the operator has chosen the snapshot with this `manifest` by typing `word`. As in RKE1, a base
-    /// name counts if the operator has given it to only this snapshot.
-    pub(crate) fn is_chosen_by(&self, word: &str, manifest: &Manifest) -> bool {
+    /// Checks whether the operator has chosen `snapshot` by typing `word`. As in RKE1, a base name counts if the
+    /// operator has given it to only this snapshot, unless a copy of this cluster has taken it.
+    pub(crate) fn is_chosen_by(&self, word: &str, snapshot: &ListedSnapshot) -> bool {
+        let Some(manifest) = &snapshot.manifest else { return false };
         let is_own_name = word == manifest.base && word != ON_DEMAND && manifest.slot.is_none();
-        stem(word) == stem(&manifest.name)
-            || (is_own_name && self.manifests().all(|other| other.base != word || other.name == manifest.name))
+        let is_unique = self.manifests().all(|other| other.base != word || other.name == manifest.name);
+        let is_of_copy = self.choice.chosen().zip(self.timeline_of(snapshot)).is_some_and(|(own, timeline)| {
+            self.graph.is_of_copy(&self.facts, own, &ArchivePoint { timeline, revision: manifest.revision })
+        });
+        stem(word) == stem(&manifest.name) || (is_own_name && is_unique && !is_of_copy)
     }
 
     /// Fails if `snapshot`, which quorate has chosen, may have been written by another copy of the cluster.
@@ -70,12 +74,7 @@ impl Catalog {
     ) -> Result<(), AppError> {
         let (Some(timeline), Some(manifest)) = (self.timeline_of(snapshot), &snapshot.manifest) else { return Ok(()) };
         let point = ArchivePoint { timeline, revision: manifest.revision };
-        let candidates = match &self.choice {
-            HistoryChoice::One(own) => std::slice::from_ref(own),
-            HistoryChoice::Several(all) => all,
-            HistoryChoice::None => &[],
-        };
-        if candidates.iter().any(|own| self.graph.is_diverged(&self.facts, own, &point)) {
+        if self.choice.candidates().iter().any(|own| self.graph.is_diverged(&self.facts, own, &point)) {
             return Err(DivergedSnapshot(escape_control(&snapshot.name)).into());
         }
         if is_remote {

@@ -293,7 +293,8 @@ impl Catalog {
                 abandon_command(&rival.head)
             )
         };
-        let rivals = self.graph.rivals(history);
+        let mut rivals = self.graph.rivals(history);
+        rivals.retain(|rival| self.choice.chosen() != Some(rival));
         rivals.iter().filter(|rival| !self.is_unserved_leftover(rival)).take(MAX_NAMED).map(describe).collect()
     }
 
