@@ -34,6 +34,7 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     node.quorate(&["revert", "/app/", "--yes"]).fails(ErrorCode::Usage, &["--to"]);
     node.quorate(&["revert", "--prefix=", "--to", &good, "--yes"]).fails(ErrorCode::Usage, &[]);
     node.quorate(&["revert", "/app/*", "--to", &good]).fails(ErrorCode::KeyNotFound, &["wildcard"]);
+    node.quorate(&["undelete", "app/", "--until", &good]).fails(ErrorCode::KeyNotFound, &[&format!("--until={good}")]);
     node.quorate(&["revert", "/app/"]).fails(ErrorCode::Usage, &["/app/a", &format!("--to={}:", bad - 1)]);
     node.quorate(&["revert", "/app/", "--to=1798686808"]).fails(ErrorCode::Usage, &["2026-12-31T03:13:28Z"]);
     let skipped = node.quorate(&["revert", "/app/lock", "--to", &good, "--yes"]).out;

@@ -304,6 +304,13 @@ impl ArchiveReader {
             let end_ms = self.index().last_written_ms(&point.timeline);
             nearest.before = windows.filter(|window| window.to_ms <= end_ms).max_by_key(|window| window.to_ms);
         }
-        self.gap(moment, "a snapshot or some of the changes before it are missing from the archive", nearest)
+        let may_be_skipped = self.catalog.graph.parent(&point.timeline).is_some()
+            && self.index().bases_of(&point.timeline).all(|base| base.revision > point.revision);
+        let skipped = if may_be_skipped { ", or a reset or restore has skipped that revision" } else { "" };
+        self.gap(
+            moment,
+            &format!("a snapshot or some of the changes before it are missing from the archive{skipped}"),
+            nearest,
+        )
     }
 }

@@ -103,6 +103,7 @@ pub struct ArchivedDeletion {
 /// Returns the error for a search without a result. `start` is where the archive has ended the search.
 async fn nothing_found(
     request: &RepairRequest<'_>,
+    period: SearchPeriod<'_>,
     reader: &mut ArchiveReader,
     filter: &ChangeFilter,
     found: &DeletedKeys,
@@ -131,8 +132,9 @@ async fn nothing_found(
         )
     });
     let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
-    UndeleteRefusal::NoDeletion { keys, since, advice: request.spelling_advice("") + &earlier.unwrap_or_default() }
-        .into()
+    let extend = if is_limited { "extend the period, or " } else { "" };
+    let advice = format!("{extend}{}{}", request.spelling_advice(&period.flags()), earlier.unwrap_or_default());
+    UndeleteRefusal::NoDeletion { keys, since, advice }.into()
 }
 
 /// Returns a note for each limit of the period that has cut off a part of `deletion`.
@@ -202,7 +204,7 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
     let selected =
         found.selected.and_then(|one| Some((one, timeline_of(one.last_revision)?, timeline_of(one.first_revision)?)));
     let Some((deletion, timeline, first_timeline)) = selected else {
-        return Err(nothing_found(request, reader, &filter, &found).await);
+        return Err(nothing_found(request, options.period, reader, &filter, &found).await);
     };
     match found.lost {
         0 => {}

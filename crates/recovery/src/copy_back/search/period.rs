@@ -1,6 +1,7 @@
 //! The period that `--since` and `--until` select in the archive.
 
 use quorate_base::error::AppError;
+use quorate_base::shell::quote;
 use quorate_plan::archive::deletions::Deletion;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
@@ -19,6 +20,12 @@ impl SearchPeriod<'_> {
     #[must_use]
     pub const fn is_given(&self) -> bool {
         self.since.is_some() || self.until.is_some()
+    }
+
+    /// Returns the flags that repeat the period, each with a leading space.
+    pub(super) fn flags(&self) -> String {
+        let limits = [("since", self.since), ("until", self.until)];
+        limits.into_iter().filter_map(|(flag, limit)| Some(format!(" --{flag}={}", quote(limit?)))).collect()
     }
 
     pub(super) const fn has_start(&self) -> bool {
@@ -60,7 +67,9 @@ pub async fn period_warnings(reader: &mut ArchiveReader, filter: &ChangeFilter) 
         ("--since", filter.revisions.start(), unlimited.start()),
         ("--until", filter.revisions.end(), unlimited.end()),
     ];
-    let Ok(history) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return warnings };
+    let Ok(selected) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return warnings };
+    // A period that ends on a named timeline can begin on an earlier timeline.
+    let history = reader.catalog.graph.history(&selected.head);
     for (flag, &revision, _) in limits.into_iter().filter(|(_, given, unlimited)| given != unlimited) {
         if reader.timelines_with(&history, revision).await.is_ok_and(|timelines| timelines.is_empty()) {
             warnings.push(format!(

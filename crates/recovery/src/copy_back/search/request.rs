@@ -202,7 +202,7 @@ impl RepairRequest<'_> {
         let typed = self.scope.prefix.as_slice();
         match typed {
             [plain @ .., b'*'] => {
-                format!("`*` is not a wildcard, and a prefix needs none: {}", self.command_for(self.verb, more, plain))
+                format!("omit `*`, which is not a wildcard: {}", self.command_for(self.verb, more, plain))
             }
             [] | [b'/', ..] => "check the spelling".to_owned(),
             _ => format!(
