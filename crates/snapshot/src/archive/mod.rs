@@ -9,7 +9,7 @@
 //! | Leave out the files that are not validly signed | `listing` |
 //! | List, read, write and delete the files, on disk and in a bucket | `store` |
 //! | Read the files that the catalog has found | `reader` |
-//! | Resolve a moment such as `@-15m`, and turn it into a snapshot | `lookup`, then `restore` and `replay` |
+//! | Resolve a moment such as `@-15m`, and turn it into a snapshot | `lookup`, then `restore`, `downloads`, `attempt` and `replay` |
 //! | List what changed, and suggest how to undo a deletion | `changes`, `namespace_search` |
 //! | Go back through the current history, and report its gaps | `walk`, `base`, `gap` |
 //! | Find deleted keys with their last values, or the last change | `deleted`, `spool` |
@@ -18,11 +18,14 @@
 //! | Archive the last revisions of a stopped etcd | `tail` |
 //! | Check the archive against the snapshots | `check` |
 
+mod attempt;
+mod attempt_error;
 pub mod base;
 pub mod changes;
 pub mod check;
 pub mod deleted;
 pub mod describe;
+mod downloads;
 pub mod error;
 pub mod gap;
 pub mod listing;

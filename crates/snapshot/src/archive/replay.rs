@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc;
 
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
@@ -24,12 +24,11 @@ use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 use quorate_boltdb::walk::{BucketVisitor, CONTINUE, WalkFlow};
 use quorate_boltdb::{keyspace, schema};
 use quorate_pki::bootstrap::BOOTSTRAP_KEY_PREFIX;
-use quorate_plan::archive::name::SegmentName;
 
+use crate::archive::downloads::SegmentFile;
 use crate::archive::error::ArchiveError;
 use crate::archive::protect::SegmentOpenError;
 use crate::archive::segment::{RevisionDigest, RevisionHasher, RevisionTime, Segment, SegmentFault};
-use crate::archive::store::read_segment_file;
 use crate::file::SnapshotFile;
 use crate::inspect::key_tracking::{KeyHasher, KeyShard, NewestRecords, SupersededRecords};
 use crate::inspect::summary::DatabaseSummary;
@@ -44,13 +43,6 @@ const MAX_TRACKED_KEYS: usize = 8 << 20;
 const SPACE_CHECK_BYTES: usize = 32 << 20;
 /// The disk space that must remain free, because etcd may be on the same disk.
 const RESERVED_FREE_BYTES: u64 = 128 << 20;
-
-/// A segment that is available as a local file.
-#[derive(Clone, Debug)]
-pub(super) struct SegmentFile {
-    pub name: SegmentName,
-    pub path: PathBuf,
-}
 
 /// The inputs of a replay.
 pub(super) struct Replay<'a> {
@@ -67,6 +59,8 @@ pub(super) struct Replay<'a> {
     pub compact: Option<i64>,
     /// Up to that revision, only the keys with this prefix are kept.
     pub prefix: &'a [u8],
+    /// True if the result will be synced later, so that it should start going to the disk while it is being written.
+    pub writes_back: bool,
     /// Its `done` counts the bytes that have been read, in all passes.
     pub job: &'a JobControl,
 }
@@ -225,8 +219,8 @@ impl Replay<'_> {
     pub(super) fn write(&self, path: &Path) -> Result<ReplayFacts, ReplayError> {
         let superseded = self.find_superseded()?;
         let file = durable::create(path, PRIVATE_FILE_MODE)?;
-        let mut output =
-            Output { writer: BulkWriter::new(&file).on("write", path)?, path, unchecked: SPACE_CHECK_BYTES };
+        let (writer, written_back) = (BulkWriter::new(&file).on("write", path)?, self.writes_back.then_some(&file));
+        let mut output = Output { writer, written_back, path, unchecked: SPACE_CHECK_BYTES };
         let stored = self.database()?.top_level().map_err(|error| self.read_error(error))?;
         let mut buckets: BTreeSet<String> = stored.keys().map(|name| String::from_utf8_lossy(name).into()).collect();
         buckets.extend(["key", "lease", "meta"].map(str::to_owned));
@@ -275,7 +269,7 @@ impl Replay<'_> {
 
 /// Reads and decodes a segment. Also returns the size of its file.
 fn decode(file: &SegmentFile, keys: &BackupKeys) -> Result<(Segment, usize), SegmentOpenError> {
-    let bytes = read_segment_file(&file.path).map_err(|error| SegmentFault::of_read(&error))?;
+    let bytes = file.read().map_err(|error| SegmentFault::of_read(&error))?;
     Ok((keys.open_segment(&file.name, &bytes)?, bytes.len()))
 }
 
@@ -303,6 +297,8 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), OutOfSpace> {
 /// Writes the new database, and fails before the disk becomes full.
 struct Output<'a> {
     writer: BulkWriter<io::BufWriter<&'a File>>,
+    /// The file, if its writeback starts early.
+    written_back: Option<&'a File>,
     path: &'a Path,
     /// The number of bytes written since the last check of the free space.
     unchecked: usize,
@@ -314,6 +310,9 @@ impl Output<'_> {
         if self.unchecked >= SPACE_CHECK_BYTES {
             self.unchecked = 0;
             check_space(self.path.parent().unwrap_or(self.path), 0)?;
+            if let Some(file) = self.written_back {
+                durable::write_back(file, 0..file.metadata().on("stat", self.path)?.len(), 0..0);
+            }
         }
         Ok(self.writer.pair(key, value).on("write", self.path)?)
     }

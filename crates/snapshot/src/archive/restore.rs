@@ -4,15 +4,13 @@
 //! A replay only succeeds once both its base and its result have been verified. If a base or a segment is damaged, the
 //! replay starts again with another copy.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
-use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
-use quorate_base::error::{AppError, ErrorCode};
+use futures_util::future::{self, BoxFuture};
+use quorate_base::durable::PathContext as _;
+use quorate_base::error::AppError;
 use quorate_base::job::{CancelOnDrop, JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_base::text::string_enum::StringEnum as _;
@@ -21,49 +19,29 @@ use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::archive::users::AuthVersion;
 
+pub use crate::archive::attempt::ReplayHistory;
+use crate::archive::attempt::{ReplayOutcome, ReplayRequest, not_as_signed, verify_base};
+use crate::archive::attempt_error::AttemptError;
 use crate::archive::describe::zoned_time;
-use crate::archive::error::ArchiveError;
+use crate::archive::downloads::SegmentDownloads;
 use crate::archive::protect::SegmentOpenError;
-use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
-use crate::archive::replay::{DEFAULT_LEASE_TTL, Replay, ReplayError, ReplayFacts, SegmentFile, check_space};
-use crate::archive::segment::{RevisionDigest, RevisionTime};
+use crate::archive::reader::ArchiveReader;
+use crate::archive::replay::{DEFAULT_LEASE_TTL, ReplayFacts, check_space};
+use crate::archive::segment::RevisionTime;
 use crate::file::SnapshotFile;
-use crate::inspect::ProgressCallback;
 use crate::inspect::summary::DatabaseSummary;
 use crate::manifest::{Manifest, VerificationResult};
 use crate::progress::{FetchStep, StepProgress, with_progress};
-use crate::protection::keyring::BackupKeys;
 use crate::status::SnapshotStatus;
 use crate::store::remote::RemoteSnapshot;
-use crate::store::source::{SnapshotSource, suggests_damage};
-use crate::trailer::FileHashes;
-use crate::verify::{SnapshotUsage, VerifiedFile, VerifiedSnapshot, VerifyOptions, verify_while};
-use crate::{file, list, manifest};
+use crate::store::source::SnapshotSource;
+use crate::verify::{SnapshotUsage, VerifiedFile, VerifiedSnapshot};
+use crate::{list, manifest};
 
 /// The `reason` in the manifest of a replayed snapshot.
 pub const REPLAYED_REASON: &str = "replayed";
 /// The maximum number of damaged files that a replay works around.
 const MAX_ATTEMPTS: usize = 20;
-/// Most segments are so small that only the latency counts, so a replay downloads up to this many at the same time.
-const MAX_CONCURRENT_DOWNLOADS: usize = 64;
-/// The memory for those downloads, unless [`MAX_CONCURRENT_READS`] segments need more.
-const MAX_DOWNLOAD_BYTES: u64 = 16 << 20;
-/// A base counts as compact if it has at most one free page or outdated record for this many that are in use.
-const MAX_WASTE_DIVISOR: u64 = 8;
-
-/// How much history a replayed snapshot has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReplayHistory {
-    /// Only the newest version of each key.
-    #[default]
-    Dropped,
-    /// Like `Dropped`, but a downloaded base that is compact and needs no changes is used as it is.
-    Optional,
-    /// Every version in the base and in the segments.
-    Kept,
-    /// What a compaction at this revision would have left.
-    CompactedAt(i64),
-}
 
 /// Where and how to replay a moment.
 #[derive(Clone, Debug)]
@@ -115,32 +93,6 @@ impl BaseFile {
     }
 }
 
-/// The reason why an attempt to replay has failed.
-enum AttemptError {
-    Base(AppError),
-    /// No key opens the base, or it has to be retrieved first. An older base may be readable.
-    BaseUnavailable(AppError),
-    Segment(Box<StoredSegment>, SegmentOpenError),
-    Other(AppError),
-}
-
-impl<E: Into<AppError>> From<E> for AttemptError {
-    fn from(error: E) -> Self {
-        Self::Other(error.into())
-    }
-}
-
-impl AttemptError {
-    fn of_base(failure: AppError) -> Self {
-        if matches!(failure.code(), ErrorCode::SnapshotKeyMissing | ErrorCode::S3ObjectArchived) {
-            return Self::BaseUnavailable(failure);
-        }
-        let is_gone = failure.exit() == quorate_base::error::AppExitCode::NotFound;
-        let is_altered = failure.code() == ErrorCode::S3ChecksumMismatch;
-        if suggests_damage(&failure) || is_gone || is_altered { Self::Base(failure) } else { Self::Other(failure) }
-    }
-}
-
 impl ArchiveReader {
     /// Writes a snapshot of `point`. `shown` names the moment in errors.
     pub async fn replay(
@@ -162,14 +114,14 @@ impl ArchiveReader {
         progress: &'a mut StepProgress<'a>,
     ) -> BoxFuture<'a, Result<ReplayedSnapshot, AppError>> {
         Box::pin(async move {
-            let mut key_missing = None;
+            let (mut key_missing, mut downloads) = (None, SegmentDownloads::create(&options.dir)?);
             for _ in 0..MAX_ATTEMPTS {
                 // Without a damaged base, the segments after the base before it are needed too.
                 self.catalog.list_around(point).await?;
                 let Some(base) = choose_base(self.index(), point).cloned() else {
                     return Err(key_missing.unwrap_or_else(|| self.unreachable(shown, point)));
                 };
-                match self.attempt(&base, point, options, progress).await {
+                match self.attempt(&base, point, options, &mut downloads, progress).await {
                     Ok((mut replayed, unsigned)) => {
                         self.add_signature_note(unsigned);
                         replayed.notes.extend(self.notes());
@@ -222,40 +174,6 @@ impl ArchiveReader {
         }
         let manifest = object.manifest().cloned().unwrap_or_default();
         Ok(BaseFile { source: SnapshotSource::Download { path: path.clone(), object }, path, manifest })
-    }
-
-    /// Returns the path of `segment`, and downloads it into `dir` if it is in the bucket.
-    async fn fetch_segment(&self, segment: StoredSegment, dir: &Path) -> Result<SegmentFile, AttemptError> {
-        let name = segment.name.clone();
-        if segment.is_local {
-            return Ok(SegmentFile { path: self.catalog.local.segment_path(&name), name });
-        }
-        let path = dir.join(name.path().replace('/', "-"));
-        if !path.exists() {
-            let bytes =
-                self.fetch(&segment).await?.map_err(|why| AttemptError::Segment(Box::new(segment), why.into()))?;
-            let to = path.clone();
-            blocking(move || durable::write_at(&durable::create(&to, PRIVATE_FILE_MODE)?, &to, &bytes, 0)).await??;
-        }
-        Ok(SegmentFile { name, path })
-    }
-
-    /// Makes all of `cover` available as local files, and adds the size of each download to `downloaded`.
-    async fn fetch_segments(
-        &self,
-        cover: &[StoredSegment],
-        dir: &Path,
-        downloaded: &AtomicU64,
-    ) -> Result<Vec<SegmentFile>, AttemptError> {
-        let largest = cover.iter().map(|segment| segment.size).fold(1, u64::max);
-        let fitting = usize::try_from(MAX_DOWNLOAD_BYTES / largest).unwrap_or(usize::MAX);
-        let fetches = stream::iter(cover.to_vec()).map(|segment| async move {
-            let size = if segment.is_local { 0 } else { segment.size };
-            let file = self.fetch_segment(segment, dir).await?;
-            downloaded.fetch_add(size, Ordering::Relaxed);
-            Ok(file)
-        });
-        fetches.buffered(fitting.clamp(MAX_CONCURRENT_READS, MAX_CONCURRENT_DOWNLOADS)).try_collect().await
     }
 
     /// Returns when a revision was received, if a segment has it.
@@ -331,6 +249,7 @@ impl ArchiveReader {
         base: &BaseSnapshot,
         point: &ArchivePoint,
         options: &ReplayOptions,
+        downloads: &mut SegmentDownloads,
         progress: &mut StepProgress<'_>,
     ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
         let inputs = options.dir.join(INPUT_DIR);
@@ -339,24 +258,21 @@ impl ArchiveReader {
             return Err(self.unreachable(&point.to_string(), point).into());
         }
         let cover: Vec<StoredSegment> = cover.segments.into_iter().cloned().collect();
-        let size =
-            |is_wanted: fn(&&StoredSegment) -> bool| cover.iter().filter(is_wanted).map(|one| one.size).sum::<u64>();
         let base_download = if base.is_local || inputs.join(&base.name).exists() { 0 } else { base.size };
-        let download = base_download + size(|segment| !segment.is_local);
+        let download = base_download + cover.iter().filter(|one| downloads.lacks(one)).map(|one| one.size).sum::<u64>();
         check_space(&options.dir, download)?;
         durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
         let (of_base, of_segments) = (AtomicU64::new(0), AtomicU64::new(0));
         let mut base_progress = |done, _| of_base.store(done, Ordering::Relaxed);
         // Neither download is abandoned if the other fails, because the next attempt reuses the files.
-        let downloads = future::join(
+        let fetching = future::join(
             Box::pin(self.provide_base(base, options, &mut base_progress)),
-            Box::pin(self.fetch_segments(&cover, &inputs, &of_segments)),
+            Box::pin(downloads.fetch(self, &cover, &of_segments)),
         );
         let downloaded = || (of_base.load(Ordering::Relaxed) + of_segments.load(Ordering::Relaxed)).min(download);
-        let (found, segments) =
-            with_progress(downloads, || progress(FetchStep::Download, downloaded(), download)).await;
+        let (found, segments) = with_progress(fetching, || progress(FetchStep::Download, downloaded(), download)).await;
         let ((found, signed_sha256), segments) = (found?, segments?);
-        let total = found.manifest.database_size + size(|_| true);
+        let total = found.manifest.database_size + cover.iter().map(|one| one.size).sum::<u64>();
         let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
 
         let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
@@ -444,137 +360,8 @@ impl ArchiveReader {
     }
 }
 
-fn not_as_signed(name: &str) -> String {
-    format!("{} is not the file that was saved and signed under this name", escape_control(name))
-}
-
-/// The subdirectory for downloads, which is removed after the replay.
+/// The subdirectory for downloaded bases, which is removed after the replay.
 const INPUT_DIR: &str = "inputs";
-
-/// The blocking part of a replay.
-struct ReplayRequest {
-    base: PathBuf,
-    base_hashes: Option<FileHashes>,
-    is_base_downloaded: bool,
-    /// The SHA-256 that the base must have, if signatures are enforced.
-    signed_sha256: Option<String>,
-    segments: Vec<SegmentFile>,
-    keys: Arc<BackupKeys>,
-    target: i64,
-    digest: Option<RevisionDigest>,
-    history: ReplayHistory,
-    prefix: Vec<u8>,
-    usage: SnapshotUsage,
-}
-
-/// The result of a [`ReplayRequest`].
-struct ReplayOutcome {
-    open: VerifiedFile,
-    facts: ReplayFacts,
-    base_sha256: String,
-}
-
-/// Verifies the base at `path`, which must have this revision and, if it is given, this SHA-256. `work` runs while the
-/// base is still being hashed.
-fn verify_base<T>(
-    path: &Path,
-    hashes: Option<FileHashes>,
-    revision: i64,
-    signed_sha256: Option<&String>,
-    progress: &mut ProgressCallback<'_>,
-    work: impl FnOnce(&SnapshotFile, &DatabaseSummary) -> T,
-) -> Result<(VerifiedFile, T), AttemptError> {
-    let file = file::open(path).map_err(|error| AttemptError::of_base(error.into()))?;
-    let (verified, result) =
-        verify_while(&file, hashes, VerifyOptions::default(), progress, |summary| work(&file, summary))
-            .map_err(|error| AttemptError::of_base(error.into()))?;
-    let why = if signed_sha256.is_some_and(|signed| *signed != verified.sha256) {
-        not_as_signed(&path.display().to_string())
-    } else if verified.inspection.revision != revision {
-        format!("{} does not have the revision in its manifest", path.display())
-    } else {
-        return Ok((VerifiedFile { file, verified }, result));
-    };
-    Err(AttemptError::Base(ArchiveError::Damaged(vec![why]).into()))
-}
-
-impl ReplayRequest {
-    /// Checks whether the base itself can be the result. If a compaction would free much of it, it is rewritten,
-    /// so that the restored data does not exceed its quota.
-    fn is_satisfied_by(&self, base: &DatabaseSummary) -> bool {
-        let is_target = base.revision == self.target && self.digest.is_none();
-        let is_compact = base.pages.free_pages <= base.pages.used_pages / MAX_WASTE_DIVISOR
-            && base.total_pairs <= base.leases + base.keys + base.keys / MAX_WASTE_DIVISOR;
-        is_target
-            && is_compact
-            && self.history == ReplayHistory::Optional
-            && self.is_base_downloaded
-            && base.alarms.is_empty()
-    }
-
-    /// Verifies the base, writes the snapshot to `to`, and verifies it. `cover` lists the origin of each segment.
-    fn run(
-        &self,
-        base_revision: i64,
-        cover: &[StoredSegment],
-        to: &Path,
-        job: &JobControl,
-    ) -> Result<ReplayOutcome, AttemptError> {
-        let (mut base, replayed) = verify_base(
-            &self.base,
-            self.base_hashes,
-            base_revision,
-            self.signed_sha256.as_ref(),
-            &mut |_, _| job.flow(),
-            |base, summary| (!self.is_satisfied_by(summary)).then(|| self.write(base, summary, to, job)),
-        )?;
-        let base_sha256 = base.verified.sha256.clone();
-        match replayed {
-            None => {
-                durable::rename(&self.base, to)?;
-                (base.file.path, base.verified.path) = (to.to_path_buf(), to.to_path_buf());
-                Ok(ReplayOutcome { open: base, facts: ReplayFacts::default(), base_sha256 })
-            }
-            Some(Ok((open, facts))) => Ok(ReplayOutcome { open, facts, base_sha256 }),
-            Some(Err(ReplayError::Segment(index, why))) => {
-                Err(AttemptError::Segment(Box::new(cover[index].clone()), why))
-            }
-            Some(Err(ReplayError::Base)) => Err(AttemptError::Base(
-                ArchiveError::Damaged(vec![format!("{} has a different history", self.base.display())]).into(),
-            )),
-            Some(Err(ReplayError::Other(failure))) => Err(AttemptError::Other(failure)),
-        }
-    }
-
-    fn write(
-        &self,
-        base: &SnapshotFile,
-        summary: &DatabaseSummary,
-        to: &Path,
-        job: &JobControl,
-    ) -> Result<(VerifiedFile, ReplayFacts), ReplayError> {
-        let compact = match self.history {
-            ReplayHistory::Dropped | ReplayHistory::Optional => Some(self.target).filter(|target| *target > 1),
-            ReplayHistory::Kept => None,
-            ReplayHistory::CompactedAt(revision) => Some(revision.min(self.target)),
-        };
-        let compact = compact.max(summary.compact_revision);
-        let replay = Replay {
-            base,
-            summary,
-            segments: &self.segments,
-            keys: &self.keys,
-            target: self.target,
-            digest: self.digest.as_ref(),
-            compact,
-            prefix: &self.prefix,
-            job,
-        };
-        durable::remove_file(to)?;
-        let facts = replay.write(to)?;
-        Ok((VerifiedFile::complete(to, self.usage, job)?, facts))
-    }
-}
 
 /// Returns the manifest of a replayed snapshot. It has the origin and the seal of the base's manifest.
 fn describe_result(base: Manifest, verified: &VerifiedSnapshot, time_ms: u64) -> Result<Manifest, AppError> {
