@@ -117,6 +117,9 @@ pub struct Ran {
 
 impl Ran {
     pub fn of(output: &Output) -> Self {
+        for text in [&output.stdout, &output.stderr].into_iter().filter_map(|bytes| str::from_utf8(bytes).ok()) {
+            assert!(!text.contains('\u{fdd0}'), "the marker of a verbatim command has reached the output: {text}");
+        }
         Self {
             code: output.status.code(),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),

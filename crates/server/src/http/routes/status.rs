@@ -214,7 +214,7 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
         message: overridden.to_string(),
         next: format!(
             "remove one of the two settings, and restart this server: {}",
-            AdvisedAction::service(ServiceVerb::Restart)
+            AdvisedAction::service(ServiceVerb::Restart).command
         ),
     };
     let context = &state.context;
@@ -226,7 +226,7 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
         message: one.to_string(),
         next: format!(
             "correct or remove the setting, and restart this server: {}",
-            AdvisedAction::service(ServiceVerb::Restart)
+            AdvisedAction::service(ServiceVerb::Restart).command
         ),
     });
     overridden.chain(unused).collect()
