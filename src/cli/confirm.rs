@@ -2,8 +2,11 @@
 //! it.
 
 use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::MetadataExt as _;
 
 use quorate_base::error::{AppError, diagnostic};
+use quorate_recovery::build::BuildError;
+use quorate_snapshot::fetch::BackupOrigin;
 
 use crate::cli::output;
 
@@ -23,6 +26,19 @@ diagnostic!(NoTerminal => Usage("run this command again with --yes"));
 /// Like [`confirm`], but proceeds if there is no terminal. Only use it for commands whose scripts already rely on that.
 pub(super) fn confirm_or_proceed(question: &str, is_confirmed: bool) -> Result<(), AppError> {
     confirm(question, !will_prompt(is_confirmed))
+}
+
+/// Like [`confirm`], but also fails if the file of `backup` changes during the prompt.
+pub(super) fn confirm_backup(
+    question: &str,
+    is_confirmed: bool,
+    backup: Option<&BackupOrigin>,
+) -> Result<(), AppError> {
+    let path = backup.and_then(|origin| origin.location.as_deref()).unwrap_or_default();
+    let version = || std::fs::metadata(path).ok().map(|file| (file.ino(), file.len(), file.modified().ok()));
+    let planned = version();
+    confirm(question, is_confirmed)?;
+    if version() == planned { Ok(()) } else { Err(BuildError::Changed(path.into()).into()) }
 }
 
 /// Prompts with `question`, unless `is_confirmed` is set.

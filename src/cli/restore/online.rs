@@ -16,7 +16,7 @@ use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::DownloadedSnapshot;
 use crate::cli::output::{self, plural};
 use crate::cli::request::get_json;
-use crate::cli::timeline_record;
+use crate::cli::{confirm, timeline_record};
 
 /// The label in the name of the temporary directory for data that this command prepares for the server.
 const COPY_DIR_LABEL: &str = "quorate-restore";
@@ -89,6 +89,9 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
     plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
+    if !request.without_quorum && planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
+        plan.add_notes(["clients can write until etcd restarts, and those writes are lost too".to_owned()]);
+    }
     (plan.keys, plan.discards) = (Some(planned.keys), planned.discards);
     let stopped = (!sharing.stopped.is_empty()).then(|| {
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
@@ -98,10 +101,18 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         return Ok(());
     }
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
+    let follows_archive = context.intent().wants_newest() && context.found.is_archive_end && file.is_none();
+    if follows_archive && !request.without_quorum && confirm::will_prompt(args.yes) {
+        // The newest state includes what clients have written during the prompt.
+        context.named().clone_into(&mut request.snapshot);
+    }
     let (mut started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;
     started.notes.extend(timeline_record::wait_for_upload(&target, &status));
     (plan.keys, plan.revision) = (Some(started.keys), Some(started.revision));
+    if plan.source.is_some() && file.is_none() && started.origin.is_some() {
+        plan.source = started.origin;
+    }
     let servers = plural(status.size.reachable, "server");
     let done =
         format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");

@@ -252,7 +252,7 @@ impl RestoreSummary {
         if args.yes && !silent.is_empty() {
             return Err(ConfirmationError::NotExcluded { silent }.into());
         }
-        confirm::confirm(self.question(), args.yes).map(|()| true)
+        confirm::confirm_backup(self.question(), args.yes, self.source.as_ref()).map(|()| true)
     }
 
     /// Prints the result. `notes` are the engine's notes from the real run, and `advice` are the closing paragraphs.

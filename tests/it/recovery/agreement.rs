@@ -78,8 +78,8 @@ fn start_dry_run_doctor_and_restore_agree_about_the_data() {
 }
 
 /// Runs `command` on a terminal, and calls `meanwhile` before it answers the prompt with yes. Returns the output of the
-/// command, which must fail.
-fn refused_after_prompt(command: &Command, meanwhile: impl FnOnce()) -> String {
+/// command as an error if it fails.
+fn confirmed_after(command: &Command, meanwhile: impl FnOnce()) -> Result<(), String> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line = words.map(|word| quote(word.to_str().unwrap())).collect::<Vec<_>>().join(" ");
     let (mut terminal, screen) = (Command::new("script"), tempfile::NamedTempFile::new().unwrap());
@@ -90,8 +90,7 @@ fn refused_after_prompt(command: &Command, meanwhile: impl FnOnce()) -> String {
     eventually_or(|| format!("the prompt: {}", output()), || output().contains("[y/N]").then_some(()));
     meanwhile();
     writeln!(keyboard, "y").unwrap();
-    assert!(!child.wait().unwrap().success(), "{}", output());
-    output()
+    if child.wait().unwrap().success() { Ok(()) } else { Err(output()) }
 }
 
 /// Regression test. A restore used a file that was replaced during the prompt, and ignored a backup that arrived then.
@@ -109,16 +108,32 @@ fn backups_that_change_during_the_prompt_stop_the_restore() {
         file
     });
     let online = node.quorate_command(&["restore", planned.to_str().unwrap()]);
-    let output = refused_after_prompt(&online, || fs::rename(&other, &planned).unwrap());
+    let output = confirmed_after(&online, || {
+        fs::rename(&other, &planned).unwrap();
+        // Another plan makes the server forget the first plan's verification.
+        node.quorate(&["restore", "latest", "--dry-run"]).succeeds();
+    })
+    .unwrap_err();
     assert!(output.contains(ErrorCode::DatabaseChanged.name()), "{output}");
     node.stop();
 
     let new = machine();
-    let output = refused_after_prompt(&new.with_server_flags(&["restore"]), || {
+    let output = confirmed_after(&new.with_server_flags(&["restore"]), || {
         node.start_ready();
         put(&node, "key", "last");
         node.quorate(&["backup"]).succeeds();
         node.stop();
-    });
+    })
+    .unwrap_err();
     assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{output}");
+}
+
+#[test]
+fn the_newest_state_of_a_running_cluster_includes_writes_during_the_prompt() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    put(&node, "key", "planned");
+    confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || _ = put(&node, "key", "later")).unwrap();
+    assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]).trim(), "later");
+    node.stop();
 }
