@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::json;
 use crate::archive::{archive_dir, archiving, flush, segments, start_archiving, wait_restorable};
 use crate::datastore::differential::Random;
-use crate::kit::{Etcd, Node, eventually, number};
+use crate::kit::{Etcd, FaultHold, Node, eventually, number};
 
 const PREFIXES: [&str; 3] = ["/m/", "/m/a/", "/m/b/"];
 
@@ -255,4 +255,43 @@ fn undelete_and_revert_agree_with_a_model() {
     }
     assert!(model.repairs as u64 >= rounds / 7, "only {} commands have changed anything", model.repairs);
     model.node.stop();
+}
+
+/// The first request is answered by the datastore, and the remaining keys have to come from the archive.
+#[test]
+fn a_compaction_in_the_middle_of_a_repair_does_not_change_its_result() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let write = |prefix: &str| {
+        let put = |number| TxnOp::put(format!("/k/{number:03}"), format!("{prefix}{number}"), None);
+        let revision = node.access().ask(async |client| {
+            client.txn(Txn::new().and_then((0..100).map(put).collect::<Vec<_>>())).await.ok()?;
+            let last = client.txn(Txn::new().and_then((100..200).map(put).collect::<Vec<_>>())).await.ok()?;
+            Some(last.header()?.revision())
+        });
+        flush(&node);
+        revision.unwrap().to_string()
+    };
+    let good = write("good");
+    let expected = node.etcdctl(&["get", "--prefix", "/k/"]);
+    let repair = |args: &[&str]| {
+        let hold = FaultHold::new();
+        let fault = format!("repair::live=1*off->{}", hold.action());
+        let mut child = node.quorate_command(args).arg("--yes").env("FAILPOINTS", fault).spawn().unwrap();
+        hold.wait_reached();
+        let compacted = node.access().ask(async |client| {
+            let revision = client.put("other", "", None).await.ok()?.header()?.revision();
+            client.compact(revision, None).await.ok()
+        });
+        compacted.unwrap();
+        hold.release();
+        assert!(child.wait().unwrap().success());
+        assert_eq!(node.etcdctl(&["get", "--prefix", "/k/"]), expected, "{args:?}");
+    };
+    write("bad");
+    repair(&["revert", "/k/", "--to", &good]);
+    flush(&node);
+    node.etcdctl(&["del", "--prefix", "/k/"]);
+    repair(&["undelete", "/k/"]);
+    node.stop();
 }
