@@ -51,6 +51,7 @@ pub fn run() {
         let ours = report("quorate restore, quorate server", &ours);
         row("rclone, etcdutl, etcd", &theirs, None, None);
         println!("  ratio {:.2} (aim at most 1.0)", ours / spread(&theirs).1);
+        crate::s3::downloads(&node, &format!("http://{}", store.address), &name);
     } else {
         node.stop();
     }
@@ -59,13 +60,18 @@ pub fn run() {
         node.start_ready();
         wait_uploaded(&node);
         let name = back_up(&node);
-        write_segments(&node);
         node.stop();
         let slow = kit::relay::delayed(store.address, ROUND_TRIP);
+        let before: Vec<_> = (0..runs).map(|_| recover(&etcd, slow, &name, "snapshot")).collect();
+        node.start_ready();
+        write_segments(&node);
+        node.stop();
         let (all, alone): (Vec<_>, Vec<_>) =
             (0..runs).map(|_| (recover(&etcd, slow, "", "segments"), recover(&etcd, slow, &name, "snapshot"))).unzip();
         let all = report(&format!("{SEGMENTS} segments, {ROUND_TRIP:?} per request"), &all);
         println!("  ratio {:.2} (aim at most 1.4)", all / report("the snapshot alone", &alone));
+        // The plan for a named snapshot lists the later segments, and reads some of them to say what it discards.
+        println!("  ratio {:.2}", all / report("the snapshot, before there were segments", &before));
     }
 }
 

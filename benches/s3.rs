@@ -14,15 +14,13 @@ use std::time::{Duration, Instant};
 
 use crate::kit::s3::{ACCESS_KEY, BUCKET, SECRET_KEY, Store};
 use crate::kit::{self, Etcd, Node, Ran};
-use crate::measure::{self, fill, is_wanted, mib, rclone, row, spread, status_field_of};
-
-const RUNS: usize = 5;
+use crate::measure::{self, fill, is_wanted, mib, rclone, row, runs, spread, status_field_of};
 
 pub fn run() {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(1024, |text| text.parse().unwrap());
     let store = Store::start();
     let etcd = measure::default_etcd();
-    println!("\nobject storage, etcd {}, {RUNS} runs each, medians (min to max)\n", etcd.version());
+    println!("\nobject storage, etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
     let config = format!(
         "node-name: node\n{}etcd-s3-timeout: 30s\netcd-disable-snapshots: true\n",
         store.config().replace("etcd-s3-timeout: 2s\n", "")
@@ -55,7 +53,7 @@ fn one_shot(store: &Store, node: &Node, etcd: &Etcd) {
     ];
     let s3 = s3.map(|(name, value)| format!("--s3-{name}={value}"));
     let (mut ours, mut theirs, mut memory, mut size) = (Vec::new(), Vec::new(), 0, 0);
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         nix::unistd::sync();
         let begun = Instant::now();
         let mut command = kit::external::snapshot_command(dir);
@@ -107,7 +105,7 @@ fn transfers(store: &Store, node: &mut Node) {
     let (peak, stop) = watched(pid);
     let mut theirs_up = Vec::new();
     let mut name = String::new();
-    for run in 0..RUNS {
+    for run in 0..runs() {
         if !name.is_empty() {
             node.quorate(&["etcd-snapshot", "delete", "--force", &name]).succeeds();
         }
@@ -132,11 +130,16 @@ fn transfers(store: &Store, node: &mut Node) {
         mib(most.saturating_sub(idle))
     );
     node.stop();
+    downloads(node, &store.endpoint(), &name);
+}
+
+/// Compares downloads of the snapshot `name`. The server must be stopped.
+pub fn downloads(node: &Node, endpoint: &str, name: &str) {
     let (mut ours, mut theirs, mut memory) = (Vec::new(), Vec::new(), Vec::new());
     let to: PathBuf = node.dir.path().join("rclone-download");
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         nix::unistd::sync();
-        theirs.push(rclone(&format!(":s3:{BUCKET}/prod/{name}"), to.to_str().unwrap(), &store.endpoint()));
+        theirs.push(rclone(&format!(":s3:{BUCKET}/prod/{name}"), to.to_str().unwrap(), endpoint));
         fs::remove_file(&to).unwrap();
         nix::unistd::sync();
         let (said, most) = dry_run(node, &format!("s3://{BUCKET}/prod/{name}"));
@@ -204,7 +207,7 @@ fn listing(store: &Store, node: &Node) {
     println!("ls of 10,000 remote snapshots, for the first time: {:.0} ms, {asked_first} requests", spread(&[first]).1);
     let mut samples = Vec::new();
     let mut asked = 0;
-    for _ in 0..RUNS {
+    for _ in 0..runs() {
         let (took, requests) = ls();
         samples.push(took);
         asked = requests;
