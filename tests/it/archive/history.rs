@@ -255,6 +255,7 @@ fn a_rehearsal_never_replaces_its_original() {
     production.quorate(&["backups", "abandon", &original, "--yes"]).fails(ErrorCode::RequestRefused, &[&original]);
     for _ in 0..2 {
         copy.quorate(&["etcd-snapshot", "save", "--name=nightly"]).succeeds();
+        restore(&machine(&store, "n1"), "nightly").fails(ErrorCode::SnapshotAmbiguous, &["full name"]);
         production.quorate(&["restore", "nightly", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["full name"]);
     }
     production.stop();
@@ -264,7 +265,6 @@ fn a_rehearsal_never_replaces_its_original() {
         for moment in ["@latest", "latest", "@-1s"] {
             restore(&machine(&store, name), moment).fails(ErrorCode::SnapshotAmbiguous, &[&original, &rehearsed]);
         }
-        restore(&machine(&store, name), "nightly").fails(ErrorCode::SnapshotAmbiguous, &["full name"]);
     }
     let mut replacement = machine(&store, "n1");
     let abandon = ["backups", "abandon", &rehearsed, "--yes"];

@@ -55,13 +55,14 @@ diagnostic! { DivergedSnapshot {
 
 impl Catalog {
     /// Checks whether the operator has chosen `snapshot` by typing `word`. As in RKE1, a base name counts if the
-    /// operator has given it to only this snapshot, unless a copy of this cluster has taken it.
+    /// operator has given it to only this snapshot, unless a copy of this cluster may have taken it.
     pub(crate) fn is_chosen_by(&self, word: &str, snapshot: &ListedSnapshot) -> bool {
         let Some(manifest) = &snapshot.manifest else { return false };
         let is_own_name = word == manifest.base && word != ON_DEMAND && manifest.slot.is_none();
         let is_unique = self.manifests().all(|other| other.base != word || other.name == manifest.name);
-        let is_of_copy = self.choice.chosen().zip(self.timeline_of(snapshot)).is_some_and(|(own, timeline)| {
-            self.graph.is_of_copy(&self.facts, own, &ArchivePoint { timeline, revision: manifest.revision })
+        let is_of_copy = self.timeline_of(snapshot).is_some_and(|timeline| {
+            let point = ArchivePoint { timeline, revision: manifest.revision };
+            self.choice.candidates().iter().any(|own| self.graph.is_of_copy(&self.facts, own, &point))
         });
         stem(word) == stem(&manifest.name) || (is_own_name && is_unique && !is_of_copy)
     }
