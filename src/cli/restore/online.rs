@@ -101,18 +101,13 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         return Ok(());
     }
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
-    let follows_archive = context.intent().wants_newest() && context.found.is_archive_end && file.is_none();
-    if follows_archive && !request.without_quorum && confirm::will_prompt(args.yes) {
-        // The newest state includes what clients have written during the prompt.
-        context.named().clone_into(&mut request.snapshot);
+    if method == RestoreMethod::Online && confirm::will_prompt(args.yes) {
+        context.order().check_still_newest(&context.found, |request| context.host.assess(request))?;
     }
     let (mut started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;
     started.notes.extend(timeline_record::wait_for_upload(&target, &status));
     (plan.keys, plan.revision) = (Some(started.keys), Some(started.revision));
-    if plan.source.is_some() && file.is_none() && started.origin.is_some() {
-        plan.source = started.origin;
-    }
     let servers = plural(status.size.reachable, "server");
     let done =
         format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");

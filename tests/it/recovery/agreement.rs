@@ -129,11 +129,18 @@ fn backups_that_change_during_the_prompt_stop_the_restore() {
 }
 
 #[test]
-fn the_newest_state_of_a_running_cluster_includes_writes_during_the_prompt() {
+fn writes_during_the_prompt_stop_a_restore_of_the_newest_state() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     put(&node, "key", "planned");
-    confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || _ = put(&node, "key", "later")).unwrap();
+    let output = confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || {
+        put(&node, "key", "later");
+        // This commits the write to the database file, but not to the archive.
+        node.etcdctl(&["defrag"]);
+    })
+    .unwrap_err();
+    assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{output}");
     assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]).trim(), "later");
+    confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || {}).unwrap();
     node.stop();
 }

@@ -68,11 +68,11 @@ diagnostic! { RestoreUsageError {
 }}
 
 #[derive(Debug, thiserror::Error)]
-#[error("newer data has been backed up since the plan was made; nothing was changed")]
+#[error("newer data has been written since the plan was made; nothing was changed")]
 struct NewerBackup;
 
 diagnostic!(NewerBackup => NewerDataElsewhere(
-    "stop any server that is still uploading, and run this command again. To continue anyway, add --accept-loss"
+    "stop any client or server that is still writing, and run this command again. To continue anyway, add --accept-loss"
 ));
 
 /// What the operator has asked `quorate restore` to do.
@@ -160,7 +160,12 @@ impl RestoreOrder<'_> {
             return Err(failure.into());
         }
         let is_newer = now.newest_cluster_id != found.newest_cluster_id || now.newest_revision > found.newest_revision;
-        if found.newest.is_some() && now.newest.is_some() && is_newer { Err(NewerBackup.into()) } else { Ok(()) }
+        let has_writes = now.situation.activity == ServerActivity::Serving && now.revision > found.revision;
+        if has_writes || (found.newest.is_some() && now.newest.is_some() && is_newer) {
+            Err(NewerBackup.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Advises restoring the end of the timeline that the last restore has replaced.
