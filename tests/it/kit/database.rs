@@ -302,8 +302,9 @@ impl Database {
                 self.end_connections_of(user);
             }
             Kind::Mariadb | Kind::Mysql => {
-                // A limit of 0 means unlimited, so the lowest possible limit is one connection.
-                let limit = i32::from(refuse);
+                // A limit of 0 means unlimited. Only MariaDB has -1, and one connection can keep a server healthy.
+                let lowest = if matches!(self.kind, Kind::Mariadb) { -1 } else { 1 };
+                let limit = if refuse { lowest } else { 0 };
                 self.execute("mysql", &format!("ALTER USER {user} WITH MAX_USER_CONNECTIONS {limit}"));
                 self.end_connections_of(user);
             }
