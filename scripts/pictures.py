@@ -438,7 +438,7 @@ def take_pictures(week, directory):
     browser.open("key", ["different values"], {"source": "pre-deploy", "name": DATABASE_KEY})
     browser.save("key.png")
     week.servers[2].stop()
-    browser.open("", ["no-failure-tolerated", "member-unreachable"])
+    browser.open("", ["no-failure-tolerated"])
     browser.save("degraded.png", above="schedule")
 
 
