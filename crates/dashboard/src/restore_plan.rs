@@ -170,7 +170,7 @@ impl RestoreConfirmation<'_> {
         status.archive.iter().flat_map(|archive| &archive.timeline).any(|current| *current != point.timeline)
     }
 
-    /// Returns one sentence about the writes that will be lost.
+    /// Describes the writes that will be lost.
     fn describe_lost_writes(&self, status: &ServerStatus, now: u64) -> String {
         let since = match &self.point.undone {
             Some(undone) => format!("the restore at {}", undo::format_start_time(undone, now)),
@@ -178,7 +178,7 @@ impl RestoreConfirmation<'_> {
             None => "this snapshot".to_owned(),
         };
         match revisions_since(self.plan.loss.map_or(self.point.revision, |loss| loss.after_revision), status) {
-            Some(0) => format!("Nothing has been written since {since}."),
+            Some(0) => format!("Nothing has been written since {since}. Any new writes will be lost."),
             Some(1) => format!("All writes since {since} will be lost: 1 revision."),
             Some(lost) => {
                 format!("All writes since {since} will be lost: {} revisions.", with_thousands_separators(lost))

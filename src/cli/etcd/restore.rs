@@ -11,6 +11,8 @@ use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::restore::AUTH_DISABLED_REMINDER;
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
+use quorate_recovery::backup_plan;
 
 use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{
@@ -144,8 +146,11 @@ fn restore(
         }
         return Ok(AppExitCode::Done);
     }
-    // A newer snapshot may have been saved while the operator was reading the plan.
-    request.snapshot = confirm_restore(target, &request, args.yes)?.unwrap_or(request.snapshot);
+    // A snapshot that is saved during the prompt must not replace the confirmed snapshot. The newest state is not
+    // pinned, so that the server includes the writes during the prompt, or refuses if the backups lack them.
+    let intent = backup_plan::intent(RestoreEntrance::Restore, &request.snapshot, RestoreOverride::None);
+    let pinned = confirm_restore(target, &request, args.yes)?.filter(|_| !intent.wants_newest());
+    request.snapshot = pinned.unwrap_or(request.snapshot);
     if let Some(operation) = &args.undo {
         interrupt::set_message("");
         if roll_back_if_undecided(target, operation)? {

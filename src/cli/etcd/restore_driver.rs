@@ -186,13 +186,17 @@ pub(in crate::cli) fn request_dry_run(
             progress.set_step(what, done, all);
         })
     };
-    match plan(request)? {
+    let mut planned = match plan(request)? {
         // Before version 0.6.0, a preview did not read the backup, so it lacked some warnings.
         RestorePlan { revision: 0, .. } if request.preview => {
-            plan(&RestoreRequest { preview: false, ..request.clone() })
+            plan(&RestoreRequest { preview: false, ..request.clone() })?
         }
-        complete => Ok(complete),
+        complete => complete,
+    };
+    if planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
+        planned.notes.insert(0, "clients can write until etcd restarts, and those writes are lost too".to_owned());
     }
+    Ok(planned)
 }
 
 /// Waits until the servers have committed or rolled back the restore. Returns the decision, and the reason for a

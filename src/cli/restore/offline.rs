@@ -18,7 +18,7 @@ use super::new_machine::{self, NewConfiguration};
 use super::plan::{RestoreSummary, sentence_list};
 use crate::cli::output::{OutputFormat, plural};
 use crate::cli::recovery_host::{self, RecoveryHost};
-use crate::cli::{confirm, interrupt, process};
+use crate::cli::{interrupt, process};
 
 fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<RecoverRequest, AppError> {
     let args = context.args;
@@ -66,9 +66,6 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
         return Ok(());
     }
     if let Some(origin) = planned.origin {
-        if confirm::will_prompt(context.args.yes) {
-            context.order().check_still_newest(&context.found, |request| context.host.assess(request))?;
-        }
         request.action = RequestedRecovery::Restore(origin.name);
     }
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;

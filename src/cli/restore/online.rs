@@ -16,7 +16,7 @@ use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::DownloadedSnapshot;
 use crate::cli::output::{self, plural};
 use crate::cli::request::get_json;
-use crate::cli::{confirm, timeline_record};
+use crate::cli::timeline_record;
 
 /// The label in the name of the temporary directory for data that this command prepares for the server.
 const COPY_DIR_LABEL: &str = "quorate-restore";
@@ -89,9 +89,6 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
     plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
-    if !request.without_quorum && planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
-        plan.add_notes(["clients can write until etcd restarts, and those writes are lost too".to_owned()]);
-    }
     (plan.keys, plan.discards) = (Some(planned.keys), planned.discards);
     let stopped = (!sharing.stopped.is_empty()).then(|| {
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
@@ -101,9 +98,6 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
         return Ok(());
     }
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
-    if method == RestoreMethod::Online && confirm::will_prompt(args.yes) {
-        context.order().check_still_newest(&context.found, |request| context.host.assess(request))?;
-    }
     let (mut started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;
     started.notes.extend(timeline_record::wait_for_upload(&target, &status));

@@ -7,7 +7,7 @@ use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diag
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::{exclusions, listed};
 use quorate_plan::restore::loss::RestoreLoss;
-use quorate_plan::restore::method::{LocalData, RestoreMethod, ServerActivity};
+use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreMethod, ServerActivity};
 use quorate_plan::restore::{AUTH_DISABLED_REMINDER, DISABLES_AUTH_NOTE};
 use quorate_recovery::offline::decision::RequestedData;
 use quorate_recovery::{adopt, backup_plan};
@@ -252,7 +252,13 @@ impl RestoreSummary {
         if args.yes && !silent.is_empty() {
             return Err(ConfirmationError::NotExcluded { silent }.into());
         }
-        confirm::confirm_backup(self.question(), args.yes, self.source.as_ref()).map(|()| true)
+        confirm::confirm_backup(self.question(), args.yes, self.source.as_ref())?;
+        // Even without a prompt, someone may have recovered a shared database while the backup was being downloaded.
+        let may_be_outdated = will_prompt || context.found.situation.database == Some(DatabaseStanding::Behind);
+        if may_be_outdated && self.source.is_some() {
+            context.order().check_still_newest(&context.found, |request| context.host.assess(request))?;
+        }
+        Ok(true)
     }
 
     /// Prints the result. `notes` are the engine's notes from the real run, and `advice` are the closing paragraphs.

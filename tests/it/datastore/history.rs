@@ -10,6 +10,7 @@ use quorate_base::error::ErrorCode;
 use super::shared::{TOKEN, have_the_same, on_newest, server, server_at, start_all, start_two};
 use crate::kit::database::{Database, Kind, Proxy, Setup};
 use crate::kit::{Etcd, Node, Ports, eventually};
+use crate::recovery::agreement::confirmed_after;
 use crate::restore::revisions::{assert_watcher_relists, write};
 
 on_newest! {
@@ -404,6 +405,32 @@ fn only_one_server_restores_after_a_total_loss() {
     assert_eq!(value(&second, "key"), "later");
     first.stop();
     second.stop();
+}
+
+/// Regression test. Only a newer backup stopped the restore, and this server cannot see the other server's backups.
+#[test]
+fn database_that_is_recovered_during_the_prompt_is_not_overwritten() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut waiting, mut other] = start_two(&database);
+    waiting.access().put_value("key", "saved").unwrap();
+    super::save(&waiting);
+    waiting.stop();
+    other.access().put_value("key", "later").unwrap();
+    other.stop();
+    fs::remove_dir_all(waiting.etcd_dir()).unwrap();
+    for node in [&waiting, &other] {
+        let config = fs::read_to_string(node.config_path()).unwrap();
+        fs::write(node.config_path(), config.replace("/cluster\"", "/fresh\"")).unwrap();
+    }
+
+    let output = confirmed_after(&waiting.with_server_flags(&["restore"]), || {
+        other.run_server_with(&["--cluster-reset"]).succeeds();
+        other.start_ready();
+    })
+    .unwrap_err();
+    assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{output}");
+    assert_eq!(value(&other, "key"), "later");
+    other.stop();
 }
 
 /// The next start, however much later, used to finish the restore and drop what the other server had written.

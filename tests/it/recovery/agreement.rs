@@ -79,7 +79,7 @@ fn start_dry_run_doctor_and_restore_agree_about_the_data() {
 
 /// Runs `command` on a terminal, and calls `meanwhile` before it answers the prompt with yes. Returns the output of the
 /// command as an error if it fails.
-fn confirmed_after(command: &Command, meanwhile: impl FnOnce()) -> Result<(), String> {
+pub fn confirmed_after(command: &Command, meanwhile: impl FnOnce()) -> Result<(), String> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line = words.map(|word| quote(word.to_str().unwrap())).collect::<Vec<_>>().join(" ");
     let (mut terminal, screen) = (Command::new("script"), tempfile::NamedTempFile::new().unwrap());
@@ -129,18 +129,22 @@ fn backups_that_change_during_the_prompt_stop_the_restore() {
 }
 
 #[test]
-fn writes_during_the_prompt_stop_a_restore_of_the_newest_state() {
-    let mut node = archiving(Node::new(&Etcd::usual()));
-    start_archiving(&mut node);
-    put(&node, "key", "planned");
-    let output = confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || {
-        put(&node, "key", "later");
-        // This commits the write to the database file, but not to the archive.
-        node.etcdctl(&["defrag"]);
-    })
-    .unwrap_err();
-    assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{output}");
-    assert_eq!(node.etcdctl(&["get", "key", "--print-value-only"]).trim(), "later");
-    confirmed_after(&node.quorate_command(&["restore", "--to", "latest"]), || {}).unwrap();
-    node.stop();
+fn restore_of_the_newest_state_never_loses_writes_during_the_prompt() {
+    for datastore in ["", "datastore-endpoint: sqlite\n"] {
+        let mut node = archiving(Node::new(&Etcd::usual()).config(datastore));
+        start_archiving(&mut node);
+        let value = || node.etcdctl(&["get", "key", "--print-value-only"]).trim().to_owned();
+        put(&node, "key", "planned");
+        let restore = node.quorate_command(&["restore", "--to", "latest"]);
+        let output = confirmed_after(&restore, || _ = put(&node, "key", "later")).unwrap_err();
+        assert!(output.contains(ErrorCode::NewerDataElsewhere.name()), "{datastore}{output}");
+        assert_eq!(value(), "later", "{datastore}");
+
+        let rke1_restore = node.quorate_command(&["etcd", "snapshot-restore", "--name", "@latest"]);
+        confirmed_after(&rke1_restore, || _ = put(&node, "key", "last")).unwrap();
+        // The revision bump of that restore does not count as a write.
+        confirmed_after(&restore, || {}).unwrap();
+        assert_eq!(value(), "last", "{datastore}");
+        node.stop();
+    }
 }

@@ -1,6 +1,6 @@
 //! `quorate backup`, `backups`, `restore`, `undelete` and `revert`, and the recovery of a server that is running.
 
-mod agreement;
+pub mod agreement;
 mod early_start;
 mod gaps;
 mod handover;

@@ -167,12 +167,14 @@ async fn assess_cluster(
         PeerCheck::survey(config, data, is_patient && status.is_none()).await?
     };
     let mut responding = peers.members_that_respond();
-    let activity = match status {
-        None => ServerActivity::Stopped,
-        Some(status) if has_quorum(data, status, is_patient && responding.len() + 1 >= quorum(members)).await => {
-            ServerActivity::Serving
-        }
-        Some(_) => ServerActivity::WithoutQuorum,
+    let live = match status {
+        Some(status) => live_revision(data, status, is_patient && responding.len() + 1 >= quorum(members)).await,
+        None => None,
+    };
+    let activity = match (status, live) {
+        (None, _) => ServerActivity::Stopped,
+        (_, Some(_)) => ServerActivity::Serving,
+        (_, None) => ServerActivity::WithoutQuorum,
     };
     // A cluster with a quorum knows its servers better than one survey does, which a busy server may miss.
     let servers = status.filter(|_| activity == ServerActivity::Serving).map_or(&[][..], |status| &status.servers);
@@ -202,21 +204,23 @@ async fn assess_cluster(
     };
     found.other_nodes = reset_check::other_nodes(&record);
     found.previous = previous.map(|(old, _)| old);
-    found.revision = revision::revision_in_use(data);
+    // etcd acknowledges a write before it commits the write to the database file.
+    found.revision = live.unwrap_or_else(|| revision::revision_in_use(data));
     (found.responding, found.cluster_id) = (responding, record.cluster_id);
     Ok(())
 }
 
-/// Tests for a quorum with a linearizable read. If enough servers are running, it allows time for an election.
-async fn has_quorum(data: &DataDir, status: &ServerStatus, may_elect: bool) -> bool {
+/// Returns the revision from a linearizable read, or `None` without a quorum. If enough servers are running, it allows
+/// time for an election.
+async fn live_revision(data: &DataDir, status: &ServerStatus, may_elect: bool) -> Option<i64> {
     let begun = clock::monotonic();
     loop {
         let read = async { EtcdClient::connect(data, &status.local_client_url).await?.revision().await };
-        if matches!(tokio::time::timeout(QUORUM_TIMEOUT, read).await, Ok(Ok(_))) {
-            return true;
+        if let Ok(Ok(revision)) = tokio::time::timeout(QUORUM_TIMEOUT, read).await {
+            return Some(revision);
         }
         if !may_elect || begun.elapsed() >= ELECTION_TIMEOUT {
-            return false;
+            return None;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -14,6 +14,7 @@ use quorate_plan::restore_vote::VoteStalled;
 use quorate_snapshot::catalog::describe::exact_name;
 
 use crate::known_backups;
+use crate::offline::comparison::newer_own_data;
 use crate::offline::newest::{obstacles, with_override};
 use crate::options::RecoveryProcess;
 use crate::survivors::{self, RestoredData};
@@ -141,20 +142,20 @@ impl RestoreOrder<'_> {
         }
     }
 
-    /// Fails if the backups have gained writes while the operator was reading the plan for `found`, for example because
-    /// the old server was only stopped then. `assess` is only called if that is an obstacle.
+    /// Fails if the backups or the datastore have gained writes since the plan for `found`, for example because the old
+    /// server was only stopped during the prompt. `assess` is only called if that is an obstacle.
     pub fn check_still_newest(
         &self,
         found: &RecoveryAssessment,
         assess: impl FnOnce(&AssessRequest) -> Result<RecoveryAssessment, AppError>,
     ) -> Result<(), AppError> {
-        if !self.intent.wants_newest() || !self.intent.stops_at(RestoreObstacle::NewerData) {
+        if !self.intent.stops_at(RestoreObstacle::NewerData) {
             return Ok(());
         }
         let access = self.access.clone();
-        let now = assess(&AssessRequest { access, needs_backups: true, needs_comparison: false, is_quick: true })?;
+        let mut now = assess(&AssessRequest { access, needs_backups: true, needs_comparison: true, is_quick: true })?;
         // An outage of the bucket is no obstacle, because the plan has already fetched the backup.
-        if let Some(failure) = now.backups_failure
+        if let Some(failure) = now.backups_failure.take()
             && matches!(failure.code, ErrorCode::SnapshotAmbiguous | ErrorCode::WrongToken)
         {
             return Err(failure.into());
@@ -162,10 +163,14 @@ impl RestoreOrder<'_> {
         let is_newer = now.newest_cluster_id != found.newest_cluster_id || now.newest_revision > found.newest_revision;
         let has_writes = now.situation.activity == ServerActivity::Serving && now.revision > found.revision;
         if has_writes || (found.newest.is_some() && now.newest.is_some() && is_newer) {
-            Err(NewerBackup.into())
-        } else {
-            Ok(())
+            return Err(NewerBackup.into());
         }
+        // Compare the datastore with the planned backup, which the second listing may have missed.
+        let planned = found.clone();
+        (now.newest, now.newest_cluster_id) = (planned.newest, planned.newest_cluster_id);
+        (now.newest_revision, now.situation.has_newer_backup) =
+            (planned.newest_revision, planned.situation.has_newer_backup);
+        newer_own_data(&self.config.data(), &now)?.map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
     /// Advises restoring the end of the timeline that the last restore has replaced.
