@@ -302,7 +302,7 @@ fn choices_if_mixed(
         *directories.entry(&key[..end.map_or(key.len(), |(at, _)| at + 1)]).or_default() += 1;
     }
     let (keys, only) = (plural(largest.keys, "key"), request.command(&exact_limits(timeline, &largest)));
-    let mut choices = vec![format!("For only the {keys} deleted at {}, run: {only}", zoned_time(largest.last_ms))];
+    let mut choices = vec![format!("For only the {keys} last deleted at {}, run: {only}", zoned_time(largest.last_ms))];
     if (2..=MAX_DIRECTORIES).contains(&directories.len()) && request.scope.namespace.is_none() {
         choices.extend(directories.into_iter().map(|(prefix, count)| {
             let only = request.command_for("undelete", &format!("{limits} --all-deletions"), prefix);
