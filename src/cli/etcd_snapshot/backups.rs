@@ -156,7 +156,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
         None => {
             let windows = block_on(catalog.restorable_outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
-            backups_list::print(&catalog, &windows, at_risk.as_ref(), args.output)?;
+            backups_list::print(&catalog, &windows, at_risk.as_ref(), &super::context::s3_flags(&given), args.output)?;
             if let Err(doubt) = block_on(catalog.refuse_contested_newest())? {
                 let doubt = doubt.to_report();
                 let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();

@@ -8,11 +8,12 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
-use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::archive::describe::{zoned_second, zoned_time};
 use quorate_snapshot::catalog::Catalog;
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::catalog::safe_point::RETRIEVAL_NOTE;
@@ -77,17 +78,28 @@ fn as_rfc3339<S: serde::Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S:
     serializer.serialize_str(&to_utc(*ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
 }
 
+/// Formats a time that may be passed to `--to`. Without its milliseconds, it would select an earlier state.
+fn exact_time(ms: u64) -> String {
+    if ms.is_multiple_of(1000) { zoned_second(ms) } else { zoned_time(ms) }
+}
+
 impl PointItem {
-    fn of(point: &RestorablePoint) -> Self {
-        Self { name: exact_name(point), revision: point.point.revision, time: point.time_ms }
+    fn of(state: &RestorablePoint, windows: &[ArchiveWindow]) -> Self {
+        let ArchivePoint { timeline, revision } = &state.point;
+        // A snapshot's time is rounded down to the second, so it may precede the snapshot's last write.
+        let window = windows.iter().find(|one| one.timeline == *timeline && one.last_revision == *revision);
+        let time = state.time_ms.max(window.map_or(0, |one| one.to_ms));
+        Self { name: exact_name(state), revision: *revision, time }
     }
 
     fn time_and_age(&self) -> String {
-        format!("{} ({})", zoned_second(self.time), self.age())
+        format!("{} ({})", exact_time(self.time), self.age())
     }
 
     fn age(&self) -> String {
-        format_ago(self.time / 1000, clock::unix_seconds(clock::now()))
+        // The time of an archive's base is rounded up to the second.
+        let (at, now) = (self.time / 1000, clock::unix_seconds(clock::now()));
+        format_ago(if at == now + 1 { now } else { at }, now)
     }
 }
 
@@ -117,6 +129,7 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
         from: window.from_ms,
         to: window.to_ms,
     };
+    let point = |state: RestorablePoint| PointItem::of(&state, windows);
     let mut windows: Vec<WindowItem> =
         windows.iter().filter(|one| history.contains(&one.timeline)).map(window).collect();
     windows.sort_by_key(|window| std::cmp::Reverse((window.to, window.last_revision)));
@@ -125,9 +138,9 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
         is_selected: is_selected(catalog, history),
         servers: catalog.graph.nodes(history).into_iter().map(str::to_owned).collect(),
         replaced: history.past.iter().skip(1).cloned().collect(),
-        newest: catalog.newest(history).as_ref().map(PointItem::of),
+        newest: catalog.newest(history).map(point),
         shortfall: catalog.newest(history).and_then(|one| catalog.graph.shortfall(&catalog.facts, history, &one.point)),
-        newest_in_bucket: catalog.newest_in_bucket(history).as_ref().map(PointItem::of),
+        newest_in_bucket: catalog.newest_in_bucket(history).map(point),
         windows,
         snapshots: snapshots(catalog, history),
     }
@@ -148,9 +161,9 @@ fn bucket_row(catalog: &Catalog, item: &HistoryItem) -> Option<String> {
 }
 
 /// Formats up to `MAX_ROWS` values, and labels the first row. `rest` is the command that lists all of them.
-fn list_rows(label: &str, values: &[String], rest: &str) -> String {
+fn list_rows(label: &str, values: &[String], rest: &str, s3_flags: &str) -> String {
     let more = values.len().checked_sub(MAX_ROWS + 1).map(|_| format!("and {} more: {rest}", values.len() - MAX_ROWS));
-    let more = more.map(|more| quorate_base::error::with_given_flags(&more));
+    let more = more.map(|more| quorate_base::error::with_given_flags(&more) + s3_flags);
     let rows = values.iter().take(MAX_ROWS).chain(&more).enumerate();
     rows.map(|(index, value)| labelled_row(if index == 0 { label } else { "" }, value)).collect()
 }
@@ -175,6 +188,7 @@ fn to_text(
     item: &HistoryItem,
     at_risk: Option<&DataAtRisk>,
     shows_ids: bool,
+    s3_flags: &str,
 ) -> String {
     let mut text = String::new();
     if shows_ids {
@@ -197,9 +211,9 @@ fn to_text(
     let windows = item.windows.iter().map(|window| {
         let is_open =
             current.is_some_and(|point| point.timeline == window.timeline && point.revision == window.last_revision);
-        format!("{} to {}", zoned_second(window.from), if is_open { "now".to_owned() } else { zoned_second(window.to) })
+        format!("{} to {}", exact_time(window.from), if is_open { "now".to_owned() } else { exact_time(window.to) })
     });
-    text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows");
+    text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows", s3_flags);
     let snapshots = item.snapshots.iter().map(|snapshot| {
         let place = match (snapshot.is_local, snapshot.is_in_bucket) {
             (true, true) => "here and in S3",
@@ -208,7 +222,7 @@ fn to_text(
         };
         format!("{} ({}, {place})", escape_control(&snapshot.point.name), snapshot.point.age())
     });
-    text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls");
+    text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls", s3_flags);
     let replaced: Vec<String> = item.replaced.iter().map(ToString::to_string).collect();
     if shows_ids && !replaced.is_empty() {
         text += &labelled_row("replaces", &replaced.join(", "));
@@ -221,6 +235,7 @@ pub(super) fn print(
     catalog: &Catalog,
     windows: &[ArchiveWindow],
     at_risk: Option<&DataAtRisk>,
+    s3_flags: &str,
     format: OutputFormat,
 ) -> Result<(), AppError> {
     let mut histories = catalog.graph.histories();
@@ -243,7 +258,7 @@ pub(super) fn print(
     let texts: Vec<String> = histories
         .iter()
         .zip(&items)
-        .map(|(history, item)| to_text(catalog, history, item, at_risk, shows_ids))
+        .map(|(history, item)| to_text(catalog, history, item, at_risk, shows_ids, s3_flags))
         .collect();
     output::print_stdout(&format!("{}{}", headline(&items), texts.join("\n")))?;
     if let Some(risk) = at_risk {

@@ -1,8 +1,8 @@
 //! Implements `quorate etcd-snapshot changes`, which lists the changes in the archive, or what it can restore.
 
 use std::fmt::Write as _;
-use std::time::{Duration, UNIX_EPOCH};
 
+use chrono::{Local, SecondsFormat};
 use quorate_base::error::{AppError, AppExitCode, with_given_flags};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::index::ArchiveWindow;
@@ -157,11 +157,13 @@ fn print_windows(
     if output::print_structured(&json!({ "windows": windows.iter().map(item).collect::<Vec<_>>() }), format)? {
         return Ok(AppExitCode::Done);
     }
-    let seconds = |ms| output::local_time(UNIX_EPOCH + Duration::from_secs(ms / 1000));
-    let width = windows.first().map_or(0, |window| seconds(window.from_ms).len());
-    let mut text = format!("{:<19} {:<width$}  {:<width$}  REVISIONS\n", "TIMELINE", "FROM", "TO");
+    let time = |ms, format| to_utc(ms).with_timezone(&Local).to_rfc3339_opts(format, true);
+    // Without its milliseconds, the end of a window would select the state before the last write.
+    let times = |one: &ArchiveWindow| [time(one.from_ms, SecondsFormat::Secs), time(one.to_ms, SecondsFormat::Millis)];
+    let [from_width, to_width] = windows.first().map_or([0, 0], |window| times(window).map(|text| text.len()));
+    let mut text = format!("{:<19} {:<from_width$}  {:<to_width$}  REVISIONS\n", "TIMELINE", "FROM", "TO");
     for (at, window) in windows.iter().enumerate() {
-        let (timeline, from, to) = (window.timeline.to_string(), seconds(window.from_ms), seconds(window.to_ms));
+        let (timeline, [from, to]) = (window.timeline.to_string(), times(window));
         if let Some(before) = windows[..at].iter().rfind(|before| before.timeline == window.timeline) {
             let _ = writeln!(text, "{:<19} gap of {}", "", revisions(window.first_revision - before.last_revision - 1));
         }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use quorate_base::error::ErrorCode;
 use quorate_base::shell::quote;
@@ -12,7 +13,7 @@ use super::{json, restore, restored};
 use crate::archive::{archiving, flush, put, start_archiving};
 use crate::kit::client_urls::enable_auth;
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, Node, TOKEN, eventually_or};
+use crate::kit::{Etcd, Node, TOKEN, eventually, eventually_or};
 
 #[test]
 fn prompt_warns_about_a_snapshot_in_the_bucket_and_downloads_it_once() {
@@ -147,4 +148,25 @@ fn restore_of_the_newest_state_never_loses_writes_during_the_prompt() {
         assert_eq!(value(), "last", "{datastore}");
         node.stop();
     }
+}
+
+/// Regression test. The times were rounded down to the second, so they selected the state before the last write.
+#[test]
+fn listed_times_select_the_newest_state() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let started = Instant::now();
+    // A period never ends before its base, whose time is rounded up to the second.
+    let write = || Some(put(&node, "key", "newest")).filter(|_| started.elapsed() > Duration::from_secs(2));
+    let revision = eventually("a write after the base", write);
+    node.quorate(&["backup"]).succeeds();
+    let backups = node.quorate(&["backups"]).succeeds().to_owned();
+    let windows = node.quorate(&["etcd-snapshot", "changes", "--windows"]).succeeds().to_owned();
+    let newest = backups.split_once(" is from ").unwrap().1.split_once(" (").unwrap().0;
+    let end = backups.split_once("any time").unwrap().1.lines().next().unwrap().split_once(" to ").unwrap().1;
+    for time in [newest, end, windows.lines().last().unwrap().rsplit("  ").nth(1).unwrap()] {
+        let plan = json(&restore(&node, &["--to", time, "--dry-run", "-ojson"]));
+        assert_eq!(plan["source"]["revision"], revision, "{time}");
+    }
+    node.stop();
 }

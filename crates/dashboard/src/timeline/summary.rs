@@ -48,11 +48,8 @@ fn heading(
     // The search only confirms that the newest changes are stored, and not that a snapshot reaches them.
     let stores = || std::iter::once(&archive.local).chain(&archive.s3);
     let is_current = is_current && !stores().all(|store| store.is_base_missing && store.revision >= last.last_revision);
-    let period = if is_current {
-        format!("since {from}")
-    } else {
-        format!("from {from} to {}", format_second(last.to_ms, now_ms))
-    };
+    let period =
+        if is_current { format!("since {from}") } else { format!("from {from} to {}", format_exact_time(last.to_ms)) };
     let gaps = match windows.len() - 1 {
         0 => String::new(),
         gaps => format!(", except in {}", spell_count(gaps, "gap")),
@@ -131,7 +128,7 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
 /// Renders the table of windows and gaps, newest first. It is also the text alternative to the band.
 pub fn render_windows(status: &ServerStatus, found: &ArchiveSearchResponse) -> Markup {
     let (windows, current) = (&found.windows, current_timeline(status, &found.windows));
-    let time = |ms| html! { td.nowrap { (to_utc(ms).format("%Y-%m-%d %H:%M:%S UTC").to_string()) } };
+    let time = |ms| html! { td.nowrap { (format_exact_time(ms)) } };
     html! {
         section id="windows" {
             div.head { h2 { "Restorable periods" } span.note { "A restore or a reset starts a new timeline." } }
@@ -178,7 +175,7 @@ mod tests {
         let (early, late, mut archive) = (window(1000, 2000), window(5000, 61_000), ArchiveStatus::default());
         for (windows, is_current, class, fact) in [
             (vec![&early], true, "good", "since 00:00:01 UTC."),
-            (vec![&early], false, "attention", "to 00:00:02 UTC."),
+            (vec![&early], false, "attention", "00:00:02.000 UTC."),
             (vec![&early, &late], true, "attention", "one gap"),
             (vec![], true, "attention", "yet"),
         ] {
@@ -186,7 +183,7 @@ mod tests {
             assert!(found == class && title.contains(fact), "{found}: {title}");
         }
         archive.local = ArchiveStoreStatus { revision: 2, is_base_missing: true, ..ArchiveStoreStatus::default() };
-        assert!(heading(&archive, &[&early], true, 100_000).1.contains("to 00:00:02 UTC."));
+        assert!(heading(&archive, &[&early], true, 100_000).1.contains("00:00:02.000 UTC."));
         archive.s3 = Some(ArchiveStoreStatus { last_failure: Some("denied".into()), ..ArchiveStoreStatus::default() });
         assert_eq!(heading(&archive, &[&early], true, 100_000).0, "attention");
     }
