@@ -146,11 +146,8 @@ fn restore(
         }
         return Ok(AppExitCode::Done);
     }
-    // A snapshot that is saved during the prompt must not replace the confirmed snapshot. The newest state is not
-    // pinned, so that the server includes the writes during the prompt, or refuses if the backups lack them.
-    let intent = backup_plan::intent(RestoreEntrance::Restore, &request.snapshot, RestoreOverride::None);
-    let pinned = confirm_restore(target, &request, args.yes)?.filter(|_| !intent.wants_newest());
-    request.snapshot = pinned.unwrap_or(request.snapshot);
+    // A newer snapshot may have been saved while the operator was reading the plan.
+    request.snapshot = confirm_restore(target, &request, args.yes)?.unwrap_or(request.snapshot);
     if let Some(operation) = &args.undo {
         interrupt::set_message("");
         if roll_back_if_undecided(target, operation)? {
@@ -173,7 +170,8 @@ fn restore(
 }
 
 /// Shows the losses and warnings, and prompts for confirmation. Does nothing if `is_confirmed` is set or there is no
-/// terminal. Returns the exact name of the data that the operator has agreed to restore.
+/// terminal. Returns the exact name of the data that the operator has agreed to restore, unless that is the newest
+/// state. The server then includes the writes during the prompt, or refuses if the backups lack them.
 fn confirm_restore(
     target: &ControlTarget,
     preview: &RestoreRequest,
@@ -182,16 +180,23 @@ fn confirm_restore(
     if !confirm::will_prompt(is_confirmed) {
         return Ok(None);
     }
+    let is_newest =
+        backup_plan::intent(RestoreEntrance::Restore, &preview.snapshot, RestoreOverride::None).wants_newest();
     let (plan, question) = if preview.undo.is_some() {
         // The preview fails while the restore is undecided, but an undo is possible even then.
         let question = "Return all servers to the data from before the restore, and lose all later writes?";
         (request_dry_run(target, preview).ok(), question)
+    } else if is_newest {
+        (
+            Some(request_dry_run(target, preview)?),
+            "Restore the newest state, with any writes until now, on all servers?",
+        )
     } else {
         (Some(request_dry_run(target, preview)?), "Restore the snapshot on all servers, and lose all later writes?")
     };
     output::print_stderr(&plan.as_ref().map(format_plan).unwrap_or_default());
     confirm::confirm_backup(question, false, plan.as_ref().and_then(|plan| plan.origin.as_ref()))?;
-    Ok(plan.and_then(|plan| plan.exact_name))
+    Ok(plan.and_then(|plan| plan.exact_name).filter(|_| !is_newest))
 }
 
 /// Waits for the restore to finish, and prints the result. `what` is the beginning of the summary.

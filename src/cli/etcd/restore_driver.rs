@@ -194,7 +194,10 @@ pub(in crate::cli) fn request_dry_run(
         complete => complete,
     };
     if planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
-        planned.notes.insert(0, "clients can write until etcd restarts, and those writes are lost too".to_owned());
+        planned.notes.insert(
+            0,
+            "clients can write until etcd restarts, and any writes after the restored state are lost".to_owned(),
+        );
     }
     Ok(planned)
 }

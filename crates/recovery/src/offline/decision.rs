@@ -8,7 +8,9 @@ use quorate_base::text::escape_control;
 use quorate_config::Config;
 use quorate_plan::command::advise;
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreIntent, RestoreObstacle, RestoreOverride};
-use quorate_plan::restore::method::{self, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity};
+use quorate_plan::restore::method::{
+    self, DatabaseStanding, LocalData, MethodRefusal, RestoreGoal, RestoreMethod, ServerActivity,
+};
 use quorate_plan::restore::survivors::BackupPosition;
 use quorate_plan::restore_vote::VoteStalled;
 use quorate_snapshot::catalog::describe::exact_name;
@@ -160,6 +162,11 @@ impl RestoreOrder<'_> {
         {
             return Err(failure.into());
         }
+        if let (Some(DatabaseStanding::Behind), Some(DatabaseStanding::Unreachable)) =
+            (found.situation.database, now.situation.database)
+        {
+            return Err(explain(&MethodRefusal::DatabaseUnreachable, &now, false).into());
+        }
         let is_newer = now.newest_cluster_id != found.newest_cluster_id || now.newest_revision > found.newest_revision;
         let has_writes = now.situation.activity == ServerActivity::Serving && now.revision > found.revision;
         if has_writes || (found.newest.is_some() && now.newest.is_some() && is_newer) {
@@ -170,7 +177,7 @@ impl RestoreOrder<'_> {
         (now.newest, now.newest_cluster_id) = (planned.newest, planned.newest_cluster_id);
         (now.newest_revision, now.situation.has_newer_backup) =
             (planned.newest_revision, planned.situation.has_newer_backup);
-        newer_own_data(&self.config.data(), &now)?.map_or(Ok(()), |refusal| Err(refusal.into()))
+        newer_own_data(&self.config.data(), &now)?.map_or(Ok(()), |_| Err(NewerBackup.into()))
     }
 
     /// Advises restoring the end of the timeline that the last restore has replaced.

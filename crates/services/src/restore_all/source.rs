@@ -163,13 +163,13 @@ pub(super) async fn resolve(
     // If a server has joined since the plan, the plan's private file is of no use.
     let place = format!("{} {}", found.location(), servers.len());
     // A bare name keeps the checks of the signature that a path would skip.
-    let exact_name = Some(match &found.place {
+    let exact_name = match &found.place {
         MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
         MatchPlace::Here(resolved) if resolved.snapshot().is_none() => resolved.exact_name(),
         _ => found.name.clone(),
-    });
+    };
     let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
-    let (backup, verified) = if let Some((backup, input)) = staged.take(&(request.snapshot.clone() + &place)) {
+    let (backup, verified) = if let Some((backup, input)) = staged.take(&(exact_name.clone() + &place)) {
         (backup, input.into_verified())
     } else {
         let backup = Box::pin(make_available(&context.data, found, usage, job)).await?;
@@ -183,7 +183,7 @@ pub(super) async fn resolve(
         place,
         copied_from,
         notes,
-        exact_name,
+        exact_name: Some(exact_name),
         provenance,
         file_key: key,
         _lent_key: lent_key,
