@@ -28,6 +28,8 @@ export CARGO_ZIGBUILD_ZIG_PATH CARGO_ZIGBUILD_CACHE_DIR="$zig/cache" ZIG_GLOBAL_
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 export RUSTFLAGS="--remap-path-prefix=$PWD=/quorate --remap-path-prefix=$cargo_home=/cargo"
 export CFLAGS="-ffile-prefix-map=$PWD=/quorate -ffile-prefix-map=$cargo_home=/cargo"
+# The executable contains no build date, but a new date would recompile the C libraries and most crates at every commit.
+unset SOURCE_DATE_EPOCH
 export QUORATE_COMMIT="${QUORATE_COMMIT:-$(git rev-parse HEAD 2>/dev/null || echo unknown)}"
 "$zig/bin/cargo-zigbuild" rustc --release --locked --package quorate --bin quorate \
     --target "$target.$min_glibc" --target-dir target/portable
