@@ -175,7 +175,7 @@ mod tests {
         let (early, late, mut archive) = (window(1000, 2000), window(5000, 61_000), ArchiveStatus::default());
         for (windows, is_current, class, fact) in [
             (vec![&early], true, "good", "since 00:00:01 UTC."),
-            (vec![&early], false, "attention", "00:00:02.000 UTC."),
+            (vec![&early], false, "attention", "to 1970-01-01 00:00:02.000 UTC."),
             (vec![&early, &late], true, "attention", "one gap"),
             (vec![], true, "attention", "yet"),
         ] {
@@ -183,7 +183,7 @@ mod tests {
             assert!(found == class && title.contains(fact), "{found}: {title}");
         }
         archive.local = ArchiveStoreStatus { revision: 2, is_base_missing: true, ..ArchiveStoreStatus::default() };
-        assert!(heading(&archive, &[&early], true, 100_000).1.contains("00:00:02.000 UTC."));
+        assert!(heading(&archive, &[&early], true, 100_000).1.contains("to 1970-01-01 00:00:02.000 UTC."));
         archive.s3 = Some(ArchiveStoreStatus { last_failure: Some("denied".into()), ..ArchiveStoreStatus::default() });
         assert_eq!(heading(&archive, &[&early], true, 100_000).0, "attention");
     }
