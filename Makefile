@@ -89,6 +89,7 @@ test-ci: LINTERS = lint-clippy
 test-full: LINTERS = lint-rust
 test-ci test-full: test-%: setup-test %-tools dist-test
 	python3 -B -m unittest discover --quiet -s scripts
+	scripts/run_tests.py --entry unit:: --ordinary-user
 	$(RUN_TESTS) --tier $* $(if $(filter 1,$(LINT)),--meanwhile 'make $(LINTERS)')
 
 test-all: test-full

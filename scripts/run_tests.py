@@ -50,6 +50,9 @@ SERIAL_GROUPS = [re.compile(r"it install::"), re.compile(r"containers (?!chart::
 # Tests that cost this many CPU seconds start early, so that a run does not end with one of them on an idle machine.
 LONG_TEST_COST = 20
 PR_SET_CHILD_SUBREAPER = 36
+# Debian and Ubuntu give this umask to a user who has a group of their own.
+ORDINARY_UMASK = 0o002
+NOBODY = 65534
 # The lines that tests/it/kit/skip.rs prints.
 SKIP_LINE = re.compile(r"^SKIPPED( \(optional\))?: (.*)$", re.MULTILINE)
 
@@ -195,8 +198,17 @@ def judge(exit_code: int, output: str, forbid_skips: bool) -> tuple[Outcome, str
 
 
 class RunningTest:
-    def __init__(self, test: Test) -> None:
+    def __init__(self, test: Test, as_ordinary_user: bool) -> None:
         self.test = test
+
+        environment = dict(os.environ)
+        if ON_DISK.match(str(test)):
+            environment["TMPDIR"] = DISK_DIR
+
+        user = NOBODY if as_ordinary_user and os.geteuid() == 0 else None
+        if user is not None:
+            environment["HOME"] = "/nonexistent"
+
         # A pipe would stay open for as long as any process that the test has left behind.
         self.output = tempfile.TemporaryFile()
         self.started = time.monotonic()
@@ -204,7 +216,11 @@ class RunningTest:
             # With more than one thread, the harness does not print the test's name in front of its first line.
             [test.executable, test.name, "--exact", "--include-ignored", "--nocapture", "--test-threads=2"],
             cwd=test.directory,
-            env={**os.environ, "TMPDIR": DISK_DIR} if ON_DISK.match(str(test)) else None,
+            env=environment,
+            user=user,
+            group=user,
+            extra_groups=None if user is None else [],
+            umask=ORDINARY_UMASK if as_ordinary_user else -1,
             stdin=subprocess.DEVNULL,
             stdout=self.output,
             stderr=subprocess.STDOUT,
@@ -328,7 +344,7 @@ def run(
                 if test is None:
                     break
                 queue.remove(test)
-                running.append(RunningTest(test))
+                running.append(RunningTest(test, options.ordinary_user))
             time.sleep(POLL_INTERVAL)
             for job in list(running):
                 if result := job.poll(options):
@@ -405,6 +421,7 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     add("--jobs", type=int, default=MAX_JOBS, help="the most tests that run at once (default: %(default)s)")
     add("--time-limit", type=float, default=900, metavar="SECONDS", help="for each test (default: %(default)s)")
     add("--forbid-skips", action="store_true", help="fail a skipped test, unless it lacks something optional")
+    add("--ordinary-user", action="store_true", help="run the tests with umask 002, and as nobody instead of root")
     add("--meanwhile", metavar="COMMAND", help="also run this at the lowest priority, and fail if it fails")
     add("--show-output", action="store_true", help="also print the output of the tests that pass")
     options = parser.parse_intermixed_args(args)

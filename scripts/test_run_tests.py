@@ -39,6 +39,14 @@ class RunnerTest(unittest.TestCase):
                 self.assertEqual(self.run_script(script)[0].outcome, usual)
                 self.assertEqual(self.run_script(script, "--forbid-skips")[0].outcome, strict)
 
+    def test_ordinary_user_is_not_root_and_has_umask_002(self) -> None:
+        self.directory.chmod(0o755)
+        [result] = self.run_script(f"id -u; umask; {PASS}", "--ordinary-user")
+
+        user, umask = result.output.split()[:2]
+        self.assertNotEqual(user, "0")
+        self.assertEqual(umask, "0002")
+
     def test_hanging_test_is_killed_with_its_children(self) -> None:
         [result] = self.run_script(f"trap wait TERM; sleep 600 & echo $!; {PASS}; wait", "--time-limit=2")
         self.assertEqual(result.outcome, Outcome.FAILED)

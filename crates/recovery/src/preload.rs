@@ -54,6 +54,7 @@ fn open_database(data: &DataDir) -> Result<Option<File>, AppError> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::DirBuilderExt as _;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -69,7 +70,8 @@ mod tests {
         for is_linked in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let data = DataDir::new(dir.path());
-            fs::create_dir_all(data.restore()).unwrap();
+            // A link is only followed in a private directory, which the umask does not guarantee.
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(data.restore()).unwrap();
             if is_linked {
                 fs::create_dir(dir.path().join("disk")).unwrap();
                 std::os::unix::fs::symlink(dir.path().join("disk"), data.etcd()).unwrap();

@@ -318,6 +318,8 @@ mod tests {
         fs::write(dir.path().join("real/file"), "x").unwrap();
         symlink("real", dir.path().join("link")).unwrap();
         symlink("real/file", dir.path().join("file")).unwrap();
+        // The umask may have made the directory writable for the group.
+        DirHandle::open(dir.path()).unwrap().set_mode(0o700).unwrap();
         let held = DirHandle::open(dir.path()).unwrap();
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for name in ["link", "..", "real/below", "/etc"] {
