@@ -1,8 +1,10 @@
 //! What a released version has written opens whole: data directories, snapshots and a bucket, which
 //! `tests/released/make.sh` has made.
 
+mod adopted;
 mod backups;
 mod defaults;
+mod fork;
 mod timelines;
 mod upgrade;
 
