@@ -18,6 +18,7 @@ use quorate_base::error::ErrorReport;
 use quorate_base::text::format_bytes;
 use quorate_base::text::string_enum::OpenEnum;
 use quorate_config::s3;
+use quorate_plan::snapshot_name::ON_DEMAND;
 use quorate_snapshot::status::SnapshotStatus;
 
 use super::actions::{ActionKind, ActionOutcome, DashboardAction};
@@ -277,7 +278,7 @@ fn save_form(session: &BrowserSession, status: &ServerStatus) -> Markup {
     html! {
         form.filter method="post" action="snapshots" {
             (layout::csrf_field(session))
-            label { "Name " input name="name" placeholder="before-upgrade" maxlength="128" pattern="[a-zA-Z0-9_:+\\-][a-zA-Z0-9._:+\\-]*"
+            label { "Name " input name="name" placeholder=(ON_DEMAND) maxlength="128" pattern="[a-zA-Z0-9_:+\\-][a-zA-Z0-9._:+\\-]*"
                 title="Use only letters, digits and . _ : + -, and do not begin with a dot." disabled[session.is_read_only()]; }
             @if has_s3 || has_others {
                 label { "Save to " select name="target" disabled[session.is_read_only()] {
@@ -396,7 +397,8 @@ pub async fn save(
     Extension(session): Extension<BrowserSession>,
     Extension(form): Extension<RequestParams>,
 ) -> Response {
-    let (name, mut s3) = (form.get("name").unwrap_or_default().to_owned(), BTreeMap::new());
+    let name = form.get("name").map(str::trim).filter(|name| !name.is_empty()).unwrap_or(ON_DEMAND).to_owned();
+    let mut s3 = BTreeMap::new();
     let (actions, server) = (&dashboard.actions, &dashboard.target);
     let ordered = if form.get("target") == Some("all") {
         actions.start(

@@ -3,8 +3,10 @@
 mod broken;
 mod encryption;
 mod external;
+mod forms;
 mod guards;
 mod keys;
+mod rancher;
 mod timeline;
 mod unreachable_bucket;
 
