@@ -1,11 +1,11 @@
 //! Implements the hidden command `quorate man`, which generates manual pages from the clap definitions.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Command;
 use clap_mangen::Man;
 use quorate_base::durable;
-use quorate_base::error::{AppError, AppExitCode};
+use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use roff::{Roff, bold, roman};
 
 use crate::cli::output;
@@ -32,8 +32,12 @@ const EXIT_STATUS: [(&str, &str); 8] = [
     ("75", "The server is busy. Try again later."),
 ];
 
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 5] = [
     ("/etc/quorate/config.yaml", "The configuration file. /etc/quorate/config.yaml.d/*.yaml is read after it."),
+    (
+        "/etc/default/quorate-server, /etc/sysconfig/quorate-server, /etc/quorate/server.env",
+        "The service's environment files, which override the configuration file. Commands read them too.",
+    ),
     ("/var/lib/quorate", "The data directory. To change it, set data-dir."),
     (
         "/var/lib/quorate-clients",
@@ -42,12 +46,31 @@ const FILES: [(&str, &str); 4] = [
     ("/var/lib/quorate/server/db/snapshots", "The snapshot directory. To change it, set etcd-snapshot-dir."),
 ];
 
+/// Two commands would share a manual page.
+#[derive(Debug, thiserror::Error)]
+#[error("two commands have the manual page {0}")]
+struct DuplicatePage(String);
+
+diagnostic!(DuplicatePage => InternalError("report this bug"));
+
+/// The manual page of one command.
+struct Page<'a> {
+    name: String,
+    /// The name of the parent command's page.
+    parent: Option<String>,
+    command: &'a Command,
+}
+
 /// Writes the pages for `command` and all its subcommands to the output directory. `command` must be built.
 pub(super) fn write(args: &ManArgs, command: &Command) -> Result<AppExitCode, AppError> {
+    let mut pages = Vec::new();
+    collect_pages(Page { name: "quorate".into(), parent: None, command }, &mut pages)?;
+
     durable::create_dir_all(&args.dir, durable::EXECUTABLE_MODE)?;
-    let mut names = Vec::new();
-    collect_page_names("quorate", command, &mut names);
-    write_pages("quorate", command, &names, &args.dir)?;
+    for page in &pages {
+        let text = render(page, &pages).map_err(output::OutputError)?;
+        durable::write_file(&args.dir.join(format!("{}.1", page.name)), &text, PAGE_MODE)?;
+    }
     Ok(AppExitCode::Done)
 }
 
@@ -55,33 +78,39 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help")
 }
 
-fn collect_page_names(name: &str, command: &Command, names: &mut Vec<String>) {
-    names.push(name.to_owned());
-    for verb in visible_subcommands(command) {
-        collect_page_names(&format!("{name}-{}", verb.get_name()), verb, names);
+/// Adds `page` to `pages`, followed by the pages of its subcommands.
+fn collect_pages<'a>(page: Page<'a>, pages: &mut Vec<Page<'a>>) -> Result<(), DuplicatePage> {
+    if pages.iter().any(|other| other.name == page.name) {
+        return Err(DuplicatePage(page.name));
     }
-}
 
-/// Writes the page of a command, and then the pages of its subcommands.
-fn write_pages(name: &str, command: &Command, names: &[String], dir: &Path) -> Result<(), AppError> {
-    let text = render(name, command, names).map_err(output::OutputError)?;
-    durable::write_file(&dir.join(format!("{name}.1")), &text, PAGE_MODE)?;
-    for verb in visible_subcommands(command) {
-        write_pages(&format!("{name}-{}", verb.get_name()), verb, names, dir)?;
+    let parent = page.name.clone();
+    let verbs = visible_subcommands(page.command);
+    pages.push(page);
+
+    for command in verbs {
+        collect_pages(Page { name: page_name(&parent, command), parent: Some(parent.clone()), command }, pages)?;
     }
     Ok(())
 }
 
-fn render(name: &str, command: &Command, names: &[String]) -> std::io::Result<Vec<u8>> {
+fn page_name(parent: &str, command: &Command) -> String {
+    // RKE1's `etcd snapshot-save` would otherwise have the same name as `etcd-snapshot save`.
+    let prefix = if parent == "quorate-etcd" { "quorate-rke-etcd" } else { parent };
+    format!("{prefix}-{}", command.get_name())
+}
+
+fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
+    let Page { name, command, .. } = page;
     let mut text = Vec::new();
     // Write a custom page header below, with a short title, because the page names are long.
-    let man = Man::new(command.clone().name(name.to_owned()));
+    let man = Man::new((*command).clone().name(name.clone()).display_name(name.clone()));
     let version = concat!("quorate ", env!("CARGO_PKG_VERSION"));
-    Roff::new().control("TH", [name, "1", "", version, "quorate"]).to_writer(&mut text)?;
+    Roff::new().control("TH", [name.as_str(), "1", "", version, "quorate"]).to_writer(&mut text)?;
     man.render_name_section(&mut text)?;
     let mut synopsis = Roff::new();
     synopsis.control("SH", ["SYNOPSIS"]);
-    let usage = command.clone().render_usage().to_string();
+    let usage = (*command).clone().render_usage().to_string();
     for line in usage.trim_start_matches("Usage:").lines().map(str::trim).filter(|line| !line.is_empty()) {
         synopsis.text([bold(line)]);
     }
@@ -90,10 +119,14 @@ fn render(name: &str, command: &Command, names: &[String]) -> std::io::Result<Ve
     if command.get_arguments().any(|arg| !arg.is_hide_set()) {
         man.render_options_section(&mut text)?;
     }
-    if visible_subcommands(command).next().is_some() {
-        man.render_subcommands_section(&mut text)?;
-    }
     let mut rest = Roff::new();
+    if visible_subcommands(command).next().is_some() {
+        rest.control("SH", ["SUBCOMMANDS"]);
+    }
+    for verb in visible_subcommands(command) {
+        let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+        rest.control("TP", []).text([roman(format!("{}(1)", page_name(name, verb)))]).text([roman(about)]);
+    }
     if let Some(examples) = command.get_after_long_help().or_else(|| command.get_after_help()).map(ToString::to_string)
     {
         rest.control("SH", ["EXAMPLES"]).control("nf", []);
@@ -109,23 +142,19 @@ fn render(name: &str, command: &Command, names: &[String]) -> std::io::Result<Ve
         }
     }
     rest.control("SH", ["SEE ALSO"]);
-    rest.text([roman(see_also(name, names).join(", "))]);
+    rest.text([roman(see_also(page, pages).join(", "))]);
     rest.to_writer(&mut text)?;
     Ok(text)
 }
 
 /// Returns the pages to list under SEE ALSO: the parent, the subcommands, the siblings and `etcdctl(1)`.
-fn see_also(name: &str, names: &[String]) -> Vec<String> {
-    let parent = |page: &str| -> Option<String> {
-        names.iter().filter(|other| page.starts_with(&format!("{other}-"))).max_by_key(|other| other.len()).cloned()
+fn see_also(page: &Page<'_>, pages: &[Page<'_>]) -> Vec<String> {
+    let is_near = |other: &&Page<'_>| {
+        let is_parent = page.parent.as_ref() == Some(&other.name);
+        let is_child = other.parent.as_ref() == Some(&page.name);
+        is_parent || is_child || (other.parent == page.parent && other.name != page.name)
     };
-    let above = parent(name);
-    let is_near = |other: &&String| {
-        let of_other = parent(other);
-        Some(*other) == above.as_ref() || of_other.as_deref() == Some(name) || (of_other == above && above.is_some())
-    };
-    let mut pages: Vec<String> =
-        names.iter().filter(|other| *other != name).filter(is_near).map(|page| format!("{page}(1)")).collect();
-    pages.push("etcdctl(1)".into());
-    pages
+
+    let near = pages.iter().filter(is_near).map(|other| format!("{}(1)", other.name));
+    near.chain(["etcdctl(1)".into()]).collect()
 }

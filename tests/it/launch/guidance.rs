@@ -70,6 +70,18 @@ fn manual_pages_describe_the_options_that_apply() {
     assert!(page("quorate-etcd-snapshot-save.1").contains("QUORATE_ETCD_S3_BUCKET"));
     assert!(page("quorate-server.1").contains("QUORATE_DASHBOARD_PORT"));
     assert!(!page("quorate-datastore-migrate.1").contains("QUORATE_DASHBOARD_PORT"));
+
+    // RKE1's commands have nearly the same names, and once overwrote these pages.
+    for (name, command) in [
+        ("quorate-etcd-snapshot-save.1", "quorate etcd-snapshot save"),
+        ("quorate-etcd-snapshot-restore.1", "quorate etcd-snapshot restore"),
+        ("quorate-rke-etcd-snapshot-save.1", "quorate etcd snapshot-save"),
+        ("quorate-rke-etcd-snapshot-restore.1", "quorate etcd snapshot-restore"),
+    ] {
+        let text = page(name).replace("\\-", "-");
+        let (_, synopsis) = text.split_once("SYNOPSIS").unwrap();
+        assert!(synopsis.lines().nth(1).unwrap().contains(command), "{name}: {synopsis}");
+    }
 }
 
 #[test]
