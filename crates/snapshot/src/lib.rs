@@ -33,6 +33,7 @@ pub mod browse;
 pub mod browse_error;
 pub mod browse_page;
 pub mod catalog;
+pub mod copies;
 pub mod data_checks;
 pub mod dir;
 pub mod display;

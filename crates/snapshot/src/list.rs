@@ -180,7 +180,11 @@ fn creation_time(manifest: Option<&Manifest>, name: &str, found: &fs::Metadata) 
 /// Returns the status according to the last verification, or `None` if the snapshot has never been verified.
 fn recorded_status(manifest: Option<&Manifest>, found: &fs::Metadata) -> Option<SnapshotStatus> {
     let verification = manifest.and_then(|manifest| manifest.verification.as_ref())?;
-    Some(if verification.size != found.len() || verification.modified != manifest::modified(found) {
+    // `tar` and some file systems only keep whole seconds.
+    let whole_seconds = verification.modified - verification.modified.rem_euclid(1_000_000_000);
+    let has_same_time = [verification.modified, whole_seconds].contains(&manifest::modified(found));
+
+    Some(if verification.size != found.len() || !has_same_time {
         SnapshotStatus::Changed
     } else if verification.outcome() == SnapshotStatus::Good {
         SnapshotStatus::Good

@@ -18,5 +18,6 @@ pub mod save;
 mod schedule;
 mod share;
 pub mod space;
+mod times;
 mod turns;
 mod verify;

@@ -16,8 +16,9 @@ use quorate_config::SnapshotConfig;
 use quorate_plan::schedule::{Schedule, SnapshotDue, newest};
 use quorate_plan::stagger;
 use quorate_plan::stagger::VoterRanking;
+use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::manage::prune;
-use quorate_snapshot::{list, manifest};
+use quorate_snapshot::{copies, list, manifest};
 
 use crate::etcd_health::EtcdHealth;
 use crate::snapshots::service::{SnapshotService, dir, owner, refresh_history_if_changed, voters};
@@ -41,6 +42,7 @@ pub async fn run(service: Arc<SnapshotService>) {
         let _ = blocking(move || work(&service)).await;
     };
     in_directory(sweep_manifests).await;
+    in_directory(recognize_copies).await;
     in_directory(log_renamed_snapshots).await;
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
@@ -153,6 +155,13 @@ fn sweep_manifests(service: &SnapshotService) {
     }
 }
 
+/// Makes the snapshots and the archive's bases good again if their directory has been copied.
+fn recognize_copies(service: &SnapshotService) {
+    for dir in [dir(service), LocalArchive(dir(service)).bases_dir()] {
+        copies::recognize_all(&dir, copies::UPKEEP_TIMEOUT);
+    }
+}
+
 /// Logs how retention treats snapshots from an earlier `node-name` of this server, and snapshots from another server
 /// with the same name.
 fn log_renamed_snapshots(service: &SnapshotService) {
@@ -186,9 +195,14 @@ fn log_renamed_snapshots(service: &SnapshotService) {
 /// Returns when this server's data was created. This is the modification time of the member name file, which is only
 /// written at the first start.
 pub(crate) fn data_created_at(service: &SnapshotService) -> DateTime<Local> {
-    if let Some(external) = &service.context.external {
-        return (SystemTime::UNIX_EPOCH + Duration::from_secs(external.record().created)).into();
-    }
-    let written = std::fs::symlink_metadata(service.context.data.etcd_name()).and_then(|found| found.modified());
-    DateTime::<Local>::from(written.unwrap_or_else(|_| clock::now()))
+    let written = match &service.context.external {
+        Some(external) => Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(external.record().created)),
+        None => std::fs::symlink_metadata(service.context.data.etcd_name()).and_then(|found| found.modified()),
+    };
+
+    // A later time comes from a wrong clock, and would hold back every snapshot until then. The start is measured on
+    // the monotonic clock, because the wall clock may have been corrected since.
+    let now = clock::now();
+    let started = now.checked_sub(service.started.elapsed()).unwrap_or(now);
+    written.map_or(started, |written| written.min(started)).into()
 }

@@ -78,6 +78,7 @@ const MAX_ARCHIVE_SEARCHES: usize = 2;
 #[derive(Debug)]
 pub struct SnapshotService {
     pub context: Arc<ServerContext>,
+    pub(crate) started: std::time::Instant,
     /// The database lock, which is shared with operations that must not overlap with a snapshot.
     pub lock: Arc<DatabaseLock>,
     /// Held during a scheduled restore drill.
@@ -123,6 +124,7 @@ impl SnapshotService {
     ) -> Self {
         Self {
             context,
+            started: clock::monotonic(),
             lock,
             drilling: tokio::sync::Mutex::default(),
             reading: tokio::sync::Mutex::default(),

@@ -10,7 +10,7 @@ use quorate_base::job::blocking;
 use crate::list::ListedSnapshot;
 use crate::manifest::Manifest;
 use crate::store::{RemoveOutcome, SnapshotStore};
-use crate::{dir, list, manifest};
+use crate::{copies, dir, list, manifest};
 
 /// A snapshot store in the local directory at this path.
 #[derive(Clone, Debug)]
@@ -37,7 +37,12 @@ impl SnapshotStore for LocalStore {
     }
 
     async fn list(&self) -> Result<Vec<ListedSnapshot>, AppError> {
-        self.run_blocking(list::list).await
+        self.run_blocking(|dir| {
+            let mut all = list::list(dir)?;
+            copies::recognize_listed(dir, &mut all, copies::LISTING_TIMEOUT);
+            Ok(all)
+        })
+        .await
     }
 
     async fn remove(&self, names: &[String]) -> Result<RemoveOutcome, AppError> {

@@ -151,7 +151,11 @@ fn cancel_command(service: &SnapshotService, pending: &PendingUploadEntry) -> St
 fn check_still_good(pending: &PendingUploadEntry) -> Result<Manifest, UploadError> {
     quorate_snapshot::share::check_response(&pending.dir)
         .map_err(|_| UploadError::Unavailable(pending.name.clone()))?;
-    let listed = tokio::task::block_in_place(|| list::one(&pending.dir, pending.name.as_ref()));
+    let listed = tokio::task::block_in_place(|| {
+        let mut listed = list::one(&pending.dir, pending.name.as_ref())?;
+        quorate_snapshot::copies::recognize(&pending.dir, &mut listed);
+        Some(listed)
+    });
     let Some(listed) = listed else {
         let name = pending.name.clone();
         return Err(if pending.is_gone() { UploadError::NotFound(name) } else { UploadError::Unavailable(name) });
