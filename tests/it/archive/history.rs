@@ -127,8 +127,6 @@ fn members_that_all_lost_their_data_are_told_how_to_restore() {
     cluster.stop();
     for node in cluster.nodes_mut() {
         delete_dir(node.server_dir().join("db"));
-        let checked = node.quorate(&["doctor"]).out;
-        assert!(checked.contains("quorate restore"), "{checked}");
         node.start();
     }
     cluster[0].wait_event("join-waiting", &["quorate restore"]);

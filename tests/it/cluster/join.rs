@@ -126,6 +126,37 @@ fn a_wiped_server_replaces_its_earlier_member() {
     cluster.stop();
 }
 
+/// `doctor` once advised a restore or an empty cluster, because the bucket showed that the cluster had existed.
+#[test]
+fn doctor_tells_a_wiped_server_only_to_start() {
+    let store = crate::kit::s3::Store::start();
+    let cluster = Cluster::independent(&Etcd::usual(), 3);
+    let urls: Vec<String> = cluster.nodes().iter().map(Node::control_url).collect();
+    let mut cluster = cluster.with(|node| {
+        let own = format!("node-name: {}\nnode-ip: {}\n", node.name, node.host.address);
+        let shared = format!("server: [{}]\nsupervisor-port: {}\n", urls.join(", "), node.ports.supervisor());
+        node.config(&format!("{}{own}{shared}token: {}\n", store.config(), crate::kit::TOKEN))
+    });
+    cluster.start_ready();
+    cluster[0].etcdctl(&["put", "a", "1"]);
+    cluster[0].quorate(&["backup", "--wait"]).succeeds();
+
+    for lost in [cluster[2].etcd_dir(), cluster[2].data_dir.clone()] {
+        cluster[2].stop();
+        delete_dir(lost);
+
+        let advice = cluster[2].quorate(&["doctor", "-o", "json"]).out;
+        assert!(advice.contains("will copy it from the other servers"), "{advice}");
+        for harmful in ["restore", "--new-cluster", "--cluster-reset"] {
+            assert!(!advice.contains(harmful), "{advice}");
+        }
+
+        cluster[2].start_ready();
+        wait_for_voters(&cluster[2], 3);
+    }
+    cluster.stop();
+}
+
 /// Two at once wait for each other, and both vote in the end.
 #[test]
 fn two_servers_that_join_at_once_are_queued() {

@@ -189,7 +189,7 @@ async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&Serve
     }
     match preflight::check_data(config, data).await {
         Ok(None) => CheckRow::ok("data", format!("etcd data is in {}", data.etcd().display())),
-        Ok(Some(StartNotice { what, next })) => CheckRow::note("data", what, next.unwrap_or_else(|| service("start"))),
+        Ok(Some(StartNotice { what })) => CheckRow::note("data", what, service("start")),
         Err(failure) => report_row("data", failure.to_report()),
     }
 }

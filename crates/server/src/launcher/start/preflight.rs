@@ -15,7 +15,6 @@ use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::data_state;
 use quorate_pki::token_state::TokenState;
 use quorate_plan::cluster_record::ClusterRecord;
-use quorate_plan::command::service;
 use quorate_plan::start::{self, DataState, StartDecision, StartFacts, StartPlan};
 use quorate_recovery::adopt;
 use quorate_recovery::known_backups::{self, KnownSnapshots};
@@ -26,6 +25,9 @@ use quorate_snapshot::{data_checks, share};
 use crate::launcher::start::empty_start::StartStep;
 use crate::launcher::start::host_checks::{self, HostCheckError};
 use crate::launcher::start::{clone_detection, empty_start, removed};
+
+const WILL_COPY: &str = "this server has no data, and will copy it from the other servers. If none of them has the \
+    data, it waits, and `quorate status` says what to do";
 
 /// The state of the data directory after any interrupted recovery has been finished or rolled back.
 pub(super) struct DiskState {
@@ -128,7 +130,6 @@ diagnostic! { WasAdopted {
 #[derive(Debug)]
 pub struct StartNotice {
     pub what: String,
-    pub next: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -139,23 +140,23 @@ diagnostic!(DamagedData => DataIncomplete("recover the server from its backups: 
 
 /// Predicts the next start. Returns `None` if the server would resume with its data, and fails if it would not start.
 pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> Result<Option<StartNotice>, AppError> {
-    let notice = |what: &str, next| Ok(Some(StartNotice { what: what.to_owned(), next }));
+    let notice = |what: &str| Ok(Some(StartNotice { what: what.to_owned() }));
     if adopt::check_start(config, data)?.is_some() {
-        return notice("this server will take over the member of this host's etcd, once that etcd has stopped", None);
+        return notice("this server will take over the member of this host's etcd, once that etcd has stopped");
     }
     let (is_running, datastore) = (lock::is_taken(data), binary::datastore(config, data));
     // This also checks who owns the files, which matters if `etcd-user` has changed.
     let state = if is_running { data_state(data)? } else { data_checks::offline_data_state(data)? };
     let found = DiskState { remembered: record_file::load(data)?, state, joins_database: false };
     if is_restore_unfinished(data)? {
-        return notice("this server will first finish or roll back a reset or restore", None);
+        return notice("this server will first finish or roll back a reset or restore");
     }
     if datastore.is_shared() {
         let what = "this server has no local copy, so its start depends on the shared database";
-        return if state == DataState::Present { Ok(None) } else { notice(what, None) };
+        return if state == DataState::Present { Ok(None) } else { notice(what) };
     }
     if removed::returning_member(data, config).await?.is_some() {
-        return notice("this server was removed from its cluster, and will join it again", None);
+        return notice("this server was removed from its cluster, and will join it again");
     }
     let record = found.remembered.clone().unwrap_or_default();
     if state == DataState::Present {
@@ -165,7 +166,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
         let stored = data.clone();
         if !is_running && let Some(fault) = blocking(move || data_checks::find_fault(&stored)).await?? {
             if record.member_count() > 1 {
-                return notice("this server's data is damaged, so it has to copy the other servers' data", None);
+                return notice("this server's data is damaged, so it has to copy the other servers' data");
             }
             return Err(DamagedData(fault.message_with_causes()).into());
         }
@@ -175,7 +176,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
     let known = if searches { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
     let decision = match decide(config, &mut facts, &known)? {
         StartStep::RestoreFirst(backup) => {
-            return notice(&format!("no data yet; this server will restore {backup}"), None);
+            return notice(&format!("no data yet; this server will restore {backup}"));
         }
         StartStep::Ready(plan) => plan.decision,
     };
@@ -191,24 +192,18 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
     match decision {
         StartDecision::Resume => Ok(None),
         StartDecision::NewCluster if found.remembered.is_none() && empty_start::is_undecided(config, &known) => {
-            notice("no data yet; this server will wait until it can search the bucket for backups", None)
+            notice("no data yet; this server will wait until it can search the bucket for backups")
         }
-        StartDecision::NewCluster => notice("no data yet; this server will create a new, empty cluster", None),
+        StartDecision::NewCluster => notice("no data yet; this server will create a new, empty cluster"),
         StartDecision::Found => match decide(config, &mut facts.without_founders(), &known) {
-            Ok(StartStep::Ready(_)) => notice("no data yet; this server will join the other servers", None),
+            Ok(StartStep::Ready(_)) => notice("no data yet; this server will join the other servers"),
             Ok(StartStep::RestoreFirst(backup)) => {
-                notice(&format!("no data yet; unless it joins a cluster, this server will restore {backup}"), None)
+                notice(&format!("no data yet; unless it joins a cluster, this server will restore {backup}"))
             }
-            Err(refusal) => {
-                let what =
-                    "no data, but the cluster has existed before; this server will only start if another server has it";
-                notice(what, refusal.next)
-            }
+            // The refusal only applies if no other server has the data, and the waiting server then reports it.
+            Err(_) => notice(WILL_COPY),
         },
-        StartDecision::Join if record.was_healthy() => {
-            let next = format!("start the server: {}. {}", service("start"), known_backups::total_loss_hint(config));
-            notice("this server has no data any more, and will copy it from the other servers", Some(next))
-        }
-        StartDecision::Join => notice("no data yet; this server will join the other servers", None),
+        StartDecision::Join if record.was_healthy() => notice(WILL_COPY),
+        StartDecision::Join => notice("no data yet; this server will join the other servers"),
     }
 }
