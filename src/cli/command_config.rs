@@ -1,10 +1,13 @@
 //! Loads the configuration for a command other than `server`, and decides whether errors in it are fatal.
 
 use quorate_api::status::ServerStatus;
+use quorate_base::datadir::lock;
 use quorate_base::error::{AppError, ErrorCode, repeat_flags};
 use quorate_base::host::{self, HostFacts};
-use quorate_config::{Config, ConfigProblem, LoadedConfig, OptionOrigin, ProblemKind, RawOptions, options};
+use quorate_config::options::{self, OptionSpec};
+use quorate_config::{Config, ConfigProblem, LoadedConfig, LogFormat, OptionOrigin, ProblemKind, RawOptions, service};
 use quorate_snapshot::protection::keyring;
+use serde_json::json;
 
 use crate::cli::output;
 
@@ -63,18 +66,38 @@ pub(super) fn configure_process(config: &Config) {
     host::set_temp_dir_fallback(config.data().db());
 }
 
-/// Prints the warnings that explain why a command may use the wrong token or folder. A command may load its
+/// Prints the warnings that explain why a command may use the wrong token, folder or directory. A command may load its
 /// configuration several times, but prints them only once.
 fn warn_about_misread_files(warnings: &[ConfigProblem]) {
     static PRINTED: std::sync::Once = std::sync::Once::new();
-    let is_about_file = |warning: &&ConfigProblem| {
-        warning.is_about(&options::TOKEN_FILE) || warning.is_about(&options::ETCD_S3_CONFIG_FILE)
-    };
+    const FILES: [&OptionSpec; 4] =
+        [&options::TOKEN_FILE, &options::ETCD_S3_CONFIG_FILE, &options::DATA_DIR, &options::ETCD_SNAPSHOT_DIR];
+    let is_about_file = |warning: &&ConfigProblem| FILES.iter().any(|spec| warning.is_about(spec));
     let relevant = warnings.iter().filter(|warning| warning.kind == ProblemKind::SuspiciousValue).filter(is_about_file);
     let text: String = relevant.map(|warning| format!("quorate: warning: {warning}\n")).collect();
     if !text.is_empty() {
         PRINTED.call_once(|| output::print_note(&text));
     }
+}
+
+/// Checks that a reset or restore acts on the service's data, and warns about any of its settings that this command
+/// lacks. Call this before anything is changed.
+pub(super) fn check_service_settings(given: &RawOptions, config: &Config) -> Result<(), AppError> {
+    // A running server carries the operation out with its own settings.
+    if lock::is_taken(&config.data()) {
+        return Ok(());
+    }
+
+    for warning in service::check_recovery(given, config)? {
+        if config.log_format == LogFormat::Json {
+            let origin = warning.origin.to_string();
+            let line = json!({ "level": "warn", "target": "quorate", "message": warning.message, "origin": origin });
+            output::print_stderr(&format!("{line}\n"));
+        } else {
+            output::print_stderr(&format!("quorate: warning: {warning}\n"));
+        }
+    }
+    Ok(())
 }
 
 /// Sets the etcd executable to the one that the running server was given, because a restart would use it. An executable

@@ -77,7 +77,7 @@ fn with_snapshot_names(command: Command) -> Command {
 /// configuration or snapshot directory is not an error, and yields no snapshot names.
 fn snapshot_name_candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     let Some(current) = current.to_str() else { return Vec::new() };
-    let given = RawOptions::from_environment();
+    let given = quorate_config::service::with_environment(RawOptions::from_environment());
     let Some(config) = quorate_config::load_for_command(&given, &HostFacts::observe()).tentative else {
         return Vec::new();
     };

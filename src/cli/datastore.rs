@@ -13,7 +13,7 @@ use quorate_recovery::options::{RecoveryAction, RecoveryOptions};
 use quorate_snapshot::protection::keyring;
 use quorate_sql::kine::KineSource;
 
-use crate::cli::command_config::configure_process;
+use crate::cli::command_config::{check_service_settings, configure_process};
 use crate::cli::options::ServerOptions;
 use crate::cli::{output, reset};
 
@@ -114,11 +114,15 @@ struct MigrateArgs {
 
 pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCode, AppError> {
     let Verb::Migrate(args) = &args.verb;
-    let LoadedConfig { config, warnings, .. } =
-        quorate_config::load(&args.options.merged_over(global), &HostFacts::observe());
+    let given = args.options.merged_over(global);
+    let LoadedConfig { config, mut warnings, .. } = quorate_config::load(&given, &HostFacts::observe());
     let config = config?;
     configure_process(&config);
     keyring::configure(&config);
+
+    check_service_settings(&given, &config)?;
+    warnings.retain(|warning| warning.kind != quorate_config::ProblemKind::ServiceEnvironment);
+
     let source = match (&args.from, &args.from_file) {
         (Some(text), _) => Some(KineSource::parse(text)?),
         (None, Some(path)) => Some(KineSource::from_file(path)?),

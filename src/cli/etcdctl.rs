@@ -52,6 +52,7 @@ pub(super) fn run(given: &RawOptions, args: &EtcdctlArgs) -> Result<AppExitCode,
     let etcd = access.etcd_binary.as_deref().or(config.etcd.binary.as_deref());
     let program = binary::find_etcdctl(etcd, &data)?;
     let mut command = Command::new(&program.path);
+    quorate_base::environment::remove_file_variables(&mut command);
     let is_given = |flag: &str| option_arguments(&args.args).any(|arg| is_flag(arg, flag));
     let is_identity_given = is_given("cert") || is_given("key");
     for (flag, value) in access.flags() {

@@ -65,8 +65,8 @@ use etcd_snapshot::copy_back::{revert, undelete};
 use options::GlobalOptions;
 use quorate_base::datadir::SQL_SERVER_ARGS;
 use quorate_base::error::{AppExitCode, ErrorCode};
-use quorate_base::{environment, faults};
-use quorate_config::RawOptions;
+use quorate_base::{environment, faults, systemd};
+use quorate_config::{RawOptions, service};
 use quorate_sql::child;
 
 /// Run etcd on one or more servers, with certificates, snapshots and recovery
@@ -156,6 +156,19 @@ enum Verb {
     Man(man_pages::ManArgs),
 }
 
+impl Verb {
+    /// Checks whether the service's environment files are read before the command runs.
+    fn reads_service_environment(&self, global: &RawOptions) -> bool {
+        match self {
+            // systemd has already applied the files, or the unit was changed so that it does not.
+            Self::Server(args) => !(systemd::is_service() && args.is_start_or_its_check(global)),
+            // RKE1's commands read the files once they have found their configuration.
+            Self::Etcd(_) | Self::Explain(_) | Self::Version(_) | Self::Completion(_) | Self::Man(_) => false,
+            _ => true,
+        }
+    }
+}
+
 /// Parses the command line, runs the command, reports any error, and returns the exit code.
 pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
     // Capture the environment before anything can overwrite it.
@@ -181,8 +194,11 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         Err(error) => return ExitCode::from(unparsed(&error, is_json) as u8),
     };
     // Read the options from the environment before their secrets are masked.
-    let global = RawOptions::from_environment().overridden_by(cli.global.to_raw());
+    let mut global = RawOptions::from_environment().overridden_by(cli.global.to_raw());
     mask::hide_secrets();
+    if cli.verb.reads_service_environment(&global) {
+        global = service::with_environment(global);
+    }
     if !matches!(cli.verb, Verb::Server(_)) {
         options::print_notes(&global);
     }

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use quorate_config::options::{
-    Arity, CONFIG, CONFIG_VARIABLE, DEFAULT_CONFIG, ETCD_SNAPSHOT_IDENTITY_FILE, ETCD_TOKEN, ETCD_TOKEN_FILE, OPTIONS,
-    OptionKind, OptionScope, OptionSpec,
+    Arity, CONFIG, CONFIG_VARIABLE, DATA_DIR, DEFAULT_CONFIG, ETCD_SNAPSHOT_IDENTITY_FILE, ETCD_TOKEN, ETCD_TOKEN_FILE,
+    OPTIONS, OptionKind, OptionScope, OptionSpec,
 };
 use quorate_config::{OptionOrigin, RawOptions};
 
@@ -227,6 +227,7 @@ fn argument(spec: &'static OptionSpec) -> Arg {
         .value_name(value_name(spec.kind))
         .allow_hyphen_values(spec.kind == OptionKind::KeyValue)
         .help(help);
+    let argument = if *spec == DATA_DIR { argument.short('d') } else { argument };
     let argument =
         if spec.scope == OptionScope::Global { argument.global(true).help_heading("Global options") } else { argument };
     match (spec.kind, spec.arity) {
@@ -264,9 +265,9 @@ fn value_name(kind: OptionKind) -> &'static str {
     }
 }
 
-/// Prints the warnings about the given options. A server logs them instead.
+/// Prints the warnings about the flags and variables of this command. A server logs them instead.
 pub(super) fn print_notes(given: &RawOptions) {
-    for note in &given.notes {
+    for note in given.notes.iter().filter(|note| !note.origin.is_file()) {
         output::print_stderr(&format!("quorate: warning: {note}\n"));
     }
 }

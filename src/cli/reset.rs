@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::error::{AppError, AppExitCode, diagnostic, system_error};
 use quorate_base::job::JobControl;
+use quorate_base::shell::{quote, quote_path};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::{Config, ConfigProblem, LogFormat};
 use quorate_plan::command::CliInvocation;
@@ -63,7 +64,7 @@ pub(super) fn run_and_report(
     if config.cluster_reset_restore_path.is_some() && !options.dry_run {
         recovery_host::record_given_token(config);
     }
-    print_report(&report, options, config.log_format)
+    print_report(&report, options, config)
 }
 
 /// Has the running server carry out `request`, waits until it is serving again, and prints the report.
@@ -93,7 +94,7 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
         output::print_stderr("The server is starting a new, empty cluster.\n");
         return Ok(AppExitCode::Done);
     }
-    print_report(&report, &RecoveryOptions::of_request(&request, RecoveryProcess::Server), config.log_format)
+    print_report(&report, &RecoveryOptions::of_request(&request, RecoveryProcess::Server), config)
 }
 
 /// Runs the operation, and cancels it at the first signal. After a second signal, the rollback is left to the next
@@ -134,21 +135,17 @@ fn progress_reporter() -> ProgressReporter {
     })
 }
 
-fn print_report(
-    report: &RecoveryReport,
-    options: &RecoveryOptions,
-    format: LogFormat,
-) -> Result<AppExitCode, AppError> {
+fn print_report(report: &RecoveryReport, options: &RecoveryOptions, config: &Config) -> Result<AppExitCode, AppError> {
     let text = if report.is_rejoin {
         format_rejoin(report, options)
     } else if options.dry_run {
         format_dry_run(report)
     } else {
-        format_done(report, options.caller)
+        format_done(report, options.caller) + &format_missing_token(report, options, config).unwrap_or_default()
     };
     if options.dry_run {
         output::print_stdout(&text)?;
-    } else if format == LogFormat::Json {
+    } else if config.log_format == LogFormat::Json {
         let line = serde_json::json!({
             "level": "info",
             "target": "quorate",
@@ -166,6 +163,39 @@ fn print_report(
         output::print_stderr(&format!("\n{text}"));
     }
     Ok(AppExitCode::Done)
+}
+
+/// Returns the closing warning of a restore that has created CAs because it had no token. `commands` repeat the restore
+/// with the token.
+pub(super) fn missing_token_warning(commands: &[String]) -> String {
+    let warning = "WARNING: No token was given, so this server has new CAs. The old client certificates do not work, \
+                   and the old servers cannot join. To get the snapshot's CAs back, do not start the server yet. Save \
+                   the cluster's token in a file, and repeat the restore with it:";
+    let commands: String = commands.iter().map(|command| format!("    {command}\n")).collect();
+    format!("{}\n{commands}", output::wrap_text(warning, 0, output::DEFAULT_WIDTH))
+}
+
+fn format_missing_token(report: &RecoveryReport, options: &RecoveryOptions, config: &Config) -> Option<String> {
+    if !report.lacked_token || options.caller == RecoveryProcess::Server {
+        return None;
+    }
+
+    let backup = quote(&escape_control(config.cluster_reset_restore_path.as_deref()?));
+    let mut flags = format!("--cluster-reset --cluster-reset-restore-path={backup}");
+    for (is_given, flag) in [
+        (options.skip_hash, " --skip-hash-check"),
+        (options.allow_empty, " --allow-empty"),
+        (options.keep_leases, " --keep-leases"),
+        (options.intent.is_forced(), " --force"),
+        (true, " --token-file=FILE"),
+    ] {
+        if is_given {
+            flags.push_str(flag);
+        }
+    }
+
+    let remove_flag = format!("rm {}", quote_path(&config.data().reset_flag()));
+    Some(format!("\n{}", missing_token_warning(&[remove_flag, report.invocation.server(&flags)])))
 }
 
 fn display_path(path: &Path) -> String {

@@ -7,11 +7,11 @@ use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};
 use quorate_base::datadir::lock;
-use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, system_error};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::host::HostFacts;
 use quorate_base::{clock, environment, systemd};
-use quorate_config::options::CLUSTER_RESET_RESTORE_PATH;
-use quorate_config::{Config, LoadedConfig, OptionOrigin, RawOptions, ResolvedOptions};
+use quorate_config::options::{CLUSTER_RESET, CLUSTER_RESET_RESTORE_PATH};
+use quorate_config::{Config, LoadedConfig, OptionOrigin, ProblemKind, RawOptions, ResolvedOptions, parse_switch};
 use quorate_etcd::rehearsal;
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
 use quorate_recovery::backup_plan;
@@ -21,7 +21,7 @@ use quorate_server::launcher::ExitAction;
 use quorate_server::launcher::reload::ConfigReloader;
 use quorate_snapshot::protection::keyring;
 
-use crate::cli::command_config::configure_process;
+use crate::cli::command_config::{check_service_settings, configure_process};
 use crate::cli::moment::MomentFlags;
 use crate::cli::options::ServerOptions;
 use crate::cli::request::{block_on, get_json};
@@ -108,6 +108,15 @@ pub(super) struct ServerArgs {
     options: ServerOptions,
 }
 
+impl ServerArgs {
+    /// Checks whether the command starts the server, or is a dry run of that start.
+    pub(super) fn is_start_or_its_check(&self, global: &RawOptions) -> bool {
+        let given = self.options.merged_over(global);
+        let reset = given.options.get(CLUSTER_RESET.name).and_then(|(texts, _)| parse_switch(texts.first()?));
+        !(self.print_config || self.rejoin || self.undo_reset.is_some() || reset == Some(true))
+    }
+}
+
 /// Checks `etcd-arg` by running etcd, because only etcd can validate its flags. If etcd cannot be run, this only prints
 /// a warning.
 fn check_etcd_arguments(config: &Config) -> Result<(), AppError> {
@@ -164,7 +173,26 @@ fn print_config(resolved: &ResolvedOptions, config: &Config) -> Result<AppExitCo
         output::print_stderr(&format!("quorate: warning: {mismatch}\n"));
     }
     check_etcd_arguments(config)?;
+    check_reloadable(config)?;
     Ok(AppExitCode::Done)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the running server would reject this configuration, because its backups would stop: {0}")]
+struct WouldPauseBackups(String);
+
+diagnostic!(WouldPauseBackups => InvalidConfiguration("put that file in place, or correct its path. Then reload again"));
+
+/// Fails if the running server would refuse to reload `config`, although a start would only warn. `systemctl reload`
+/// relies on this check.
+fn check_reloadable(config: &Config) -> Result<(), AppError> {
+    let Some(list) = config.snapshot.encryption.unread_recipients() else { return Ok(()) };
+    let Ok(status) = get_json(&ControlTarget::Local(config.data()), endpoints::OWN_STATUS, STATUS_TIMEOUT) else {
+        return Ok(());
+    };
+
+    let is_paused = status.problems.iter().any(|problem| problem.code == ErrorCode::EncryptionUnavailable);
+    if is_paused { Ok(()) } else { Err(WouldPauseBackups(list.to_string()).into()) }
 }
 
 pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode, AppError> {
@@ -207,6 +235,10 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
     }
     if !is_reset && args.dry_run {
         return check_start(&config);
+    }
+    if is_reset {
+        check_service_settings(&given, &config)?;
+        warnings.retain(|warning| warning.kind != ProblemKind::ServiceEnvironment);
     }
     let request = RecoverRequest {
         action: match (&args.undo_reset, &config.cluster_reset_restore_path) {

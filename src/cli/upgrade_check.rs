@@ -12,7 +12,7 @@ use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 use quorate_config::{Config, RawOptions};
 use quorate_etcd::{binary, embedded};
-use quorate_plan::check_row::CheckResult;
+use quorate_plan::check_row::{CheckResult, CheckRow};
 use quorate_plan::upgrade;
 use quorate_plan::upgrade::{UpgradeCandidate, UpgradeFacts, UpgradeRefusal};
 
@@ -76,11 +76,13 @@ pub(super) fn run(given: &RawOptions, args: &UpgradeCheckArgs) -> Result<AppExit
         }
     }
     let save = config.invocation.command("etcd-snapshot save --name before-upgrade");
+    let downgrade = status.warnings.iter().find(|warning| warning.code == ErrorCode::EtcdMinorsDiffer).cloned();
     let facts = collect_facts(status, answers, save);
-    let rows = match &sql_upgrade {
+    let mut rows = match &sql_upgrade {
         Some(versions) => upgrade::sql_rows(&facts, next, versions),
         None => upgrade::rows(&facts, next),
     };
+    rows.extend(downgrade.map(|warning| CheckRow::note("downgrade", warning.message, warning.next)));
     let bad = rows.iter().filter(|row| row.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "ready": bad == 0, "to": next, "items": rows });
     if !output::print_structured(&json, args.output)? {

@@ -213,6 +213,8 @@ pub struct RecoveryReport {
     pub space: Option<(u64, u64)>,
     /// Whether new CAs were created. The servers and clients of the previous cluster do not trust them.
     pub has_new_cas: bool,
+    /// Whether that was only necessary because no token was given for the CAs in the snapshot.
+    pub lacked_token: bool,
     /// The `--etcd-binary` that was given, if the previous data had another minor version or did not exist.
     pub needed_etcd: Option<String>,
     /// Whether an isolated etcd ran on the data and passed the gate.

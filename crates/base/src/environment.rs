@@ -2,7 +2,7 @@
 //!
 //! The variables are read once, before `cli::mask` overwrites secrets to hide them from `ps`. The standard library
 //! reads the same memory, so a later call to `std::env::var` would return asterisks. For that reason, `clippy.toml`
-//! bans those functions in all other modules.
+//! bans those functions in all other modules. A command may add the service's variables with [`add_from_files`].
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -25,6 +25,20 @@ pub const THIRD_PARTY_SECRET_VARS: [&str; 6] = [
 
 static STARTUP_VARIABLES: OnceLock<BTreeMap<OsString, OsString>> = OnceLock::new();
 static STARTUP_COMMAND: OnceLock<OriginalCommand> = OnceLock::new();
+static EXTENDED: OnceLock<ExtendedEnvironment> = OnceLock::new();
+
+/// The value of a variable in an environment file, and the line that sets it.
+#[derive(Clone, Debug)]
+pub struct FileVariable {
+    pub value: String,
+    pub path: PathBuf,
+    pub line: usize,
+}
+
+struct ExtendedEnvironment {
+    all: BTreeMap<OsString, OsString>,
+    from_files: BTreeMap<String, FileVariable>,
+}
 
 /// The command that this process was started with.
 pub struct OriginalCommand {
@@ -52,13 +66,50 @@ pub fn reexec() -> io::Error {
     let Some(OriginalCommand { executable, arguments }) = STARTUP_COMMAND.get() else {
         return io::ErrorKind::NotFound.into();
     };
-    Command::new(executable).args(arguments).env_clear().envs(vars()).exec()
+    Command::new(executable).args(arguments).env_clear().envs(original_vars()).exec()
 }
 
 /// Returns all environment variables. The first call reads them from the process.
-#[allow(clippy::disallowed_methods, reason = "this is the one reader")]
 pub fn vars() -> &'static BTreeMap<OsString, OsString> {
+    EXTENDED.get().map_or_else(original_vars, |extended| &extended.all)
+}
+
+/// Returns the variables that this process was started with. Give these to another quorate, so that it reads the
+/// environment files itself, and knows which values come from them.
+#[allow(clippy::disallowed_methods, reason = "this is the one reader")]
+pub fn original_vars() -> &'static BTreeMap<OsString, OsString> {
     STARTUP_VARIABLES.get_or_init(|| std::env::vars_os().collect())
+}
+
+/// Adds variables to the environment of this process. Call this before any thread is started. Only the first call has
+/// an effect.
+pub fn add_from_files(from_files: BTreeMap<String, FileVariable>) {
+    EXTENDED.get_or_init(|| {
+        let mut all = vars().clone();
+        for (name, variable) in &from_files {
+            all.insert(name.into(), variable.value.clone().into());
+
+            // SAFETY: the process has no other thread yet that could read the environment.
+            #[allow(unsafe_code, reason = "the AWS SDK and the database drivers read the environment themselves")]
+            unsafe {
+                std::env::set_var(name, &variable.value);
+            }
+        }
+        ExtendedEnvironment { all, from_files }
+    });
+}
+
+/// Returns the source of a variable that [`add_from_files`] has added.
+#[must_use]
+pub fn file_variable(name: &str) -> Option<&'static FileVariable> {
+    EXTENDED.get()?.from_files.get(name)
+}
+
+/// Keeps `command` from inheriting the variables that [`add_from_files`] has added, such as the proxy for S3.
+pub fn remove_file_variables(command: &mut Command) {
+    for name in EXTENDED.get().iter().flat_map(|extended| extended.from_files.keys()) {
+        command.env_remove(name);
+    }
 }
 
 /// Returns the value of an environment variable, or `None` if it is not set.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::datadir::startup_status;
+use crate::environment;
 use crate::error::Advice;
 use sd_notify::NotifyState;
 
@@ -30,6 +31,14 @@ impl Watchdog {
             send(&[NotifyState::Watchdog]);
         }
     }
+}
+
+/// Checks whether this process is a service that systemd has started.
+#[must_use]
+pub fn is_service() -> bool {
+    // A shell inherits `INVOCATION_ID` from the unit that it runs in. systemd 248 and later also name the process.
+    let is_main = environment::var("SYSTEMD_EXEC_PID").is_none_or(|pid| pid.parse() == Ok(std::process::id()));
+    environment::var_os("NOTIFY_SOCKET").is_some() || (environment::var_os("INVOCATION_ID").is_some() && is_main)
 }
 
 /// Reports that the startup or a reload has finished, and sets the status line.

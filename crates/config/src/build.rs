@@ -47,7 +47,9 @@ pub(super) fn build(
     let data_dir = builder.path(&options::DATA_DIR)?;
     let node_name = node_name(&mut builder, host);
     let recorded_address = crate::node_address::recorded(&DataDir::new(&data_dir));
-    let address = crate::node_address::choose(recorded_address, host);
+    let own_node = rke1_nodes::own_node(&resolved.rke1_nodes, host);
+    let listed_address = own_node.and_then(|node| node.address.parse().ok());
+    let address = crate::node_address::choose(recorded_address, listed_address, host);
     let is_automatic = resolved.all(&options::NODE_IP).is_empty();
     let node_ips = node_ips(&mut builder, host, address);
     let args = etcd_args(&mut builder);

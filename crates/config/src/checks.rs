@@ -14,7 +14,7 @@ use crate::layers::{LoadPurpose, OptionParser, ResolvedOptions};
 use crate::model::{Config, DEFAULT_ELECTION_MILLIS, DEFAULT_HEARTBEAT_MILLIS};
 use crate::options::{OptionKind, OptionSpec};
 use crate::overridden::{OverriddenOption, overridden_options};
-use crate::problem::{ConfigProblem, ProblemKind};
+use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::value_types::{EtcdArg, parse_millis};
 use crate::{dashboard_password, options, rke1_nodes, shared_database, suggest};
 
@@ -173,9 +173,8 @@ pub(super) fn check_datastore_options(builder: &mut OptionParser<'_>, config: &C
 
 /// Checks whether a problem can be downgraded to a warning because this server already has data.
 ///
-/// This applies to suspicious values, to unusable files for S3 (which the first upload reports, but which remain errors
-/// during a reset), and to options that the server no longer uses. `server` is used only for the first start, and so
-/// are the `datastore-*` options, unless the data is in a shared database.
+/// This applies to suspicious values, and to options that the server no longer uses. `server` is used only for the
+/// first start, and so are the `datastore-*` options, unless the data is in a shared database.
 pub(super) fn is_harmless_with_data(problem: &ConfigProblem, config: &Config, reader: LoadPurpose) -> bool {
     const OF_DATABASE: [&OptionSpec; 4] = [
         &options::DATASTORE_ENDPOINT,
@@ -188,11 +187,31 @@ pub(super) fn is_harmless_with_data(problem: &ConfigProblem, config: &Config, re
         return false;
     }
     let is_unused = problem.is_about(&options::SERVER) || is_of_database;
-    let is_of_backups = problem.kind == ProblemKind::UnusableS3Setting
-        && (problem.is_about(&options::ETCD_S3_ENDPOINT_CA) || problem.is_about(&options::ETCD_S3_CONFIG_FILE));
     // The existing data was created with this value, even if it looks suspicious.
     let is_odd = problem.kind == ProblemKind::SuspiciousValue;
-    (is_unused || is_odd || (is_of_backups && !config.cluster_reset)) && is_past_first_start(config)
+    (is_unused || is_odd) && is_past_first_start(config)
+}
+
+/// Checks whether a problem can be downgraded to a warning because it is about a file that only backups need. That file
+/// must not keep a server down that has data or is joining, and the server reports it until it appears.
+pub(super) fn only_affects_backups(problem: &ConfigProblem, config: &Config, reader: LoadPurpose) -> bool {
+    let joins = !config.cluster_reset && (!config.servers.is_empty() || config.datastore.is_shared());
+    let has_cluster = || joins || is_past_first_start(config);
+
+    match problem.kind {
+        // A reset must see the bucket, because it may have newer data.
+        ProblemKind::UnusableS3Setting => {
+            let is_in_file = problem.option.is_some_and(|name| config.snapshot.s3.depends_on_file(name));
+            is_in_file && !config.cluster_reset && has_cluster()
+        }
+        ProblemKind::UnusableKeyList => {
+            let is_one_time = reader == LoadPurpose::Command || config.cluster_reset;
+            let is_typed = is_one_time && matches!(problem.origin, OptionOrigin::CommandLine(_));
+            let pauses_backups = problem.is_about(&options::ETCD_SNAPSHOT_RECIPIENTS_FILE);
+            !is_typed && (!pauses_backups || (config.external.is_none() && has_cluster()))
+        }
+        _ => false,
+    }
 }
 
 /// Warns if both `cluster-init` and `server` are set on a server that has data. The combination has no effect now, but
@@ -220,6 +239,22 @@ pub(super) fn node_name_warning(
          `node-name` to change the name"
     );
     Some(ConfigProblem::new(resolved.rke1_nodes_origin.clone()?, message))
+}
+
+/// Warns if the server uses IPv6, and the host connects from a temporary address (RFC 8981). That address expires, and
+/// other members reject it unless it is in the server's certificate.
+pub(super) fn temporary_address_warning(
+    resolved: &ResolvedOptions,
+    config: &Config,
+    host: &HostFacts,
+) -> Option<ConfigProblem> {
+    let source = host.default_address.filter(|_| config.node_ip().is_ipv6() && !config.node_ip().is_loopback())?;
+    let interface = quorate_base::host::interface_of_temporary_address(source)?;
+    let message = format!(
+        "this host connects from the temporary address {source}, which will expire. Make it prefer its stable \
+         address, and set `node-ip` to that address: sysctl net/ipv6/conf/{interface}/use_tempaddr=1"
+    );
+    Some(ConfigProblem::new(resolved.origin(&options::NODE_IP), message))
 }
 
 /// Warns about `etcd-arg` entries that etcd accepts, but that do not have the intended effect.

@@ -1,18 +1,12 @@
 //! Reads the options for encrypted and signed backups, and the key lists that they name.
 //!
-//! Any doubt about these options is an error, because the alternative would be a backup that is not protected.
-
-use std::fs::File;
-use std::io::Read as _;
-use std::path::Path;
+//! Any doubt about these options is an error, because the alternative would be a backup that is not protected. An
+//! unusable key list is recorded as well, so that a server can start without it and pause its backups.
 
 use quorate_base::compression::Compression;
-use quorate_base::text::escape_control;
-use quorate_pki::backup::{self, KeyListError};
 use quorate_pki::strength::PasswordStrength;
 use quorate_pki::token;
 
-use crate::encoding;
 use crate::encryption::{EncryptionConfig, EncryptionMode};
 use crate::layers::{LoadPurpose, OptionParser, ResolvedOptions};
 use crate::model::Config;
@@ -20,10 +14,8 @@ use crate::options::{
     ETCD_SNAPSHOT_COMPRESS, ETCD_SNAPSHOT_DRILL_CRON, ETCD_SNAPSHOT_ENCRYPTION, ETCD_SNAPSHOT_IDENTITY_FILE,
     ETCD_SNAPSHOT_RECIPIENTS_FILE, ETCD_SNAPSHOT_REQUIRE_SIGNATURE, OptionSpec,
 };
-use crate::problem::{ConfigProblem, OptionOrigin};
+use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::value_types::parse_encryption;
-
-const MAX_KEY_LIST_BYTES: u64 = 256 << 10;
 
 /// Returns the encryption options. `config` must be complete apart from them.
 pub(super) fn read(builder: &mut OptionParser<'_>, config: &Config, reader: LoadPurpose) -> EncryptionConfig {
@@ -65,14 +57,14 @@ pub(super) fn read(builder: &mut OptionParser<'_>, config: &Config, reader: Load
     for (_, spec, message) in conflicts.into_iter().filter(|(applies, ..)| *applies) {
         builder.problem(builder.resolved.origin(spec), message);
     }
-    let recipients =
-        if is_on { read_keys(builder, &ETCD_SNAPSHOT_RECIPIENTS_FILE, backup::parse_recipients) } else { Vec::new() };
-    EncryptionConfig {
-        mode,
-        recipients,
-        identities: read_keys(builder, &ETCD_SNAPSHOT_IDENTITY_FILE, backup::parse_identities),
-        requires_signature: builder.switch(&ETCD_SNAPSHOT_REQUIRE_SIGNATURE),
+
+    let requires_signature = builder.switch(&ETCD_SNAPSHOT_REQUIRE_SIGNATURE);
+    let mut settings = EncryptionConfig { mode, requires_signature, ..EncryptionConfig::default() };
+    if is_on {
+        read_keys(builder, &ETCD_SNAPSHOT_RECIPIENTS_FILE, &mut settings);
     }
+    read_keys(builder, &ETCD_SNAPSHOT_IDENTITY_FILE, &mut settings);
+    settings
 }
 
 /// Checks the token that the server will use. The configured token may have been rotated since it was written down.
@@ -89,45 +81,15 @@ pub(super) fn warning(resolved: &ResolvedOptions, config: &Config) -> Option<Con
         .then(|| ConfigProblem::no_effect(resolved.origin(&ETCD_SNAPSHOT_RECIPIENTS_FILE), message))
 }
 
-fn read_keys<T>(
-    builder: &mut OptionParser<'_>,
-    spec: &OptionSpec,
-    parse: fn(&str) -> Result<Vec<T>, KeyListError>,
-) -> Vec<T> {
-    let (origin, mut keys) = (builder.resolved.origin(spec), Vec::new());
+/// Adds the keys in the files that `spec` names to `settings`, and reports each file that cannot be used.
+fn read_keys(builder: &mut OptionParser<'_>, spec: &'static OptionSpec, settings: &mut EncryptionConfig) {
+    let origin = builder.resolved.origin(spec);
     for path in builder.paths(spec) {
-        let text = read_key_list(&path, matches!(origin, OptionOrigin::CommandLine(_)));
-        match text.and_then(|text| parse(&text).map_err(|error| error.to_string())) {
-            Ok(parsed) => keys.extend(parsed),
-            Err(why) => {
-                let path = escape_control(&path.display().to_string());
-                builder.problem(origin.clone(), format!("cannot use {path} as `{}`: {why}", spec.name));
-            }
-        }
+        settings.add_keys(spec, &path, matches!(origin, OptionOrigin::CommandLine(_)));
     }
-    keys
-}
 
-/// Reads a key list. A pipe is only allowed on the command line, where `--identity <(…)` keeps a key off the disk.
-fn read_key_list(path: &Path, allows_pipe: bool) -> Result<String, String> {
-    let read = || {
-        let mut bytes = Vec::new();
-        let file = File::open(path).and_then(|file| file.take(MAX_KEY_LIST_BYTES + 1).read_to_end(&mut bytes));
-        file.map(|_| bytes).map_err(|error| error.to_string())
-    };
-    let kind = std::fs::metadata(path).map_err(|error| error.to_string())?.file_type();
-    let bytes = if kind.is_file() {
-        read()?
-    } else if allows_pipe && std::os::unix::fs::FileTypeExt::is_fifo(&kind) {
-        quorate_base::host::read_pipe_once(path).map_err(|error| error.to_string())?
-    } else {
-        return Err("it is not a regular file".to_owned());
-    };
-    if bytes.len() as u64 > MAX_KEY_LIST_BYTES {
-        return Err("it is larger than 256 KiB, which is too large for a list of keys".to_owned());
+    for list in settings.unread.iter().filter(|list| list.option == spec) {
+        let problem = ConfigProblem::new(origin.clone(), list.to_string());
+        builder.problems.push(problem.about(spec).with_kind(ProblemKind::UnusableKeyList));
     }
-    if backup::stream::is_encrypted(&bytes) || bytes.starts_with(b"-----BEGIN AGE") {
-        return Err("it is encrypted itself. Decrypt it with age, for example: --identity <(age -d FILE)".to_owned());
-    }
-    encoding::decode(&bytes).map_err(|error| error.to_string())
 }

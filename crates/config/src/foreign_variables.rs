@@ -24,7 +24,7 @@ pub(super) fn ignored_etcd_variables(variables: &BTreeMap<OsString, OsString>) -
     let warning = |(name, value): (&OsString, &OsString)| {
         let name = name.to_str().filter(|name| !value.is_empty() && !is_service_link(name, value))?;
         let message = format!("quorate ignores this variable; {}", replacement(name.strip_prefix("ETCD_")?));
-        Some(ConfigProblem::no_effect(OptionOrigin::Environment(name.to_owned()), message))
+        Some(ConfigProblem::no_effect(OptionOrigin::of_variable(name), message))
     };
     variables.iter().filter_map(warning).collect()
 }

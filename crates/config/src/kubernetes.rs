@@ -180,7 +180,7 @@ fn variable_counterpart(variable: &str) -> Option<String> {
 pub(super) fn ignored_variables(variables: &BTreeMap<OsString, OsString>) -> Vec<ConfigProblem> {
     let warning = |name: &str| {
         let message = format!("quorate ignores this variable; set {} instead", variable_counterpart(name)?);
-        Some(ConfigProblem::new(OptionOrigin::Environment(name.to_owned()), message))
+        Some(ConfigProblem::new(OptionOrigin::of_variable(name), message))
     };
     variables.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| warning(name.to_str()?)).collect()
 }

@@ -46,6 +46,10 @@ impl ResolvedOptions {
         self.values.get(spec.name).map_or(&[], Vec::as_slice)
     }
 
+    pub(super) fn all_mut(&mut self, spec: &OptionSpec) -> &mut [(String, OptionOrigin)] {
+        self.values.get_mut(spec.name).map_or(&mut [], Vec::as_mut_slice)
+    }
+
     /// Returns the first value of an option, which is the only value unless the option is a list, as `(text, origin)`.
     #[must_use]
     pub fn one(&self, spec: &OptionSpec) -> Option<&(String, OptionOrigin)> {
@@ -99,7 +103,7 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
     for spec in OPTIONS {
         let from_given = given.options.get(spec.name).and_then(|(texts, origin)| {
             let source = match origin {
-                OptionOrigin::Environment(_) => ValueSource::Environment,
+                OptionOrigin::Environment(_) | OptionOrigin::EnvironmentFile { .. } => ValueSource::Environment,
                 _ => ValueSource::CommandLine,
             };
             let parts = texts.iter().flat_map(|text| split_values(spec, text, source));
@@ -147,7 +151,7 @@ pub fn unknown_variables<'v>(variables: impl Iterator<Item = &'v OsString>) -> V
                 }
                 None => "unknown variable".into(),
             };
-            ConfigProblem::new(OptionOrigin::Environment(name.to_owned()), message)
+            ConfigProblem::new(OptionOrigin::of_variable(name), message)
         })
         .collect();
     problems.sort_by_key(|problem| problem.origin.sort_key());

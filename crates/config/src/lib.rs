@@ -18,10 +18,10 @@
 //!
 //! | Step | Modules |
 //! |---|---|
-//! | Collect flags and environment variables | `raw_options` |
+//! | Collect flags and environment variables | `raw_options`, `service` |
 //! | Read and merge the files | `files`, `encoding`, `yaml`, `merge`, `token_file` |
 //! | Recognize the files of k3s, RKE2 and RKE1 | `kubernetes`, `rke1`, `rke1_nodes` |
-//! | Apply the precedence of the sources | `layers` |
+//! | Apply the precedence of the sources | `layers`, `relative_paths` |
 //! | Parse single values | `normalize`, `value_types`, `server_url`, `client_url`, `s3`, `client_certificates` |
 //! | Build and validate the [`Config`] | `build`, `model`, `checks`, `shared_database` |
 //! | Report problems and warnings | `problem`, `suggest`, `secret_warnings`, `time_zone` |
@@ -49,6 +49,7 @@ mod external_options;
 pub mod files;
 mod foreign_variables;
 mod heartbeat_url;
+mod key_list;
 pub mod kubernetes;
 pub mod layers;
 mod load;
@@ -61,12 +62,14 @@ pub mod overridden;
 pub mod print;
 mod problem;
 mod raw_options;
+mod relative_paths;
 mod rke1;
 mod rke1_nodes;
 pub mod s3;
 pub mod saved_settings;
 mod secret_warnings;
 pub mod server_url;
+pub mod service;
 mod shared_database;
 pub mod suggest;
 mod time_zone;

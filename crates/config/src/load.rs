@@ -20,7 +20,7 @@ use crate::secret_warnings::exposed_secrets;
 use crate::time_zone::time_zone_problem;
 use crate::{
     archive_options, build, checks, external_options, files, foreign_variables, kubernetes, layers, normalize, options,
-    print, problem, raw_options, shared_database,
+    print, problem, raw_options, relative_paths, shared_database,
 };
 
 /// The result of loading the configuration.
@@ -67,7 +67,8 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
     if let Some(dir) = &host.rke1_snapshots {
         files.keep_snapshots_in(dir);
     }
-    let resolved = layers::resolve(given, &files, &mut problems);
+    let mut resolved = layers::resolve(given, &files, &mut problems);
+    let relative_dirs = relative_paths::resolve(&mut resolved, given.is_for_service);
     let mut built = build::build(&resolved, host, reader, &mut problems);
     if let Some(config) = &mut built {
         config.invocation = raw_options::invocation(given);
@@ -98,6 +99,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
     }
     warnings.extend(kubernetes::ignored_variables(environment::vars()));
     warnings.extend_from_slice(files.notes());
+    warnings.extend(relative_dirs);
     warnings.extend_from_slice(&resolved.rke1_notes);
     warnings.extend(exposed_secrets(&resolved));
     warnings.extend(built.as_ref().filter(|_| !resolved.is_set(&options::TOKEN)).and_then(quoted_token_warning));
@@ -112,7 +114,10 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         ));
     }
     if let Some(config) = &built {
-        let is_harmless = |problem: &ConfigProblem| checks::is_harmless_with_data(problem, config, reader);
+        let is_harmless = |problem: &ConfigProblem| {
+            checks::is_harmless_with_data(problem, config, reader)
+                || checks::only_affects_backups(problem, config, reader)
+        };
         let (harmless, harmful) = problems.into_iter().partition(is_harmless);
         problems = harmful;
         warnings.extend::<Vec<ConfigProblem>>(harmless);
@@ -128,6 +133,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         // Next to an external etcd, the variables may be meant for that etcd, and the options are reported above.
         if reader == LoadPurpose::Server && config.external.is_none() {
             warnings.extend(foreign_variables::ignored_etcd_variables(environment::vars()));
+            warnings.extend(checks::temporary_address_warning(&resolved, config, host));
             warnings.extend(checks::root_password_warning(&resolved, config));
             warnings.extend(checks::restore_if_new_warning(&resolved, config));
         }
@@ -176,7 +182,7 @@ fn is_about_object_storage(problem: &ConfigProblem) -> bool {
     match &problem.origin {
         OptionOrigin::CommandLine(name) => name.starts_with(options::ETCD_S3.name),
         OptionOrigin::Environment(name) => name.starts_with(&options::ETCD_S3.variable()),
-        OptionOrigin::Default | OptionOrigin::File { .. } => false,
+        OptionOrigin::Default | OptionOrigin::File { .. } | OptionOrigin::EnvironmentFile { .. } => false,
     }
 }
 

@@ -151,6 +151,12 @@ pub struct DashboardCertificate {
 }
 
 impl SnapshotConfig {
+    /// Returns the settings to store with the backups, or `None` while they lack the recipients.
+    #[must_use]
+    pub fn settings_to_save(&self) -> Option<&quorate_plan::history::record::SavedSettings> {
+        self.encryption.unread_recipients().is_none().then_some(&self.saved)
+    }
+
     /// Checks whether the archive of changes is sent to the bucket.
     #[must_use]
     pub fn uploads_archive(&self) -> bool {

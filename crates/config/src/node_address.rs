@@ -1,7 +1,7 @@
 //! Chooses the server's address if `node-ip` is not set.
 //!
-//! Clients and other members know a server by its address, so it keeps that address for as long as the host has it. The
-//! default route only decides for a server that is new or has lost its address.
+//! Clients and other members know a server by its address, so it keeps that address for as long as the host has it. For
+//! a server that is new or has lost its address, RKE1's `cluster.yml` or else the default route decides.
 
 use std::net::IpAddr;
 
@@ -22,9 +22,10 @@ pub(crate) fn recorded(data: &DataDir) -> Option<IpAddr> {
     stored().or_else(advertised).filter(|address| !address.is_loopback())
 }
 
-/// Returns the address to use, or `None` if the host is offline.
-pub(crate) fn choose(recorded: Option<IpAddr>, host: &HostFacts) -> Option<IpAddr> {
-    recorded.filter(|address| host.has_address(*address)).or(host.default_address)
+/// Returns the address to use, or `None` if the host is offline. `listed` is this host's address in `cluster.yml`.
+pub(crate) fn choose(recorded: Option<IpAddr>, listed: Option<IpAddr>, host: &HostFacts) -> Option<IpAddr> {
+    let is_usable = |address: &IpAddr| !address.is_loopback() && host.has_address(*address);
+    recorded.into_iter().chain(listed).find(is_usable).or(host.default_address)
 }
 
 #[cfg(test)]
@@ -42,7 +43,19 @@ mod tests {
             (None, vec![lan, vpn], Some(vpn), Some(vpn)),
         ] {
             let host = HostFacts { hostname: String::new(), addresses, default_address, rke1_snapshots: None };
-            assert_eq!(choose(recorded, &host), expected, "{recorded:?} on {host:?}");
+            assert_eq!(choose(recorded, None, &host), expected, "{recorded:?} on {host:?}");
         }
+    }
+
+    #[test]
+    fn cluster_yml_decides_only_for_a_new_server() {
+        let [internal, public] = ["10.0.0.5", "192.0.2.9"].map(|text| text.parse::<IpAddr>().unwrap());
+        let addresses = vec![internal, public];
+        let host =
+            HostFacts { hostname: String::new(), addresses, default_address: Some(public), rke1_snapshots: None };
+
+        assert_eq!(choose(None, Some(internal), &host), Some(internal));
+        assert_eq!(choose(Some(public), Some(internal), &host), Some(public));
+        assert_eq!(choose(None, "127.0.0.1".parse().ok(), &host), Some(public));
     }
 }

@@ -4,6 +4,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use quorate_base::environment;
+
 use crate::options;
 use crate::options::OptionSpec;
 
@@ -17,6 +19,11 @@ pub enum OptionOrigin {
         /// The line number, starting at 1. Line 0 refers to the whole file.
         line: usize,
     },
+    /// A line in one of the service's environment files.
+    EnvironmentFile {
+        path: PathBuf,
+        line: usize,
+    },
     /// The environment variable with this name.
     Environment(String),
     /// The flag with this name, without its leading dashes.
@@ -24,6 +31,20 @@ pub enum OptionOrigin {
 }
 
 impl OptionOrigin {
+    /// Returns the source of the environment variable `name`, which is a file if this process has read it from one.
+    pub(super) fn of_variable(name: &str) -> Self {
+        match environment::file_variable(name) {
+            Some(variable) => Self::EnvironmentFile { path: variable.path.clone(), line: variable.line },
+            None => Self::Environment(name.to_owned()),
+        }
+    }
+
+    /// Checks whether the source is a file, so that the service and every other command have the value too.
+    #[must_use]
+    pub const fn is_file(&self) -> bool {
+        matches!(self, Self::File { .. } | Self::EnvironmentFile { .. })
+    }
+
     pub(super) fn sort_key(&self) -> Self {
         self.clone()
     }
@@ -34,8 +55,9 @@ impl OptionOrigin {
         match self {
             Self::Default => 0,
             Self::File { .. } => 1,
-            Self::Environment(_) => 2,
-            Self::CommandLine(_) => 3,
+            Self::EnvironmentFile { .. } => 2,
+            Self::Environment(_) => 3,
+            Self::CommandLine(_) => 4,
         }
     }
 }
@@ -45,7 +67,7 @@ impl fmt::Display for OptionOrigin {
         match self {
             Self::Default => f.write_str("default"),
             Self::File { path, line: 0 } => write!(f, "{}", path.display()),
-            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Self::File { path, line } | Self::EnvironmentFile { path, line } => write!(f, "{}:{line}", path.display()),
             Self::Environment(name) => write!(f, "environment {name}"),
             Self::CommandLine(name) => write!(f, "command line --{name}"),
         }
@@ -75,8 +97,12 @@ pub enum ProblemKind {
     SuspiciousValue,
     /// The S3 settings cannot be used.
     UnusableS3Setting,
+    /// A recipients file or an identity file cannot be used.
+    UnusableKeyList,
     /// The setting is valid, but the server does not use it.
     NoEffect,
+    /// One of the service's environment files, or a line in it, was not applied.
+    ServiceEnvironment,
     Other,
 }
 
@@ -115,7 +141,7 @@ impl fmt::Display for ConfigProblem {
 pub(super) fn log_filter_problem(filter: &str, error: &impl fmt::Display) -> ConfigProblem {
     let shown = quorate_base::text::escape_control(filter);
     ConfigProblem::new(
-        OptionOrigin::Environment(options::LOG_VARIABLE.into()),
+        OptionOrigin::of_variable(options::LOG_VARIABLE),
         format!("`{shown}` is not a log filter such as `quorate=debug,etcd=warn`: {error}"),
     )
 }

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quorate_base::environment;
 use quorate_base::shell::quote;
 use quorate_plan::command::CliInvocation;
 
 use crate::foreign_variables;
-use crate::options::{Arity, CONFIG_VARIABLE, LOG_VARIABLE, OPTIONS, OptionKind, OptionScope, OptionSpec};
+use crate::options::{Arity, CONFIG_VARIABLE, LOG_VARIABLE, OPTIONS, OptionKind, OptionScope, OptionSpec, WORKING_DIR};
 use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
 use crate::{normalize, options, yaml};
 
@@ -30,6 +30,8 @@ pub struct RawOptions {
     pub problems: Vec<ConfigProblem>,
     /// Warnings about empty values, and about quotes that may be unintended.
     pub notes: Vec<ConfigProblem>,
+    /// True if the configuration is the service's configuration, and its environment files have been read.
+    pub is_for_service: bool,
 }
 
 impl RawOptions {
@@ -62,6 +64,11 @@ impl RawOptions {
         Self::from_variables(|name| environment::var_os(name).map(OsStr::to_os_string))
     }
 
+    /// Like [`Self::from_environment`], but only for the variables that come from the service's environment files.
+    pub(super) fn from_environment_files() -> Self {
+        Self::from_variables(|name| environment::file_variable(name).map(|variable| variable.value.clone().into()))
+    }
+
     /// Reads the options from the variables that `look` returns. An empty variable counts as not set, as is usual in
     /// environment files. The exception is the restore path, because ignoring it would turn a restore into a plain
     /// reset.
@@ -69,7 +76,9 @@ impl RawOptions {
         let mut given = Self::default();
         let is_set = |value: &OsString| !value.is_empty();
         if let Some(path) = look(CONFIG_VARIABLE).filter(is_set) {
-            given.config = Some((path.into(), OptionOrigin::Environment(CONFIG_VARIABLE.to_owned())));
+            let origin = OptionOrigin::of_variable(CONFIG_VARIABLE);
+            let path = if origin.is_file() { Path::new(WORKING_DIR).join(path) } else { path.into() };
+            given.config = Some((path, origin));
         }
         given.log_filter =
             look(LOG_VARIABLE).and_then(|value| value.into_string().ok()).filter(|text| !text.trim().is_empty());
@@ -81,7 +90,7 @@ impl RawOptions {
             if foreign_variables::is_service_link(&variable, &value) {
                 continue;
             }
-            let origin = OptionOrigin::Environment(variable);
+            let origin = OptionOrigin::of_variable(&variable);
             match value.into_string() {
                 Ok(text) => given.set(spec, vec![text], origin),
                 Err(_) => {
@@ -100,6 +109,7 @@ impl RawOptions {
         self.log_filter = more.log_filter.or(self.log_filter);
         self.problems.extend(more.problems);
         self.notes.extend(more.notes);
+        self.is_for_service |= more.is_for_service;
         self
     }
 }
@@ -170,6 +180,7 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
     let mut variables = Vec::new();
     let mut flags = Vec::new();
     let mut say = |name: &str, text: &str, origin: &OptionOrigin| match origin {
+        OptionOrigin::EnvironmentFile { .. } => {}
         // Other variables, such as `RKE_CONFIG`, are read only by the RKE1 commands, so they are shown as flags.
         OptionOrigin::Environment(variable) if variable.starts_with("QUORATE_") => {
             variables.push(format!("{variable}={} ", quote(text)));
@@ -188,7 +199,9 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
             say(spec.name, text, origin);
         }
     }
-    if let Some(filter) = &given.log_filter {
+    if let Some(filter) = &given.log_filter
+        && environment::file_variable(LOG_VARIABLE).is_none()
+    {
         variables.push(format!("{}={} ", options::LOG_VARIABLE, quote(filter)));
     }
     format!("{}quorate server --print-config{}", variables.concat(), flags.concat())
@@ -199,11 +212,12 @@ const ONE_TIME_OPTIONS: [&str; 2] = [options::NEW_CLUSTER.name, options::CLUSTER
 
 /// Returns the flags that suggested commands need in order to act on the same server. Environment variables are
 /// converted to flags, because the user's shell does not have the service's environment. Commands in a container
-/// do have the same environment.
+/// do have the same environment, and every command reads the environment files.
 pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
     let mut invocation = CliInvocation::default();
     let is_inherited = |origin: &OptionOrigin| {
-        matches!(origin, OptionOrigin::Environment(_)) && quorate_base::host::container_runtime().is_some()
+        let is_variable = matches!(origin, OptionOrigin::Environment(_));
+        origin.is_file() || (is_variable && quorate_base::host::container_runtime().is_some())
     };
     if let Some((path, _)) = given.config.as_ref().filter(|(_, origin)| !is_inherited(origin)) {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());

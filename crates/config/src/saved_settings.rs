@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quorate_pki::backup::BackupRecipient;
 use quorate_plan::history::record::SavedSettings;
 
 use crate::layers::ResolvedOptions;
@@ -83,7 +82,7 @@ pub(super) fn collect(resolved: &ResolvedOptions, config: &Config) -> SavedSetti
             saved.omitted.push(spec.name.to_owned());
         }
     }
-    saved.recipients = config.snapshot.encryption.recipients.iter().map(BackupRecipient::to_line).collect();
+    saved.recipients = config.snapshot.encryption.recipient_lines();
     saved
 }
 

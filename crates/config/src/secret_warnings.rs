@@ -52,7 +52,8 @@ pub fn secrets_in_flags(given: &RawOptions, resolved: &ResolvedOptions) -> Vec<C
 pub(super) fn exposed_secrets(resolved: &ResolvedOptions) -> Vec<ConfigProblem> {
     let mut files: BTreeMap<PathBuf, Vec<&str>> = BTreeMap::new();
     for spec in OPTIONS.iter().filter(|spec| spec.secret) {
-        let Some((text, OptionOrigin::File { path, .. })) = resolved.one(spec).cloned() else { continue };
+        let Some((text, origin)) = resolved.one(spec).cloned() else { continue };
+        let (OptionOrigin::File { path, .. } | OptionOrigin::EnvironmentFile { path, .. }) = origin else { continue };
         if has_secret(spec, &text) {
             files.entry(path).or_default().push(spec.name);
         }

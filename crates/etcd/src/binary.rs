@@ -565,6 +565,21 @@ pub fn find_other_embedded<'a>(
     })
 }
 
+/// Finds a working etcd with the minor version of `wanted`, without regard to `etcd-version` and `etcd-binary`.
+pub fn find_minor<'a>(
+    config: &'a Config,
+    data: &'a DataDir,
+    wanted: EtcdVersion,
+) -> BoxFuture<'a, Option<InstalledEtcd>> {
+    Box::pin(async move {
+        let mut config = config.clone();
+        config.etcd.binary = None;
+
+        let found = Box::pin(find_closest(&config, data, Datastore::Etcd, Some(wanted))).await.ok()?;
+        (found.version.first_of_minor() == wanted.first_of_minor()).then_some(found)
+    })
+}
+
 /// Finds and checks the etcd that is closest to `wanted`. If that is `None`, the result is the newest embedded etcd
 /// that accepts `etcd-arg`.
 async fn find_closest(

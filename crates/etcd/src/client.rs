@@ -158,6 +158,9 @@ pub struct MemberHealth {
     /// The client URL of a clone, which is another server on the same shared database that has this member's ID.
     #[serde(skip)]
     pub clone_url: Option<String>,
+    /// The version of a downgrade that has been enabled, but not finished. Only etcd 3.6 and later report it.
+    #[serde(skip)]
+    pub downgrade_target: Option<quorate_base::version::EtcdVersion>,
 }
 
 /// Converts a member in an etcd response to the type that quorate's planners use.
@@ -283,6 +286,7 @@ impl EtcdClient {
             return Err(HealthError::OtherAddress { member: our_id, found: us.peer_urls().join(","), wanted });
         }
         let read = with_request_timeout(self.client.get(PROBE_KEY, None)).await.map_err(unreachable)?;
+        let downgrade = status.downgrade_info().filter(|info| info.enabled());
         Ok(MemberHealth {
             cluster_id: format!("{:x}", status.header().map_or(0, etcd_client::ResponseHeader::cluster_id)),
             member_id: format!("{our_id:x}"),
@@ -297,6 +301,7 @@ impl EtcdClient {
             db_in_use: status.raft_used_db_size(),
             differing_copies: Vec::new(),
             clone_url: None,
+            downgrade_target: downgrade.and_then(|info| info.target_version().parse().ok()),
             alarms: alarm_names(status.errors()),
         })
     }

@@ -5,7 +5,9 @@ use quorate_base::text::short_age;
 use quorate_base::version::EtcdVersion;
 
 use crate::check_row::CheckRow;
+use crate::command::CliInvocation;
 use crate::condition::HealthProblem;
+use crate::etcd_advisories::SecurityWarning;
 use crate::etcd_version::changes_passwords;
 
 /// The newest snapshot must be at most this old before an upgrade.
@@ -40,6 +42,18 @@ pub struct UpgradeFacts {
     pub snapshot_age: Option<u64>,
     /// The command to suggest for taking a snapshot.
     pub save: String,
+}
+
+/// Returns the warning about a downgrade to `target` that has been enabled, but neither finished nor canceled.
+#[must_use]
+pub fn pending_downgrade(target: EtcdVersion, invocation: &CliInvocation) -> SecurityWarning {
+    let minor = target.minor_text();
+    let cancel = invocation.etcdctl_action(&["downgrade", "cancel"]);
+    SecurityWarning {
+        code: ErrorCode::EtcdMinorsDiffer,
+        message: format!("a downgrade to etcd {minor} is unfinished, so new snapshots are restored as {minor}"),
+        next: format!("restart every server with etcd {minor}, or cancel the downgrade: {cancel}"),
+    }
 }
 
 /// Checks whether the cluster is ready for the etcd version `next`, and returns one row for each result.

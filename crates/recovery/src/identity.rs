@@ -6,6 +6,9 @@
 //!
 //! A restore never goes back to older CAs: it uses the newest CAs in the snapshot's history that the token opens.
 //!
+//! CAs that a restore has created are marked until the server has served with them. Until then, another restore treats
+//! the server as having none, so that a forgotten token can still be supplied.
+//!
 //! A new server that restores into a shared database treats the CAs in that database as its own, so it reaches the same
 //! decision as the database's other servers would.
 
@@ -93,6 +96,10 @@ impl RecoveryOperation<'_> {
                 (self.own_cas().await?, quorate_pki::token::load(data).ok())
             }
         };
+        // Nothing depends yet on the CAs and the token that an earlier restore had to create.
+        let is_provisional = snapshot.is_some()
+            && !matches!(self.database_cas, DatabaseCas::Opened { .. })
+            && data.unserved_cas().exists();
         let mut sealed = SealedCas::Missing;
         let (mut opened, mut is_later) = (None, false);
         if let Some(snapshot) = snapshot
@@ -131,7 +138,9 @@ impl RecoveryOperation<'_> {
         }
         let has_database_cas = matches!(self.database_cas, DatabaseCas::Opened { .. });
         let gives_way = opened.is_some() && !has_database_cas && self.is_new_to_backup(snapshot).await?;
-        let local = if gives_way { LocalCas::Missing } else { local };
+        // This server's own token is no more than a missing token, but must not become a wrong token.
+        let token = if is_provisional && token == GivenToken::Local { GivenToken::Missing } else { token };
+        let local = if gives_way || is_provisional { LocalCas::Missing } else { local };
         let decision = restore::decide_identity(local, sealed, token, self.options.new_identity);
         if let (IdentityDecision::Local, DatabaseCas::Opened { bundle, password, .. }) = (decision, &self.database_cas)
         {
@@ -139,7 +148,7 @@ impl RecoveryOperation<'_> {
             report.notes.push(database_cas_note(is_other));
             return Ok(CaSelection { sealed: Some((CaBundle::clone(bundle), password.clone())), of_snapshot });
         }
-        if token == GivenToken::Other && local_password.is_some() {
+        if token == GivenToken::Other && local_password.is_some() && !is_provisional {
             report.notes.push(REPLACED_TOKEN_NOTE.into());
         }
         match decision {
@@ -158,10 +167,11 @@ impl RecoveryOperation<'_> {
                     report.notes.push(if is_planned {
                         planned_new_cas_note(act, sealed)
                     } else {
-                        new_cas_note(data, sealed)
+                        new_cas_note(data, sealed, is_provisional)
                     });
                 }
                 report.has_new_cas = true;
+                report.lacked_token = sealed == SealedCas::Closed && given_password.is_none();
             }
         }
         Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed), of_snapshot })
@@ -239,6 +249,9 @@ impl RecoveryOperation<'_> {
             })
             .await??
         } else {
+            if report.has_new_cas {
+                durable::write_file(&data.unserved_cas(), b"", PRIVATE_FILE_MODE)?;
+            }
             blocking(move || quorate_pki::ensure(&data, &names, CaSource::Create, EtcdState::Stopped)).await??;
             if let Some(given) = quorate_pki::token::given_or_successor(self.data, self.config.token.as_ref())? {
                 let (token, is_of_another) = quorate_pki::token::given_or_new(self.data, &given)?;
@@ -343,16 +356,20 @@ fn planned_new_cas_note(act: &str, sealed: SealedCas) -> String {
 }
 
 /// Returns the message for a server that had to create new CAs.
-fn new_cas_note(data: &DataDir, sealed: SealedCas) -> String {
+fn new_cas_note(data: &DataDir, sealed: SealedCas, is_provisional: bool) -> String {
+    let what = if is_provisional {
+        "this server keeps the new CAs that an earlier restore has created"
+    } else {
+        "this server had no certificates, so it created new CAs"
+    };
     let why = match sealed {
         SealedCas::Closed => "no token could decrypt the CAs in the snapshot",
         _ => "no usable CAs were available",
     };
     let tls: PathBuf = data.tls();
     format!(
-        "this server had no certificates, so it created new CAs ({why}). Clients need the new certificates in {} \
-         (server-ca.crt, client.crt, client.key), and the other servers must rejoin with this server's token (see \
-         quorate token show)",
+        "{what} ({why}). Clients need the new certificates in {} (server-ca.crt, client.crt, client.key), and the \
+         other servers must rejoin with this server's token (see quorate token show)",
         tls.display()
     )
 }

@@ -138,6 +138,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         snapshots_unusable: history.unusable,
         key_file_failure: state.snapshots.key_file_failure.lock().clone(),
         rotation_snapshot_failure: state.snapshots.rotation_snapshot_failure.lock().clone(),
+        unread_recipients: unread_recipients(state),
         is_backup_key_only_here: is_backup_key_only_here(state),
         encryption_mismatch: encryption_mismatch(state),
         snapshot_age: snapshot_age(state, history.last_good.as_ref()),
@@ -157,7 +158,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         undecided_without: state.restore.unreachable_nodes(),
         separate_cluster: state.context.separate_cluster.lock().clone(),
         copied: state.context.copied.lock().clone(),
-        host_not_switched: state.context.host_not_switched.clone(),
+        unapplied_change: state.context.unapplied_change.clone(),
         lost_address: Some(state.context.config.node_ip()).filter(|own| !is_external && !host::can_listen_on(*own)),
         awaited_address: state.context.config.awaited_address(),
         root_setup_failure: state.context.root_setup_failure.lock().clone(),
@@ -173,10 +174,15 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     }
 }
 
+fn unread_recipients(state: &ServerState) -> Option<String> {
+    state.snapshots.settings.borrow().encryption.unread_recipients().map(ToString::to_string)
+}
+
 fn is_backup_key_only_here(state: &ServerState) -> bool {
     let (settings, context) = (state.snapshots.settings.borrow(), &state.context);
     settings.encryption.mode == EncryptionMode::Token
         && settings.encryption.recipients.is_empty()
+        && settings.encryption.unread_recipients().is_none()
         && !context.copied_tokens.contains(&context.token.password())
 }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::ErrorReport;
 use quorate_config::Config;
+use quorate_config::encryption::EncryptionConfig;
 use quorate_etcd::binary::InstalledEtcd;
 use quorate_etcd::child::handle::ChildStatus;
 use quorate_etcd::client::{ClientError, DbSize, EtcdClient, MemberHealth};
@@ -72,8 +73,9 @@ pub struct ServerContext {
     pub copied: Mutex<Option<ErrorReport>>,
     /// The problem to report if a URL in `server` leads to an unrelated cluster, or if the token prevents joins.
     pub separate_cluster: Mutex<Option<ErrorReport>>,
-    /// The problem to report if a change of `advertise-host` was not applied. `config` then has the previous host.
-    pub host_not_switched: Option<ErrorReport>,
+    /// The problem to report if this start has kept the previous version of etcd, or the previous `advertise-host`,
+    /// which `config` then has too.
+    pub unapplied_change: Option<ErrorReport>,
     /// Why the last attempt to enable authentication with `root-password-file` has failed.
     pub root_setup_failure: Mutex<Option<ErrorReport>>,
     /// The options that a reload found changed, but that only take effect at the next restart.
@@ -185,6 +187,8 @@ pub enum LauncherCommand {
     CheckCertificates,
     /// Reload the configuration, as on SIGHUP.
     Reload,
+    /// Use the keys of a file that has become usable, unless a reload has replaced `before` in the meantime.
+    UseKeys { before: Box<EncryptionConfig>, after: Box<EncryptionConfig> },
     /// Shut down cleanly, and then run the currently installed executable with the current configuration.
     Restart,
 }

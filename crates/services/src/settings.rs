@@ -234,7 +234,7 @@ fn overriding_source(resolved: &ResolvedOptions, spec: &OptionSpec, file: &Path)
     let is_later = match &origin {
         OptionOrigin::Default => false,
         OptionOrigin::File { path, .. } => path.as_os_str().as_encoded_bytes() > file.as_os_str().as_encoded_bytes(),
-        OptionOrigin::Environment(_) | OptionOrigin::CommandLine(_) => true,
+        OptionOrigin::EnvironmentFile { .. } | OptionOrigin::Environment(_) | OptionOrigin::CommandLine(_) => true,
     };
     is_later.then(|| origin.to_string())
 }

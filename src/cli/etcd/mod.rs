@@ -1,27 +1,21 @@
 //! Implements `quorate etcd`, the RKE1-compatible commands that save or restore a snapshot on all servers at once.
 //! Start at `run`, which translates RKE1's flags and then calls `save` or `restore`.
 
+mod cluster_yml;
 pub(super) mod file_key;
 mod progress;
 mod restore;
 pub(super) mod restore_driver;
 mod save;
 
-use std::path::PathBuf;
-
 use clap::Subcommand;
-use quorate_base::environment;
 use quorate_base::error::{AppError, AppExitCode};
 use quorate_config::{OptionOrigin, RawOptions, options};
 
+use self::cluster_yml::is_local_server_stopped;
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::options::{ClientOptions, S3Options};
 use crate::cli::{interrupt, output, request};
-
-/// RKE1's environment variable for the path of the configuration file.
-const RKE_CONFIG: &str = "RKE_CONFIG";
-/// RKE1's default configuration file, which is used if quorate's own file does not exist.
-const CLUSTER_YML: &str = "cluster.yml";
 
 /// `quorate etcd`.
 #[derive(Debug, clap::Args)]
@@ -40,7 +34,7 @@ pub(super) struct EtcdCommandArgs {
 enum EtcdVerb {
     /// Take a snapshot with the same name on every server
     SnapshotSave(save::SnapshotSaveArgs),
-    /// Restore a snapshot on all servers of a running cluster, as one atomic operation
+    /// Restore a snapshot on all servers of a running cluster, or on this server if it is new or stopped
     SnapshotRestore(restore::SnapshotRestoreArgs),
 }
 
@@ -91,22 +85,8 @@ impl Rke1Options {
                 output::print_stderr(&format!("quorate: {flag} has no effect here and is ignored\n"));
             }
         }
-        if given.config.is_none() {
-            given.config = rke1_config();
-        }
         given
     }
-}
-
-/// Returns `$RKE_CONFIG` if it is set, or `./cluster.yml` if that file exists and quorate's default configuration file
-/// does not.
-fn rke1_config() -> Option<(PathBuf, OptionOrigin)> {
-    if let Some(path) = environment::var(RKE_CONFIG).filter(|path| !path.is_empty()) {
-        return Some((path.into(), OptionOrigin::Environment(RKE_CONFIG.to_owned())));
-    }
-    let here = PathBuf::from(CLUSTER_YML);
-    let is_wanted = !std::path::Path::new(options::DEFAULT_CONFIG).exists() && here.is_file();
-    is_wanted.then(|| (here, OptionOrigin::CommandLine(options::CONFIG.to_owned())))
 }
 
 pub(super) fn run(given: &RawOptions, args: &EtcdCommandArgs) -> Result<AppExitCode, AppError> {
@@ -115,10 +95,20 @@ pub(super) fn run(given: &RawOptions, args: &EtcdCommandArgs) -> Result<AppExitC
         let origin = OptionOrigin::CommandLine("identity".to_owned());
         given.set(&options::ETCD_SNAPSHOT_IDENTITY_FILE, identity.clone(), origin);
     }
+    let given = cluster_yml::add_configuration(given);
+
     // A save only needs read access to the configuration, because each server uses its own settings.
     let intent =
         if matches!(args.verb, EtcdVerb::SnapshotSave(_)) { CommandAccess::Read } else { CommandAccess::Write };
     let config = load_config(&given, intent)?;
+
+    if let EtcdVerb::SnapshotRestore(args) = &args.verb
+        && is_local_server_stopped(&config)
+        && let Some(restore) = args.as_local_restore()?
+    {
+        return crate::cli::restore::run(&given, &restore);
+    }
+
     interrupt::listen();
     let target = request::target(&config)?;
     match &args.verb {

@@ -1,12 +1,12 @@
 //! Implements `quorate etcd snapshot-restore`, which restores a snapshot on every server, or undoes or resumes such a
-//! restore.
+//! restore. If the local server is not running, `quorate restore` does the work instead.
 
 use std::fmt::Write as _;
 
 use quorate_api::client::ControlTarget;
 use quorate_api::restore_all::{RestorePlan, RestoreRequest, RestoreRole, SharingServers};
 use quorate_api::status::ServerStatus;
-use quorate_base::error::{Advice, AppError, AppExitCode, ErrorCode};
+use quorate_base::error::{AppError, AppExitCode};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::command::CliInvocation;
@@ -22,6 +22,7 @@ use crate::cli::etcd::restore_driver::{
 use crate::cli::etcd_snapshot::context;
 use crate::cli::moment::MomentFlags;
 use crate::cli::output::{OutputFormat, plural};
+use crate::cli::restore::RestoreArgs;
 use crate::cli::{confirm, interrupt, output, server_table, timeline_record};
 
 #[derive(Debug, clap::Args)]
@@ -72,6 +73,25 @@ pub(super) struct SnapshotRestoreArgs {
     output: OutputFormat,
 }
 
+impl SnapshotRestoreArgs {
+    /// Returns the same restore as arguments of `quorate restore`, or `None` for an undo or a resume.
+    pub(super) fn as_local_restore(&self) -> Result<Option<RestoreArgs>, AppError> {
+        let Some(source) = self.moment.name_or(self.name.as_deref())? else { return Ok(None) };
+
+        Ok(Some(RestoreArgs {
+            source: Some(source),
+            exclude: self.exclude.clone(),
+            dry_run: self.dry_run,
+            yes: self.yes,
+            output: self.output,
+            keep_leases: self.keep_leases,
+            skip_hash_check: self.skip_hash_check,
+            allow_empty: self.allow_empty,
+            ..RestoreArgs::default()
+        }))
+    }
+}
+
 pub(super) fn run(
     target: &ControlTarget,
     invocation: &CliInvocation,
@@ -79,40 +99,6 @@ pub(super) fn run(
     args: &SnapshotRestoreArgs,
 ) -> Result<AppExitCode, AppError> {
     let named = args.moment.name_or(args.name.as_deref())?;
-    restore(target, invocation, given, args, named.as_deref()).map_err(|failure| match (&named, target) {
-        (Some(name), ControlTarget::Local(_)) if failure.code() == ErrorCode::NotRunning => with_offline_restore_hint(
-            &failure,
-            invocation,
-            given,
-            &absolute_if_path(name).unwrap_or_else(|_| name.clone()),
-        ),
-        _ => failure,
-    })
-}
-
-/// Adds the command that restores without a running server, which is the way to restore on a new machine.
-fn with_offline_restore_hint(
-    failure: &AppError,
-    invocation: &CliInvocation,
-    given: &RawOptions,
-    snapshot: &str,
-) -> AppError {
-    let report = failure.to_report();
-    let s3 = if context::cli_overrides(given).is_empty() { "" } else { ", using the same S3 settings" };
-    let offline = invocation.restore_action(&[snapshot]);
-    let otherwise = report.next.as_ref().map(|next| format!(". If this server still has its data, {next}"));
-    let text =
-        format!("to restore without a running server{s3}: {offline}{}", Advice::from(otherwise.unwrap_or_default()));
-    report.with_next(Advice::new(text, [offline])).into()
-}
-
-fn restore(
-    target: &ControlTarget,
-    invocation: &CliInvocation,
-    given: &RawOptions,
-    args: &SnapshotRestoreArgs,
-    named: Option<&str>,
-) -> Result<AppExitCode, AppError> {
     if let Some(operation) = &args.resume {
         return wait_and_report(
             target,
@@ -123,7 +109,7 @@ fn restore(
     }
     interrupt::set_message("nothing was changed");
     let mut request = RestoreRequest {
-        snapshot: named.map(absolute_if_path).transpose()?.unwrap_or_default(),
+        snapshot: named.as_deref().map(absolute_if_path).transpose()?.unwrap_or_default(),
         undo: args.undo.as_deref().map(api_operation_id),
         s3: context::cli_overrides(given),
         exclude: args.exclude.clone(),

@@ -154,8 +154,10 @@ pub(in crate::cli) fn cli_overrides(given: &RawOptions) -> BTreeMap<String, Stri
     let ours = ours.filter_map(|(name, (texts, _))| Some(((*name).to_owned(), s3::from_here(name, texts.first()?))));
     let mut said: BTreeMap<String, String> = ours.collect();
     if said.contains_key(s3::ENABLE_OPTION) && !said.contains_key(KEYS[0].0) {
+        // The service's own variables rank below its options, as they do for the service.
         let found = KEYS
             .iter()
+            .filter(|(_, variable)| environment::file_variable(variable).is_none())
             .filter_map(|(name, variable)| Some(((*name).to_owned(), environment::var(variable)?.to_owned())));
         said.extend(found.filter(|(_, text)| !text.is_empty()));
     }

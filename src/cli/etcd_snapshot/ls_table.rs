@@ -39,6 +39,16 @@ fn store_label(item: &SnapshotCopy) -> String {
     if item.is_in_s3() { "s3".into() } else { escape_control(item.place()) }
 }
 
+/// Returns the entry for one copy in the WHERE column. Without a terminal, that is the folder's URL for a copy in S3,
+/// because scripts for RKE2 look for `s3://`.
+fn place_cell(item: &SnapshotCopy, columns: Option<usize>) -> String {
+    if item.is_in_s3() && columns.is_none() {
+        escape_control(item.location.strip_suffix(item.name.as_str()).unwrap_or(&item.location))
+    } else {
+        store_label(item)
+    }
+}
+
 /// Checks whether the snapshots were taken by more than one node.
 fn has_several_nodes(items: &[SnapshotCopy]) -> bool {
     let mut nodes = items.iter().filter_map(|item| item.node.as_deref());
@@ -119,7 +129,7 @@ pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Opt
                 status_cell(&row.copies),
             ];
             let mut cells = with_node_cell(cells, has_nodes.then(|| node_cell(item)));
-            cells.push(row.copies.iter().map(store_label).collect::<Vec<_>>().join(", "));
+            cells.push(row.copies.iter().map(|copy| place_cell(copy, columns)).collect::<Vec<_>>().join(", "));
             cells
         })
         .collect();
@@ -287,7 +297,9 @@ mod tests {
             held,
             item("copied-in", DIR, SnapshotStatus::Partial, ""),
         ];
-        let text = render_short(&items, true, None, NOW);
+        let piped = render_short(&items, true, None, NOW);
+        assert_eq!(piped.lines().filter(|line| line.ends_with(&format!("{BUCKET}/"))).count(), 3, "{piped}");
+        let text = render_short(&items, true, Some(120), NOW);
         let expected = [
             "NAME                               SIZE  AGE    STATUS                 WHERE",
             "etcd-snapshot-node-1-1795296118  20 KiB  3m20s  good                   local, s3",
@@ -322,7 +334,7 @@ mod tests {
             of("n4", DIR, Some("n1")),
             of("n4", DIR, Some("n2")),
         ];
-        let text = render_short(&items, true, None, NOW);
+        let text = render_short(&items, true, Some(120), NOW);
         let last: Vec<Vec<&str>> = text
             .lines()
             .map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect())

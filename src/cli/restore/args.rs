@@ -16,7 +16,7 @@ use crate::cli::output::OutputFormat;
 ///
 /// On a new machine, name the bucket's folder, and pass the token with --token-file. The command then also writes the
 /// configuration. If the server is stopped and gets its settings from flags, pass the same flags here.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = "\
 Examples:
   # Go back five minutes
@@ -34,50 +34,50 @@ Examples:
 pub(in crate::cli) struct RestoreArgs {
     /// A snapshot's name or path, a moment such as `@-15m`, or a folder such as `s3://BUCKET/FOLDER/`
     #[arg(value_name = "SOURCE")]
-    pub(super) source: Option<String>,
+    pub source: Option<String>,
     /// Restore the state at this time or revision, such as -5m, 14:03, 8812043 or latest
     #[arg(long, value_name = "TIME|REVISION", allow_hyphen_values = true)]
-    pub(super) to: Option<String>,
+    pub to: Option<String>,
     /// Return to the data from before the last restore or reset
     #[arg(long, conflicts_with_all = ["source", "to", "copy"])]
-    pub(super) undo: bool,
+    pub undo: bool,
     /// Restore a rehearsal copy on a machine without data. The copy never uploads backups
     #[arg(long)]
-    pub(super) copy: bool,
+    pub copy: bool,
     /// Continue without the server NODE; may be repeated. With --yes, each server that does not respond must be named
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
-    pub(super) exclude: Vec<String>,
+    pub exclude: Vec<String>,
     /// Continue with the newest data that is available, even if quorate knows of newer data
     #[arg(long, alias = "accept-gap", conflicts_with = "undo", hide_short_help = true)]
-    pub(super) accept_loss: bool,
+    pub accept_loss: bool,
     /// For an etcd that quorate does not run, build a data directory for each member in DIR
     #[arg(long, value_name = "DIR", conflicts_with_all = ["undo", "copy", "exclude"])]
-    pub(super) members_out: Option<PathBuf>,
+    pub members_out: Option<PathBuf>,
     /// Show the plan, without changing anything
     #[arg(long)]
-    pub(super) dry_run: bool,
+    pub dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
-    pub(super) yes: bool,
+    pub yes: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
-    pub(super) output: OutputFormat,
+    pub output: OutputFormat,
     /// Also restore leases and their keys. Each lock returns to the client that held it at the time
     #[arg(long, hide_short_help = true)]
-    pub(super) keep_leases: bool,
+    pub keep_leases: bool,
     /// Accept a raw copy of `member/snap/db`, which has no checksum
     #[arg(long, hide_short_help = true)]
-    pub(super) skip_hash_check: bool,
+    pub skip_hash_check: bool,
     /// Restore a backup even if it has no keys
     #[arg(long, hide_short_help = true)]
-    pub(super) allow_empty: bool,
+    pub allow_empty: bool,
     /// On a new machine, ignore the CAs in the backup and create new CAs. The token is then not needed
     #[arg(long, hide_short_help = true)]
-    pub(super) new_identity: bool,
+    pub new_identity: bool,
     #[command(flatten)]
-    pub(super) keys: KeyOptions,
+    pub(in crate::cli) keys: KeyOptions,
     #[command(flatten)]
-    pub(super) options: RestoreOptions,
+    pub(in crate::cli) options: RestoreOptions,
 }
 
 impl RestoreArgs {
@@ -85,6 +85,9 @@ impl RestoreArgs {
     pub(super) fn repeated(&self) -> Vec<String> {
         let mut args = Vec::from_iter(self.source.clone());
         args.extend(self.to.iter().map(|to| format!("--to={to}")));
+        if self.skip_hash_check {
+            args.push("--skip-hash-check".to_owned());
+        }
         args.extend(self.repeated_flags());
         args
     }

@@ -26,6 +26,7 @@ use quorate_recovery::offline::decision::RequestedData;
 use source::SourceReading;
 pub(super) use source::check_scheme;
 
+use crate::cli::command_config::check_service_settings;
 use crate::cli::interrupt;
 use crate::cli::recovery_host::{self, RecoveryHost};
 use crate::cli::request::{block_on, query_server};
@@ -44,6 +45,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     {
         context = assess(&given, args, second)?;
     }
+    check_service_settings(&given, &context.config)?;
     context.improve_advice();
     if args.copy {
         new_machine::check_rehearsal(&context)?;

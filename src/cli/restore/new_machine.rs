@@ -145,7 +145,7 @@ fn without_flags(given: &RawOptions) -> ResolvedOptions {
 }
 
 fn is_in_file(resolved: &ResolvedOptions, spec: &OptionSpec) -> bool {
-    matches!(resolved.origin(spec), OptionOrigin::File { .. })
+    resolved.origin(spec).is_file()
 }
 
 fn has_uploads(resolved: &ResolvedOptions) -> bool {
@@ -308,7 +308,8 @@ fn own_values(context: &RestoreContext<'_>, notes: &mut Vec<String>) -> OptionVa
     let lasts = |spec: &&OptionSpec| !NOT_WRITTEN.contains(spec) && spec.scope != options::OptionScope::Client;
     let resolved = quorate_config::load_for_command(&context.given, &HostFacts::observe()).resolved;
     let mut values = OptionValues::new();
-    for spec in OPTIONS.iter().filter(lasts).filter(|spec| context.given.options.contains_key(spec.name)) {
+    let is_own = |spec: &&OptionSpec| context.given.options.get(spec.name).is_some_and(|(_, origin)| !origin.is_file());
+    for spec in OPTIONS.iter().filter(lasts).filter(is_own) {
         let text = |(text, _): &(String, _)| {
             if spec.kind == OptionKind::Path { absolute(text) } else { s3::from_here(spec.name, text) }
         };

@@ -3,7 +3,8 @@
 
 use quorate_api::recovery::{RecoverRequest, RecoveryReport, RequestedRecovery};
 use quorate_base::error::AppError;
-use quorate_base::shell::quote_path;
+use quorate_base::shell::{quote, quote_path};
+use quorate_base::text::escape_control;
 use quorate_config::Config;
 use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
@@ -18,7 +19,7 @@ use super::new_machine::{self, NewConfiguration};
 use super::plan::{RestoreSummary, sentence_list};
 use crate::cli::output::{OutputFormat, plural};
 use crate::cli::recovery_host::{self, RecoveryHost};
-use crate::cli::{interrupt, process};
+use crate::cli::{interrupt, output, process, reset};
 
 fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<RecoverRequest, AppError> {
     let args = context.args;
@@ -94,7 +95,14 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     let mut advice = closing_paragraphs(&context, &plan, &report);
     let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
     advice.extend(growth_advice(&context, config, &report));
-    plan.finish(context.args.output, report.notes, &advice)
+    plan.finish(context.args.output, report.notes, &advice)?;
+
+    if report.lacked_token && plan.needs_start {
+        let arguments: Vec<String> = context.args.repeated().iter().map(|arg| quote(&escape_control(arg))).collect();
+        let again = format!("{} {} --token-file=FILE", context.config.invocation.recover(), arguments.join(" "));
+        output::print_stderr(&format!("\n{}", reset::missing_token_warning(&[again])));
+    }
+    Ok(())
 }
 
 fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
@@ -188,13 +196,13 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         _ => "The previous data is back in use.".to_owned(),
     };
     let invocation = &context.config.invocation;
+    let other_config = context.given.config.as_ref().filter(|_| !context.given.is_for_service);
     let next = if context.host.is_server() {
         "The server is serving again.".to_owned()
     } else if plan.writes.is_empty() {
-        let by_hand =
-            context.given.config.as_ref().map(|_| format!(" (without systemd: {})", invocation.server("").trim_end()));
+        let by_hand = other_config.map(|_| format!(" (without systemd: {})", invocation.server("").trim_end()));
         format!("Start the server: {}{}", service("start"), by_hand.unwrap_or_default())
-    } else if let Some((path, _)) = &context.given.config {
+    } else if let Some((path, _)) = other_config {
         format!("Start the server: quorate server --config={}", quote_path(path))
     } else {
         format!("Start the server: {}", service("enable --now"))

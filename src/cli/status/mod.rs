@@ -262,7 +262,7 @@ mod tests {
                 exit_code: 1,
             };
             o.root_setup_failure = Some(ErrorReport { code: ErrorCode::RootNotSetUp, ..report.clone() });
-            o.host_not_switched = Some(report);
+            o.unapplied_change = Some(report);
         },
         |o| o.lost_address = "10.0.0.1".parse().ok(),
         |o| o.kept = vec![("/d/server/db/etcd-old-1".into(), 3)],

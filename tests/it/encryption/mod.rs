@@ -1,6 +1,7 @@
 //! Encrypted and signed snapshots. The `age` and `zstd` programs serve as an independent implementation of the format.
 
 mod configuration;
+mod late_files;
 mod planted;
 mod recipients;
 mod token;
@@ -40,7 +41,7 @@ impl AgeKey {
         self.dir.path().join("identity").display().to_string()
     }
 
-    fn recipients(&self) -> String {
+    pub fn recipients(&self) -> String {
         self.dir.path().join("recipients").display().to_string()
     }
 

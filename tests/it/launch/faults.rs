@@ -270,8 +270,9 @@ fn data_goes_up_one_minor_at_a_time_and_never_down() {
     node.etcdctl(&["downgrade", "enable", "3.5"]);
     eventually("data that etcd 3.5 may run on", || {
         let checked = node.quorate(&["upgrade-check", "--to", "3.5"]);
-        (checked.code == Some(0)).then_some(())
+        (checked.code == Some(0) && checked.out.contains("downgrade cancel")).then_some(())
     });
+    assert!(node.status_json()["warnings"].to_string().contains(ErrorCode::EtcdMinorsDiffer.name()));
     node.stop();
     node.etcd = Some(middle.binary());
     node.start_ready();

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
+use quorate_base::error::ErrorCode;
+
 use super::{keys, left_nothing, restored, snapshot_dir};
-use crate::kit::{Etcd, Node};
+use crate::kit::{Etcd, Node, Ran, eventually};
 
 const PASSWORD: &str = "k7Kp2mQ9vT4bN8sLw3";
 
@@ -66,5 +68,47 @@ fn older_cas_are_replaced_together_with_the_data_or_not_at_all() {
         node.etcdctl(&["put", "after", "1"]);
         node.stop();
         left_nothing(&node);
+    }
+}
+
+/// The CAs of a restore without the token give way to the snapshot's CAs, but only until the server has served.
+#[test]
+fn forgotten_token_can_be_supplied_until_the_server_has_served() {
+    let mut source = Node::new(&Etcd::usual()).env("QUORATE_TOKEN", PASSWORD);
+    source.start_settled();
+    source.etcdctl(&["put", "new", "1"]);
+    let snapshot = snapshot_dir(&source).join(super::save(&source)).display().to_string();
+    source.stop();
+
+    let path = format!("--cluster-reset-restore-path={snapshot}");
+    let token = format!("--token={PASSWORD}");
+    for has_served in [false, true] {
+        let mut node = Node::new(&Etcd::usual());
+        let flag = node.server_dir().join("db/reset-flag");
+        node.run_server_with(&["--cluster-reset", &path])
+            .exits(0, &[&format!("rm {}", flag.display()), "--token-file"]);
+        assert_ne!(ca(&node), ca(&source));
+        node.run_server_with(&["--cluster-reset", &path, &token]).fails(ErrorCode::ResetFlag, &[]);
+
+        if has_served {
+            node.start_ready();
+            eventually("the end of the restore", || (!flag.exists()).then_some(()));
+            node.stop();
+        } else {
+            let restore = |more: &[&str]| {
+                Ran::of(&node.with_server_flags(&["restore", &snapshot, "--yes"]).args(more).output().unwrap())
+            };
+            restore(&[]).exits(0, &["--token-file"]);
+            restore(&["--token=Zr4Hq8Wn2Xc6Vb1Md5"]).fails(ErrorCode::WrongToken, &[]);
+            fs::remove_file(&flag).unwrap();
+        }
+
+        let repeated = node.run_server_with(&["--cluster-reset", &path, &token]);
+        assert!(repeated.code == Some(0) && !repeated.err.contains("--token-file"), "{repeated:#?}");
+        assert_eq!(ca(&node) == ca(&source), !has_served);
+        node.start_ready();
+        assert_eq!(keys(&node), "new");
+        assert!(node.quorate(&["token", "show"]).succeeds().trim().ends_with(PASSWORD));
+        node.stop();
     }
 }

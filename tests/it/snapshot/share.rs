@@ -141,3 +141,18 @@ fn server_starts_with_a_full_or_read_only_directory_and_a_hanging_bucket() {
     }
     node.stop();
 }
+
+#[test]
+fn doubtful_snapshot_directories_are_explained() {
+    let node = Node::new(&Etcd::usual()).config("etcd-snapshot-dir: relative/snapshots\n");
+    let listed = node.quorate(&["etcd-snapshot", "ls"]);
+    assert!(listed.err.contains("`etcd-snapshot-dir` is relative"), "{listed:?}");
+
+    let mut node = Node::new(&Etcd::usual());
+    node.start_ready();
+    let link = node.dir.path().join("link");
+    std::os::unix::fs::symlink(mount_point(&node), &link).unwrap();
+    let saved = node.quorate(&["etcd-snapshot", "save", "--etcd-snapshot-dir", link.to_str().unwrap()]);
+    saved.fails(ErrorCode::SnapshotDirUnusable, &["readlink"]);
+    node.stop();
+}

@@ -336,6 +336,12 @@ impl DataDir {
         self.db().join("reset-flag")
     }
 
+    /// Returns the marker of CAs that a restore has created, which the next healthy start removes.
+    #[must_use]
+    pub fn unserved_cas(&self) -> PathBuf {
+        self.tls().join("unserved")
+    }
+
     /// Returns `server/db/restore`, the working directory of a reset or restore.
     #[must_use]
     pub fn restore(&self) -> PathBuf {

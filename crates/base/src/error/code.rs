@@ -1123,7 +1123,7 @@ codes! {
         "Fix the cause that the message reports. To enable authentication, create the user `root` and run `quorate \
         etcdctl auth enable`.";
     SnapshotsFailing "snapshots-failing" Failed
-        "The last three snapshots failed.",
+        "The last three snapshots failed, or the snapshot before an upgrade of etcd did.",
         "Fix the cause that the message reports, then retry with `quorate backup`.";
     UploadsFailing "uploads-failing" Failed
         "Snapshots are being saved on this server, but are not reaching S3. An upload or a bucket check failed, or the \
@@ -1165,8 +1165,9 @@ codes! {
         "The clocks of two servers differ by more than 1 second.",
         "Synchronize both clocks, for example with chrony. `timedatectl` shows whether a clock is synchronized.";
     EtcdMinorsDiffer "etcd-minors-differ" Failed
-        "The servers are running different minor versions of etcd. This is expected only during an upgrade.",
-        "Finish the upgrade on every server.";
+        "The servers are running different minor versions of etcd. This is expected only during an upgrade. As a \
+        warning, this code reports a downgrade that has been enabled, but not finished.",
+        "Finish the upgrade or the downgrade on every server.";
     PeerRoundTrip "peer-round-trip" Failed
         "The round-trip time to another server exceeds the heartbeat interval, or several recent responses were late, \
         which suggests packet loss.",

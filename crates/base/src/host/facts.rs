@@ -81,6 +81,25 @@ pub fn source_address(far: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_unspecified())
 }
 
+/// Returns the interface that has `address`, if that is a temporary IPv6 address.
+#[must_use]
+pub fn interface_of_temporary_address(address: IpAddr) -> Option<String> {
+    find_temporary_address(&std::fs::read_to_string("/proc/net/if_inet6").ok()?, address)
+}
+
+/// Searches the kernel's table, whose columns are the address, the interface's index, the prefix length, the scope, the
+/// flags and the interface's name.
+fn find_temporary_address(table: &str, address: IpAddr) -> Option<String> {
+    const IFA_F_TEMPORARY: u32 = 1;
+    let IpAddr::V6(address) = address else { return None };
+
+    table.lines().find_map(|line| {
+        let [digits, _, _, _, flags, interface] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+        let is_temporary = u32::from_str_radix(flags, 16).ok()? & IFA_F_TEMPORARY != 0;
+        (is_temporary && u128::from_str_radix(digits, 16) == Ok(address.to_bits())).then(|| interface.to_owned())
+    })
+}
+
 /// Returns the time since this machine has booted.
 #[must_use]
 pub fn uptime() -> Option<std::time::Duration> {
@@ -108,5 +127,14 @@ mod tests {
             HostFacts { hostname: String::new(), addresses: vec![], default_address: None, rke1_snapshots: None };
         assert!(facts.has_address("127.0.0.9".parse().unwrap()));
         assert!(!facts.has_address("192.0.2.7".parse().unwrap()));
+    }
+
+    #[test]
+    fn temporary_addresses_are_told_from_stable_addresses() {
+        let table = "20010db8000000000000000000000001 02 40 00 00     eth0\n\
+                     20010db800000000000000000000abcd 02 40 00 01     eth0\n";
+        for (address, expected) in [("2001:db8::1", None), ("2001:db8::abcd", Some("eth0")), ("10.0.0.1", None)] {
+            assert_eq!(find_temporary_address(table, address.parse().unwrap()).as_deref(), expected, "{address}");
+        }
     }
 }

@@ -27,7 +27,9 @@ pub use container::{
 };
 pub use current_process::{lower_priority, return_large_buffers, stderr_is_journal};
 pub use disk::free_bytes;
-pub use facts::{HostFacts, RKE1_SNAPSHOT_DIR, can_listen_on, machine_id, source_address, uptime};
+pub use facts::{
+    HostFacts, RKE1_SNAPSHOT_DIR, can_listen_on, interface_of_temporary_address, machine_id, source_address, uptime,
+};
 pub use files::{lock_holder, open_file, open_regular, read_small, read_versioned, try_lock};
 pub use filesystem::{FileSystemKind, file_system, is_mount_point, is_noexec, network_file_system};
 pub use machine::MachineIdentity;

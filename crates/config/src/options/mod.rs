@@ -18,6 +18,8 @@ pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
 pub const LOG_VARIABLE: &str = "QUORATE_LOG";
 /// The default configuration file.
 pub const DEFAULT_CONFIG: &str = "/etc/quorate/config.yaml";
+/// The directory in which systemd starts the service.
+pub(crate) const WORKING_DIR: &str = "/";
 
 // Options for every command.
 

@@ -184,6 +184,15 @@ impl S3Config {
             || self.texts.contains_key(options::ETCD_S3_CONFIG_FILE.name)
     }
 
+    /// Checks whether the option `name` refers to a file, or is left to `etcd-s3-config-file`. An error in such an
+    /// option can go away without a change to the configuration.
+    pub(super) fn depends_on_file(&self, name: &str) -> bool {
+        match self.texts.get(name) {
+            Some(text) => is_path(name, text.reveal()) || name == options::ETCD_S3_ENDPOINT_CA.name,
+            None => self.texts.contains_key(options::ETCD_S3_CONFIG_FILE.name),
+        }
+    }
+
     /// Evaluates the options, and reads the files that they refer to. Options that are set directly take precedence
     /// over those in `etcd-s3-config-file`.
     pub fn target(&self) -> Result<S3Target, S3ConfigError> {

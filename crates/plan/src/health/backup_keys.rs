@@ -18,6 +18,10 @@ pub(super) fn assess(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> 
         let message = in_one_line(&ErrorReport { next: None, ..failure.clone() }.to_string());
         problem(Degraded, ErrorCode::BackupKeysNotStored, message, keep_old_token(failure))
     });
+    let paused = seen.unread_recipients.as_ref().map(|why| {
+        let next = "put that file in place. Backups then resume by themselves".to_owned();
+        problem(Degraded, ErrorCode::EncryptionUnavailable, format!("backups are paused: {why}"), next)
+    });
     let only_here = seen.is_backup_key_only_here.then(|| {
         let message = "backups are encrypted with a generated token that may exist only on the servers, so they \
                        cannot be recovered if the servers are lost";
@@ -37,5 +41,5 @@ pub(super) fn assess(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> 
         let message = format!("the snapshot after the last rotation of the token or the CAs has failed: {why}");
         problem(Degraded, ErrorCode::RotationNotBackedUp, message, keep_old_token(failure))
     });
-    not_stored.into_iter().chain(only_here).chain(differs).chain(not_backed_up)
+    not_stored.into_iter().chain(paused).chain(only_here).chain(differs).chain(not_backed_up)
 }

@@ -173,6 +173,8 @@ pub struct ServerFacts {
     pub key_file_failure: Option<ErrorReport>,
     /// Why the snapshot after a rotation of the token or the CAs has not been saved yet.
     pub rotation_snapshot_failure: Option<ErrorReport>,
+    /// Why the recipients file cannot be used, which pauses all backups.
+    pub unread_recipients: Option<String>,
     /// True if only the token decrypts new backups, and no operator is known to have a copy of it.
     pub is_backup_key_only_here: bool,
     pub encryption_mismatch: Option<EncryptionMismatch>,
@@ -210,8 +212,8 @@ pub struct ServerFacts {
     pub copied: Option<ErrorReport>,
     /// Set if a URL in `server` leads to an unrelated cluster.
     pub separate_cluster: Option<ErrorReport>,
-    /// Set if a change of `advertise-host` was not applied.
-    pub host_not_switched: Option<ErrorReport>,
+    /// Set if a change of `advertise-host` or of etcd's version was not applied.
+    pub unapplied_change: Option<ErrorReport>,
     /// The address that this server listens on, if the host no longer has it.
     pub lost_address: Option<IpAddr>,
     /// This server's usual address, if it has started on loopback because the host was offline.

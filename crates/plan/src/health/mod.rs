@@ -119,7 +119,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
     let reported =
-        [&seen.separate_cluster, &seen.copied, &seen.host_not_switched, &seen.root_setup_failure].into_iter().flatten();
+        [&seen.separate_cluster, &seen.copied, &seen.unapplied_change, &seen.root_setup_failure].into_iter().flatten();
     problems.extend(reported.map(|why| {
         problem(HealthCondition::Degraded, why.code, why.message.clone(), why.advice().unwrap_or_default())
     }));
@@ -536,6 +536,7 @@ mod tests {
                 &["archive-disk-low"],
             ),
             (|o| o.failed_drill = Some(FailedDrill::default()), Degraded, &["drill-failed"]),
+            (|o| o.unread_recipients = Some("no such file".into()), Degraded, &["encryption-unavailable"]),
             (|o| o.snapshot_failures = 3, Degraded, &["snapshots-failing"]),
             (|o| (o.upload_failures, o.upload_failure) = (1, Some("no route".into())), Degraded, &["uploads-failing"]),
             (|o| o.abandoned_upload = Some("the name is taken".into()), Degraded, &["uploads-failing"]),

@@ -50,7 +50,8 @@ use quorate_services::settings::SettingsService;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::snapshots::uploads::queue::UploadQueue;
 use quorate_services::snapshots::{
-    after_event, archive, bucket_watch, drill, key_files, schedule, timelines, upload_default, uploads as upload_queue,
+    after_event, archive, bucket_watch, drill, key_files, key_lists, schedule, timelines, upload_default,
+    uploads as upload_queue,
 };
 use quorate_services::space::service::SpaceService;
 use quorate_services::state::ServerState;
@@ -135,7 +136,7 @@ pub(super) fn assemble(
         faults: OwnFaults::default(),
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
-        host_not_switched: prepared.kept_host.map(|kept| kept.problem),
+        unapplied_change: prepared.kept_host.map(|kept| kept.problem).or(prepared.postponed_upgrade),
         root_setup_failure: Mutex::default(),
         most_members: Mutex::new(most_members(remembered, prepared.epoch)),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
@@ -154,7 +155,11 @@ pub(super) fn assemble(
         seal,
         snapshot_settings: snapshot_seen,
         maintenance_settings: maintenance_seen,
-        controls: LauncherControls { handle: handle.clone(), commands, given: reloader.given.clone() },
+        controls: LauncherControls {
+            handle: handle.clone(),
+            commands: commands.clone(),
+            given: reloader.given.clone(),
+        },
         storage: storage.clone(),
         incarnation: incarnation_seen.clone(),
         rescued: rescued_seen,
@@ -168,6 +173,7 @@ pub(super) fn assemble(
     start_member_tasks(&mut tasks, &state, rescued, timing, snapshot_settings.clone());
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
     start_services(&mut tasks, &state, listeners, relay);
+    tasks.spawn("key-lists", key_lists::run(state.snapshots.clone(), commands));
     start_peer_tasks(&mut tasks, &state, prepared.remote, prepared.opens_remote_later, prepared.copy);
     let launcher = Launcher {
         state,

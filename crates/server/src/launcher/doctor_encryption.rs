@@ -29,10 +29,16 @@ pub(super) fn check_encryption(config: &Config, data: &DataDir, running: Option<
             format!("delete them once you no longer need them. To list them: {list}"),
         ));
     }
-    // A running server reports this among its own problems.
-    if running.is_none() && encryption.uses_token() && encryption.recipients.is_empty() && !encryption.is_token_copied {
-        let invocation = config.invocation.clone();
-        let facts = ServerFacts { is_backup_key_only_here: true, invocation, ..ServerFacts::default() };
+    // A running server reports these among its own problems.
+    if running.is_none() {
+        let unread_recipients = config.snapshot.encryption.unread_recipients().map(ToString::to_string);
+        let has_spare_key = !encryption.recipients.is_empty() || unread_recipients.is_some();
+        let facts = ServerFacts {
+            is_backup_key_only_here: encryption.uses_token() && !has_spare_key && !encryption.is_token_copied,
+            unread_recipients,
+            invocation: config.invocation.clone(),
+            ..ServerFacts::default()
+        };
         rows.extend(health::assess(&facts).problems.into_iter().map(|one| CheckRow::bad(CHECK, one.message, one.next)));
     }
     rows

@@ -195,13 +195,17 @@ impl EffectRunner {
             .spawn(async move { EffectOutcome::EtcdGone(handle.kill_and_shut_down().await.map_err(AppError::from)) });
     }
 
-    /// Removes the reset flag, unless etcd is serving a different cluster from the recorded cluster.
+    /// Removes the reset flag and the marker of unserved CAs, unless etcd is serving a different cluster from the
+    /// recorded cluster.
     ///
     /// The outcome makes the server ready, so it waits until all client URLs have been checked.
     pub(crate) fn remove_reset_flag(&mut self, state: &ServerState, cluster_id: Option<String>) {
         let (data, client_urls) = (state.context.data.clone(), state.client_urls.clone());
         let remove = move || match cluster_id.map_or(Ok(()), |id| record_file::check_cluster_id(&data, &id)) {
-            Ok(()) => EffectOutcome::ResetFlag(durable::remove_file(&data.reset_flag())),
+            Ok(()) => {
+                let removed = durable::remove_file(&data.unserved_cas());
+                EffectOutcome::ResetFlag(removed.and_then(|_| durable::remove_file(&data.reset_flag())))
+            }
             Err(wrong) => EffectOutcome::WrongCluster(wrong),
         };
         self.running.spawn(async move {

@@ -147,7 +147,7 @@ fn assemble(
         faults: OwnFaults::default(),
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
-        host_not_switched: None,
+        unapplied_change: None,
         root_setup_failure: Mutex::default(),
         most_members: Mutex::default(),
         pending_restart: Mutex::default(),

@@ -228,6 +228,13 @@ impl Launcher {
                 self.reload();
                 ShutdownAction::None
             }
+            LauncherCommand::UseKeys { before, after } => {
+                if self.config.snapshot.encryption == *before {
+                    self.reloader.use_keys(*after, &mut self.config);
+                    self.publish_snapshot_settings();
+                }
+                ShutdownAction::None
+            }
             command => {
                 let is_requested = command == LauncherCommand::Restart;
                 self.command = Some(command);
@@ -388,17 +395,22 @@ impl Launcher {
     fn on_config_read(&mut self, read: reload::ReloadedConfig) {
         let outcome = self.reloader.apply(read, &mut self.config);
         self.state.context.pending_restart.lock().clone_from(&self.reloader.pending_restart);
-        self.state.context.config_warnings.lock().clone_from(&self.reloader.warnings);
         self.effects.check_certificates(&self.state.context.data, self.config.certificate_names());
+        self.publish_snapshot_settings();
+        let _ = self.maintenance_settings.send(self.config.maintenance.clone());
+        self.state.client_certs.configure(self.config.client_certificates.clone());
+        quorate_services::heartbeat::configure(&self.state, self.config.heartbeat_url.as_ref());
+        self.reloaded = Some(outcome);
+    }
+
+    /// Passes the current snapshot settings, and the warnings about the configuration, to the services.
+    fn publish_snapshot_settings(&self) {
+        self.state.context.config_warnings.lock().clone_from(&self.reloader.warnings);
         self.snapshot_settings.send_modify(|running| {
             let default = *self.state.context.uploads_by_default.borrow();
             let guess = running.archive.has_default_uploads && running.archive.uploads;
             *running = self.config.snapshot.with_cluster_default(default.unwrap_or(guess));
         });
-        let _ = self.maintenance_settings.send(self.config.maintenance.clone());
-        self.state.client_certs.configure(self.config.client_certificates.clone());
-        quorate_services::heartbeat::configure(&self.state, self.config.heartbeat_url.as_ref());
-        self.reloaded = Some(outcome);
     }
 
     /// Reports that the reload has finished. Call this once the certificates contain the names from the new

@@ -1,13 +1,14 @@
 //! Reloads the configuration on SIGHUP. It applies the settings that can change at runtime and reports the settings
 //! that need a restart. An invalid configuration changes nothing.
 
-use quorate_base::error::{Diagnostic, ErrorReport};
+use quorate_base::error::{Diagnostic, ErrorCode, ErrorReport};
 use quorate_base::host::HostFacts;
 use quorate_base::job::blocking;
 use quorate_base::log_failure;
+use quorate_config::encryption::EncryptionConfig;
 use quorate_config::layers::compare;
 use quorate_config::options::DEFAULT_CONFIG;
-use quorate_config::{Config, ConfigProblem, LoadedConfig, RawOptions, ResolvedOptions, options};
+use quorate_config::{Config, ConfigProblem, LoadedConfig, ProblemKind, RawOptions, ResolvedOptions, options};
 use quorate_etcd::binary::BinaryError;
 use quorate_etcd::rehearsal;
 use quorate_snapshot::protection::keyring;
@@ -67,6 +68,16 @@ impl ConfigReloader {
         }
     }
 
+    /// Applies the keys of a file that was unusable when the configuration was read.
+    pub(crate) fn use_keys(&mut self, keys: EncryptionConfig, config: &mut Config) {
+        let is_unread = |name| keys.unread.iter().any(|list| Some(list.option.name) == name);
+        self.warnings.retain(|warning| warning.kind != ProblemKind::UnusableKeyList || is_unread(warning.option));
+
+        config.snapshot.saved.recipients = keys.recipient_lines();
+        config.snapshot.encryption = keys;
+        keyring::configure_server(config);
+    }
+
     /// Returns a closure that reads and checks the configuration. The closure blocks, so run it on a blocking thread.
     pub(crate) fn blocking_reader(&self) -> impl FnOnce() -> ReloadedConfig + Send + 'static {
         let (given, running) = (self.given.clone(), self.running.clone());
@@ -116,6 +127,14 @@ impl ConfigReloader {
                 return "the configuration is invalid and was not reloaded".into();
             }
         };
+        // Backups keep working with the recipients that the server already has.
+        if let Some(list) = wanted.snapshot.encryption.unread_recipients()
+            && config.snapshot.encryption.unread_recipients().is_none()
+        {
+            let code = ErrorCode::InvalidConfiguration.name();
+            tracing::error!(code, error = %list, "reload failed; the configuration is unchanged");
+            return "the recipients file cannot be used; the configuration was not reloaded".into();
+        }
         if let Err(error) = read.dir {
             log_failure!(error, ErrorReport::of(&error), "reload failed; the configuration is unchanged");
             return "the snapshot directory cannot be used; the configuration was not reloaded".into();

@@ -56,7 +56,8 @@ diagnostic! { ClusterError {
          is an address that the other servers can reach"
     ),
     Self::MemberUnreachable { node, is_address_rejected: true, .. } => PeerUnreachable(
-        "add that address to tls-san on {node}, and restart quorate there"
+        "add that address to tls-san on {node}, and restart quorate there. If it is a temporary IPv6 address, set the \
+         sysctl use_tempaddr to 1 for its interface instead, so that {node} connects from its stable address"
     ),
     Self::MemberUnreachable { node, peer_url, .. } => PeerUnreachable(
         "check that firewalls and routes allow {node} to reach {peer_url}, because members connect to each other in \

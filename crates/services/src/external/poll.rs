@@ -115,5 +115,6 @@ fn to_member_health(status: &EndpointStatus, member_list: Vec<ListedMember>) -> 
         alarms: status.alarms.clone(),
         differing_copies: Vec::new(),
         clone_url: None,
+        downgrade_target: None,
     }
 }

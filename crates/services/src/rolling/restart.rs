@@ -136,7 +136,7 @@ async fn run_executable(executable: &Path, arguments: &[OsString]) -> Result<Out
     };
     let refused = |why: String| failed(why, None, None);
     let mut command = Command::new(executable);
-    command.args(arguments).env_clear().envs(environment::vars()).stdin(Stdio::null()).kill_on_drop(true);
+    command.args(arguments).env_clear().envs(environment::original_vars()).stdin(Stdio::null()).kill_on_drop(true);
     let output = match tokio::time::timeout(EXECUTABLE_TIMEOUT, command.output()).await {
         Ok(output) => output.map_err(|error| refused(error.to_string()))?,
         Err(_) => return Err(refused(format!("no response within {} s", EXECUTABLE_TIMEOUT.as_secs()))),

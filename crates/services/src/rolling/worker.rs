@@ -36,8 +36,8 @@ async fn perform_step(service: &Arc<RollingService>, part: &StepRecord) -> Resul
         && part.state == StepState::Running
         && part.begun_by.as_ref() != Some(&service.run)
     {
-        // The restart has not applied the configuration if the server has kept its previous host.
-        return service.cluster.context.host_not_switched.clone().map_or(Ok(None), |problem| Err(problem.into()));
+        // The restart has not applied the configuration if the server has kept its previous host or etcd.
+        return service.cluster.context.unapplied_change.clone().map_or(Ok(None), |problem| Err(problem.into()));
     }
     // Steps that disrupt nothing also need a permit, because it confirms that all servers take part.
     let permit = service.disruption.acquire_permit(Some(operation), true).await?;

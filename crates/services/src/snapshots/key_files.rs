@@ -36,7 +36,8 @@ pub async fn run(service: Arc<SnapshotService>) {
     loop {
         let encryption = settings.borrow_and_update().encryption.clone();
         token.mark_unchanged();
-        if (encryption.mode, &encryption.recipients) != (announced.mode, &announced.recipients) {
+        let has_changed = (encryption.mode, &encryption.recipients) != (announced.mode, &announced.recipients);
+        if has_changed && encryption.unread_recipients().is_none() {
             log_settings(encryption.mode, encryption.recipients.iter().map(|one| one.id.to_string()).collect());
             announced = encryption;
         }

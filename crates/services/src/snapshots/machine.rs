@@ -42,9 +42,10 @@ pub(super) fn configured_record(
     machine: MachineStart,
     time_ms: u64,
 ) -> TimelineRecord {
-    let (settings, node) = (service.settings.borrow().saved.clone(), &service.context.config.node_name);
+    let settings = service.settings.borrow().settings_to_save().cloned();
+    let node = &service.context.config.node_name;
     let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
-    TimelineRecord { settings: Some(settings), machine: Some(machine), ..record }
+    TimelineRecord { settings, machine: Some(machine), ..record }
 }
 
 /// Uploads the record of this server's last move, if any. No backup may be uploaded unless this has succeeded,

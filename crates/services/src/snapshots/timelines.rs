@@ -441,7 +441,8 @@ fn settings_record(
     let has_machine = own.clone().any(|known| known.record.machine.as_ref() == Some(&machine));
     let newest = own.max_by_key(|known| (known.record.time_ms, known.trust));
     let is_current = newest.is_some_and(|known| {
-        known.record.settings.as_ref() == Some(&config.saved) && known.trust != Trust::FormerToken
+        let has_settings = config.settings_to_save().is_none_or(|saved| known.record.settings.as_ref() == Some(saved));
+        has_settings && known.trust != Trust::FormerToken
     });
     // The new record must be the newest, even if the clock was set back.
     let time_ms = clock::unix_millis(clock::now()).max(newest.map_or(0, |known| known.record.time_ms + 1));

@@ -392,6 +392,7 @@ impl Catalog {
     #[must_use]
     pub fn saved_settings(&self, history: &History) -> Option<&SavedSettings> {
         let signed = self.settings_records.iter().filter(|known| known.trust > Trust::Unconfirmed);
+        let signed = signed.filter(|known| known.record.settings.is_some());
         let placed = signed.filter_map(|known| Some((Reverse(history.age_of(&known.record.timeline)?), &known.record)));
         placed.max_by_key(|(age, record)| (*age, record.time_ms))?.1.settings.as_ref()
     }

@@ -47,7 +47,7 @@ pub struct RecordFile {
 impl RecordFile {
     /// Signs `record`, if there is a token. This blocks.
     pub fn sign(record: &TimelineRecord) -> Result<Self, AppError> {
-        let signer = BackupProtection::decide(&BackupKeys::load())?.signer;
+        let signer = BackupProtection::signer(&BackupKeys::load())?;
         let mut body = serde_json::to_value(record).unwrap_or_default();
         body["version"] = RECORD_VERSION.into();
         let mut file = Self::of_body(body, record.clone());

@@ -61,7 +61,12 @@ impl KeyMissing {
             let own = BackupKeys::load();
             let identities = own.settings.identities.iter().map(|one| format!("identity {}", one.recipient().id));
             let token = own.token.iter().map(|token| format!("token key {}", token.key.id()));
-            NeededKeys { keys, available: token.chain(identities).collect(), has_token: own.token.is_some() }
+            let unread = own.settings.unread_identities().map(|list| format!("no identity ({list})"));
+            NeededKeys {
+                keys,
+                available: token.chain(identities).chain(unread).collect(),
+                has_token: own.token.is_some(),
+            }
         });
         Self { location: escape_control(location), needed, is_intact: false }
     }

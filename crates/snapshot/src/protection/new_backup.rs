@@ -2,7 +2,7 @@
 //! backup fails.
 
 use quorate_base::error::diagnostic;
-use quorate_config::encryption::EncryptionMode;
+use quorate_config::encryption::{EncryptionMode, UnreadKeyList};
 use quorate_pki::PkiError;
 use quorate_pki::backup::stream::EncryptingWriter;
 use quorate_pki::backup::{BackupRecipient, TokenKey};
@@ -21,6 +21,8 @@ pub enum ProtectionError {
     WeakToken,
     #[error("the backup must be encrypted, but there are no recipients")]
     NoRecipients,
+    #[error("backups are paused, because a recipient could not decrypt them: {0}")]
+    RecipientsUnread(UnreadKeyList),
     #[error("encrypted snapshots are always compressed with zstd, so zip is not possible")]
     Zip,
     #[error("this command's configuration turns encryption on, but the running server does not encrypt")]
@@ -39,6 +41,7 @@ diagnostic! { ProtectionError [Key] {
         "use a random token, such as the output of `openssl rand -hex 16`. On a server, run: quorate token rotate"
     ),
     Self::NoRecipients => EncryptionUnavailable("set etcd-snapshot-recipients-file"),
+    Self::RecipientsUnread(_) => EncryptionUnavailable("put that file in place. Backups then resume by themselves"),
     Self::Unconfigured => InternalError("report this bug, together with the command that you ran"),
     Self::Zip => Usage("omit --snapshot-compress"),
     Self::ServerDoesNotEncrypt => EncryptionUnavailable(
@@ -58,15 +61,25 @@ pub struct BackupProtection {
 }
 
 impl BackupProtection {
+    /// Returns the key that signs a backup or a record. This works without the recipients.
+    pub fn signer(keys: &BackupKeys) -> Result<Option<TokenKey>, ProtectionError> {
+        match &keys.token {
+            _ if keys.is_unconfigured => Err(ProtectionError::Unconfigured),
+            Some(token) => Ok(Some(token.key.clone())),
+            None if keys.settings.requires_signature => Err(ProtectionError::NoToken("signed")),
+            None if keys.settings.mode == EncryptionMode::Token => Err(ProtectionError::NoToken("encrypted")),
+            None => Ok(None),
+        }
+    }
+
     pub fn decide(keys: &BackupKeys) -> Result<Self, ProtectionError> {
-        if keys.is_unconfigured {
-            return Err(ProtectionError::Unconfigured);
+        let signer = Self::signer(keys)?;
+        let settings = &keys.settings;
+        let token = keys.token.as_ref();
+        if let Some(list) = settings.unread_recipients() {
+            return Err(ProtectionError::RecipientsUnread(list.clone()));
         }
-        let (settings, token) = (&keys.settings, keys.token.as_ref());
-        let signer = token.map(|token| token.key.clone());
-        if signer.is_none() && settings.requires_signature {
-            return Err(ProtectionError::NoToken("signed"));
-        }
+
         let mut recipients = settings.recipients.clone();
         let mut described: Vec<_> = recipients.iter().map(EncryptionKey::of_recipient).collect();
         match settings.mode {

@@ -35,6 +35,8 @@ pub enum SaveError {
     /// The snapshot directory cannot be used.
     #[error("cannot store snapshots in {}: {why}", dir.display())]
     Unusable { dir: PathBuf, why: &'static str },
+    #[error("cannot store snapshots in {}: it is a symbolic link to a target that does not exist", .0.display())]
+    Dangling(PathBuf),
     /// Other users could replace the snapshots in the directory.
     #[error("refusing to store snapshots in {}: {why}, who could tamper with them before a restore", dir.display())]
     Exposed { dir: PathBuf, why: String },
@@ -62,7 +64,12 @@ diagnostic! { SaveError [DiskSpace, Write] {
          journalctl -u quorate-server"
     ),
     Self::NotReadBack(_) => SnapshotNotReadBack("check the kernel log (dmesg) for disk errors, and try again"),
-    Self::Unusable { .. } => SnapshotDirUnusable("create the directory, or choose another directory"),
+    Self::Unusable { .. } => SnapshotDirUnusable(
+        "if it is on a share or another disk, mount that. Otherwise, create the directory, or choose another directory"
+    ),
+    Self::Dangling(dir) => SnapshotDirUnusable(
+        "mount the link's target (readlink {}), or choose another directory", shell::quote_path(dir)
+    ),
     Self::Exposed { dir, .. } => SnapshotDirExposed(
         { let us = nix::unistd::geteuid(); format!("chown {us} {0} && chmod go-w {0}, or choose another etcd-snapshot-dir", shell::quote_path(dir)) }
     ),

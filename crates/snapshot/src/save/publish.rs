@@ -120,7 +120,7 @@ pub fn prepare_dir(dir: &Path) -> Result<(), SaveError> {
         return Err(place("it is not a directory"));
     }
     if dir.is_symlink() {
-        return Err(place("it is a symbolic link to a target that does not exist"));
+        return Err(SaveError::Dangling(dir.to_path_buf()));
     }
     if !dir.parent().is_some_and(Path::is_dir) {
         return Err(place("neither it nor its parent directory exists"));

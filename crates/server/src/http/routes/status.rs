@@ -25,6 +25,7 @@ use quorate_plan::condition::HealthCondition;
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::health::HealthAssessment;
 use quorate_plan::member_faults::MemberStall;
+use quorate_plan::upgrade;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_services::client_certs::ClientCertStatus;
 use quorate_services::cluster::poll::ServersView;
@@ -71,6 +72,9 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let warning = auth_bypass::check_own(data, invocation, auth_bypass::versions_in(&status)).await;
     status.warnings.extend(warning);
     status.warnings.extend(exported_certs::warnings(&state));
+    status.warnings.extend(unread_identities_warning(&state));
+    let downgrade = state.context.facts().ok().and_then(|facts| facts.downgrade_target);
+    status.warnings.extend(downgrade.map(|target| upgrade::pending_downgrade(target, invocation)));
     status.warnings.extend(state.snapshots.timelines.borrow().move_warning.clone());
     status.incidents = state.incidents.incidents();
     status.space = state.space.outlook();
@@ -230,6 +234,15 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
         ),
     });
     overridden.chain(unused).collect()
+}
+
+fn unread_identities_warning(state: &ServerState) -> Option<SecurityWarning> {
+    let list = state.snapshots.settings.borrow().encryption.unread_identities()?.to_string();
+    Some(SecurityWarning {
+        code: ErrorCode::SnapshotKeyMissing,
+        message: format!("this server cannot read the backups that need its private key: {list}"),
+        next: "put that file in place, or remove the option and reload the server".to_owned(),
+    })
 }
 
 fn client_listeners(state: &ServerState) -> Vec<ClientListenerStatus> {

@@ -16,7 +16,7 @@ use quorate_etcd::external::ExternalEtcd;
 use quorate_recovery::first_start;
 use quorate_snapshot::data_checks;
 
-use crate::launcher::start::{ports, preflight, separate_cluster, token_file};
+use crate::launcher::start::{ports, preflight, separate_cluster, token_file, upgrade};
 
 /// The database is larger than the quota, so etcd would start but reject the first write.
 #[derive(Debug, thiserror::Error)]
@@ -61,12 +61,15 @@ pub async fn check(
     if !(separate_cluster::takes_configured_token(config, data) && first_start::is_unused(data, running.is_none())) {
         token_file::configured_token(config, data)?;
     }
-    let notice = Box::pin(preflight::check_data(config, data)).await?;
+    let mut notice = Box::pin(preflight::check_data(config, data)).await?;
     let etcd = binary::find_installed(config, data).await?;
     if etcd.datastore.is_etcd()
         && let Some(record) = record_file::load(data)?
     {
         data_checks::check(data, &record, etcd.version)?;
+        if let Some(postponed) = Box::pin(upgrade::predict(config, data, &record, &etcd)).await? {
+            notice.get_or_insert(StartNotice { what: postponed.message });
+        }
     }
     check_limits(config, data)?;
     Ok(notice)

@@ -42,6 +42,7 @@ pub(in crate::launcher) mod separate_cluster;
 pub(in crate::launcher) mod snapshot_dir;
 pub(in crate::launcher) mod start_mode;
 pub(in crate::launcher) mod token_file;
+mod upgrade;
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -49,8 +50,8 @@ use std::time::Duration;
 use crate::launcher::start::preflight::{DiskState, read_disk_state, start_facts};
 use quorate_base::datadir::{DataDir, SQLITE_FILE, lock};
 use quorate_base::durable::{DirError, PRIVATE_FILE_MODE};
-use quorate_base::error::AppError;
-use quorate_base::job::{JobControl, blocking};
+use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::job::blocking;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, log_failure};
 use quorate_config::Config;
@@ -69,10 +70,9 @@ use quorate_plan::{etcd_version, start};
 use quorate_recovery::data_lock::{lock_data, log_fixes};
 use quorate_recovery::journal::RecoveryJournal;
 use quorate_recovery::known_backups::KnownSnapshots;
-use quorate_recovery::offline_snapshot::DataChange;
 use quorate_recovery::shared_database::CopyState;
 use quorate_recovery::workspace::RecoveryDirs;
-use quorate_recovery::{adopt, ca_recovery, known_backups, offline_snapshot, set_aside, shared_database, swap, vote};
+use quorate_recovery::{adopt, ca_recovery, known_backups, set_aside, shared_database, swap, vote};
 use quorate_services::restore_all::service;
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
@@ -84,6 +84,7 @@ use crate::launcher::start::ports::RemotePortNeed;
 use crate::launcher::start::rejoin::RejoinOutcome;
 use crate::launcher::start::remote_listener::{RemoteListener, RemotePort};
 use crate::launcher::start::start_mode::StartContext;
+use crate::launcher::start::upgrade::ChosenEtcd;
 
 /// The result of the startup steps, with everything that is needed to create the services and start etcd.
 pub(crate) struct PreparedStart {
@@ -118,6 +119,8 @@ pub(crate) struct PreparedStart {
     pub(crate) other_life: Option<DivergedCluster>,
     /// Set if the server must keep its previous `advertise-host`.
     pub(crate) kept_host: Option<KeptHost>,
+    /// Set if the server must keep its previous version of etcd.
+    pub(crate) postponed_upgrade: Option<ErrorReport>,
 }
 
 /// Finishes or rolls back an interrupted reset or restore. If the servers have not yet decided about a cluster-wide
@@ -184,9 +187,11 @@ pub(crate) async fn prepare(
         // The join determines the version.
         StartDecision::Join => etcd.clone(),
     };
-    if check_version(data, &plan, &found, etcd.version)? {
-        save_before_upgrade(config, data, found.remembered.as_ref()).await;
-    }
+    let changes_version = check_version(data, &plan, &found, etcd.version)?;
+    let ChosenEtcd { etcd, postponed_upgrade } = match &found.remembered {
+        Some(record) if changes_version => Box::pin(upgrade::save_before_change(config, data, record, etcd)).await?,
+        _ => ChosenEtcd { etcd, postponed_upgrade: None },
+    };
     let mut kept_host = None;
     if plan.decision == StartDecision::Resume {
         warn_about_ignored_servers(config, found.remembered.as_ref());
@@ -230,6 +235,7 @@ pub(crate) async fn prepare(
         undecided: undecided.map(|journal| journal.expected.map_or(0, |data| data.size)),
         other_life: settled.other_life,
         kept_host,
+        postponed_upgrade,
     }))
 }
 
@@ -428,19 +434,6 @@ fn check_version(data: &DataDir, plan: &StartPlan, found: &DiskState, binary: Et
         );
     }
     Ok((last.major, last.minor) != (binary.major, binary.minor))
-}
-
-/// Saves a snapshot before a different minor version of etcd changes the data format irreversibly. The server still
-/// starts if the snapshot fails, for example because the disk is too full.
-async fn save_before_upgrade(config: &Config, data: &DataDir, known: Option<&ClusterRecord>) {
-    let known = known.cloned().unwrap_or_default();
-    match offline_snapshot::save(DataChange::Upgrade, config, data, known, &JobControl::default()).await {
-        Ok(path) if !path.starts_with(config.snapshot.place(data)) => {}
-        Ok(_) => offline_snapshot::prune(DataChange::Upgrade, config, data).await,
-        Err(failure) => {
-            log_failure!(warn, failure.to_report(), "cannot take a snapshot before starting a different etcd version");
-        }
-    }
 }
 
 /// Retires incomplete etcd data, because a new member must start in an empty directory.
