@@ -45,12 +45,7 @@ fn type_command(machine: &Machine, line: &str) {
 #[track_caller]
 fn has_voters(machines: &[Machine]) {
     for machine in machines {
-        eventually("three voters", || {
-            let members = machine.run("quorate member list -o json").out;
-            let members: serde_json::Value = serde_json::from_str(&members).ok()?;
-            let size = &members["size"];
-            (size["voters"] == 3 && size["reachable"] == 3).then_some(())
-        });
+        machine.wait_for_voters(3);
         assert_eq!(machine.must("quorate etcdctl get a --print-value-only"), "1\n");
     }
 }

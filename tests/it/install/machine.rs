@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -43,6 +44,10 @@ impl Tree {
             skip("an overlay cannot be mounted here");
             return None;
         }
+        let defaults = root.join("etc/systemd/system.conf.d");
+        fs::create_dir_all(&defaults).unwrap();
+        fs::write(defaults.join("test.conf"), format!("[Manager]\nDefaultEnvironment={NO_METADATA}\n")).unwrap();
+
         fs::create_dir(root.join("dist")).unwrap();
         for entry in fs::read_dir(target("dist/test")).unwrap().flatten() {
             fs::copy(entry.path(), root.join("dist").join(entry.file_name())).unwrap();
@@ -92,12 +97,16 @@ fn switch_on(tree: &Tree, namespace: Option<&str>) -> Command {
     command
 }
 
-const CLEAN: [&str; 8] = [
+/// Keeps the AWS SDK from looking for an instance's metadata service.
+const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED=true";
+
+const CLEAN: [&str; 9] = [
     "env",
     "-i",
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME=/root",
     "TERM=dumb",
+    NO_METADATA,
     "LC_ALL=C.UTF-8",
     "sh",
     "-c",
@@ -206,6 +215,29 @@ impl Machine {
         let ran = self.run(script);
         assert!(ran.code == Some(0), "{}", self.failure(script, Some(&ran)));
         ran.out
+    }
+
+    /// Writes a file that only root can read, and creates its directory.
+    pub fn write(&self, path: &str, text: &str) {
+        let path = self.tree.root().join(path.trim_start_matches('/'));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+    }
+
+    /// Returns the value of a key in etcd.
+    #[track_caller]
+    pub fn get(&self, key: &str) -> String {
+        self.must(&format!("quorate etcdctl get {key} --print-value-only")).trim_end().to_owned()
+    }
+
+    /// Waits until the server can reach exactly `count` voters.
+    #[track_caller]
+    pub fn wait_for_voters(&self, count: usize) {
+        eventually(&format!("{count} voters"), || {
+            let members: serde_json::Value = serde_json::from_str(&self.run("quorate member list -o json").out).ok()?;
+            (members["size"]["voters"] == count && members["size"]["reachable"] == count).then_some(())
+        });
     }
 
     fn failure(&self, script: &str, ran: Option<&Ran>) -> String {

@@ -4,8 +4,11 @@
 mod ansible;
 mod container;
 mod disasters;
+mod environment;
 pub mod machine;
 mod package;
 mod readme;
+mod rke1;
+mod rke2;
 mod script;
 mod service;

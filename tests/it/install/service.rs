@@ -70,45 +70,14 @@ fn an_installation_by_script_is_started_reloaded_killed_stopped_rebooted_and_rem
     assert_eq!(machine.must("quorate etcdctl get a --print-value-only"), "1\n");
 }
 
-/// The page "Backup and Restore" of RKE2's documentation, with this program's name.
+/// A reset is refused beside the running service. If it is left in the configuration, it runs once and does not loop.
 #[test]
-fn the_procedure_for_restoring_is_followed_word_by_word() {
+fn the_service_is_never_reset_by_accident() {
     let Some(machine) = Machine::boot() else { return };
     machine.must("cd /root && tar -xzf /dist/quorate-*.tar.gz && cd quorate-* && ./install.sh");
-    machine.must("quorate etcdctl put a 1 && quorate etcd-snapshot save --name pre-upgrade-snapshot");
-    machine.must("quorate etcdctl put b 1");
-    let snapshot = machine.must("ls -d /var/lib/quorate/server/db/snapshots/pre-upgrade-snapshot-*").trim().to_owned();
-    // While it runs: refused, and nothing happens.
-    machine
-        .run(&format!("quorate server --cluster-reset --cluster-reset-restore-path={snapshot}"))
-        .fails(ErrorCode::DataDirInUse, &["systemctl stop quorate-server"]);
-    machine.must("systemctl stop quorate-server");
-    let ran =
-        machine.run(&format!("quorate server \\\n  --cluster-reset \\\n  --cluster-reset-restore-path={snapshot}"));
-    ran.succeeds();
-    let said = ran.err.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(said.contains("quorate can be restarted without the flags: systemctl start quorate-server"), "{}", ran.err);
-    assert_eq!(machine.must("stat -c %s /var/lib/quorate/server/db/reset-flag"), "0\n");
-    assert_eq!(machine.etcds(), Vec::<String>::new());
-    machine.must("systemctl start quorate-server");
-    assert_eq!(
-        machine
-            .must("quorate etcdctl get '' --prefix --keys-only | grep -v ^/quorate/")
-            .split_whitespace()
-            .collect::<Vec<_>>(),
-        ["a"]
-    );
-    machine.must("test ! -e /var/lib/quorate/server/db/reset-flag");
-    let etcd = &machine.etcds()[0];
-    assert_eq!(machine.must(&format!("stat -c %U /proc/{etcd}")), "quorate\n", "etcd's user owns what was built");
+    machine.must("quorate etcdctl put a 1");
+    machine.run("quorate server --cluster-reset").fails(ErrorCode::DataDirInUse, &["systemctl stop quorate-server"]);
 
-    // "Cluster Reset", the two lines of it.
-    machine.must("systemctl stop quorate-server");
-    machine.must("quorate server --cluster-reset");
-    machine.must("systemctl start quorate-server");
-    assert_eq!(machine.must("quorate etcdctl get a --print-value-only"), "1\n");
-
-    // Left in the configuration it resets once, and does not loop.
     machine.must("systemctl stop quorate-server && echo 'cluster-reset: true' >>/etc/quorate/config.yaml");
     machine.run("systemctl start quorate-server");
     let ended = "systemctl show -p ExecMainStatus,ActiveState quorate-server | sort | tr '\n' ' '";

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -125,14 +125,19 @@ pub struct Store {
 impl Store {
     /// Starts a server that uses plain HTTP.
     pub fn start() -> Self {
-        Self::with(None, (ACCESS_KEY, SECRET_KEY))
+        Self::with(None, Ipv4Addr::LOCALHOST.into())
     }
 
     /// Starts a server that uses TLS, with a certificate for 127.0.0.1 and localhost.
     pub fn start_tls() -> Self {
+        Self::start_tls_on(Ipv4Addr::LOCALHOST.into())
+    }
+
+    /// Like [`Self::start_tls`], but on another address, such as a node's address in a test network.
+    pub fn start_tls_on(address: IpAddr) -> Self {
         let ca = super::new_authority();
         let key = rcgen::KeyPair::generate().unwrap();
-        let leaf = rcgen::CertificateParams::new(vec!["127.0.0.1".into(), "localhost".into()]).unwrap();
+        let leaf = rcgen::CertificateParams::new(vec![address.to_string(), "localhost".into()]).unwrap();
         let leaf = leaf.signed_by(&key, &ca).unwrap();
         let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
@@ -144,19 +149,19 @@ impl Store {
                 PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
             )
             .unwrap();
-        Self::with(Some((config, ca.pem())), (ACCESS_KEY, SECRET_KEY))
+        Self::with(Some((config, ca.pem())), address)
     }
 
-    fn with(tls: Option<(ServerConfig, String)>, keys: (&str, &str)) -> Self {
+    fn with(tls: Option<(ServerConfig, String)>, address: IpAddr) -> Self {
         let root = tempfile::Builder::new().prefix("quorate-test-s3-").tempdir().unwrap();
         fs::create_dir(root.path().join(BUCKET)).unwrap();
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(root.path()).unwrap());
-        builder.set_auth(SimpleAuth::from_single(keys.0, keys.1));
+        builder.set_auth(SimpleAuth::from_single(ACCESS_KEY, SECRET_KEY));
         builder.set_host(Hosts);
         let service = builder.build();
         let state = Arc::new(State { root: root.path().join(BUCKET), ..State::default() });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = runtime.block_on(TcpListener::bind((address, 0))).unwrap();
         let address = listener.local_addr().unwrap();
         let (acceptor, ca) = match tls {
             Some((config, ca)) => (Some(TlsAcceptor::from(Arc::new(config))), Some(ca)),
