@@ -57,6 +57,7 @@ packaging/docs.sh "$site" 2>"$stage/docs.log" || { cat "$stage/docs.log" >&2; ex
 pages() { # DIR
     mkdir -p "$1/docs" "$1/tests" "$1/packaging"
     cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$1/"
+    cp -r systemd "$1/"
     cp -r docs/. "$1/docs/"
     cp -r "$site" "$1/manual"
     cp tests/README.md "$1/tests/"

@@ -27,6 +27,7 @@ cp docs/README.md "$src/index.md"
 find "$src" -name '*.md' -exec sed -i 's|](\.\./\.\./|](../project/|g' {} +
 sed -i 's|](\.\./|](project/|g' "$src/index.md"
 cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$src/project/"
+cp -r systemd "$src/project/"
 cp tests/README.md "$src/project/tests/"
 cp -rL packaging/helm packaging/kubernetes "$src/project/packaging/"
 find "$src/project" -name '*.md' -exec \

@@ -37,6 +37,7 @@ WORK = Path("/run")
 MINUTE, HOUR, DAY = 60, 3600, 86400
 WAIT_TIMEOUT = 300
 PAGE_WIDTH = 1280
+CROP_MARGIN = 8
 
 TOKEN = "4f1c9be2a7d3508c6e12f0b94d7a3c85"
 S3_ADDRESS = "10.0.0.10"
@@ -383,15 +384,19 @@ class Browser:
 
         wait_for(f"{texts} on {self.dashboard}{page}", is_ready)
 
-    def save(self, name, above=None):
-        """Saves the whole page, or the part above the element with the ID `above`."""
+    def top_of(self, element_id):
+        return self.evaluate(f"Math.floor(document.getElementById('{element_id}').getBoundingClientRect().top)")
+
+    def save(self, name, start=None, above=None):
+        """Saves the whole page, or the part from the element with the ID `start` up to the element `above`."""
         # A page is at least as high as the window, so shrink the window before measuring the page.
         self.set_height(400)
         height = self.evaluate("document.documentElement.scrollHeight") + 1
         self.set_height(height)
-        if above:
-            height = self.evaluate(f"Math.floor(document.getElementById('{above}').getBoundingClientRect().top)")
-        clip = {"x": 0, "y": 0, "width": PAGE_WIDTH, "height": height, "scale": 1}
+
+        top = self.top_of(start) - CROP_MARGIN if start else 0
+        bottom = self.top_of(above) if above else height
+        clip = {"x": 0, "y": top, "width": PAGE_WIDTH, "height": bottom - top, "scale": 1}
         image = recompress(base64.b64decode(self.devtools("Page.captureScreenshot", clip=clip)["data"]))
         (self.directory / name).write_bytes(image)
         print(f"pictures: saved {name}, {len(image) // 1000} kB", flush=True)
@@ -435,6 +440,7 @@ def take_pictures(week, directory):
     today = {"from": week.today * 1000, "to": (week.today + DAY) * 1000 - 1}
     browser.open("timeline", ["no gaps", "keys back"], {"prefix": "/config/"} | today)
     browser.save("timeline.png")
+    browser.save("changes.png", start="changes", above="windows")
     browser.open("key", ["different values"], {"source": "pre-deploy", "name": DATABASE_KEY})
     browser.save("key.png")
     week.servers[2].stop()

@@ -10,11 +10,12 @@ use crate::kit::{Etcd, Node, Ran};
 use crate::pages::{broken_links, commands_of_section as commands};
 
 /// What is typed on an installed server, in this order.
-const TYPED: [(&str, &str); 8] = [
+const TYPED: [(&str, &str); 9] = [
     ("docs/start/install.md", "First start"),
     ("docs/reference/configuration.md", "Configuration"),
     ("docs/backup/snapshots.md", "Snapshots"),
-    ("README.md", "Back up and restore"),
+    ("README.md", "Take snapshots"),
+    ("README.md", "Reset or restore a server"),
     ("docs/recover/restore.md", "Restore a single server"),
     ("docs/operate/tokens-and-certificates.md", "The cluster token"),
     ("docs/operate/tokens-and-certificates.md", "Rotate the token"),
@@ -32,7 +33,7 @@ fn what_the_pages_say_about_installing_works_word_by_word() {
             machine.must(&format!("cd {place} && {command}"));
         }
     };
-    follow("/clone", "README.md", "Install", "");
+    follow("/clone", "README.md", "Run it as a service", "");
     machine.must("echo a-password-of-ones-own >/etc/quorate/new-token");
     for (page, heading) in TYPED {
         follow("/clone", page, heading, "");
