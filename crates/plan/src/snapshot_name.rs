@@ -39,6 +39,22 @@ impl std::str::FromStr for NamePrefix {
 }
 
 impl NamePrefix {
+    /// Checks whether automatic pruning of this base name must keep a snapshot that was taken for `reason`, which is
+    /// `None` without a manifest. An operator may choose a name that quorate also uses, such as `pre-upgrade`.
+    #[must_use]
+    pub fn is_operators_snapshot(&self, reason: Option<&str>) -> bool {
+        let pruned_after_events = [
+            Self::pre_restore(),
+            Self::pre_upgrade(),
+            Self::after_restore(),
+            Self::after_upgrade(),
+            Self::after_rotation(),
+            Self::after_drill(),
+            Self::initial_upload(),
+        ];
+        pruned_after_events.contains(self) && matches!(reason, None | Some("" | ON_DEMAND))
+    }
+
     /// Returns the base name of snapshots taken before a reset or restore.
     #[must_use]
     pub fn pre_restore() -> Self {
@@ -186,6 +202,22 @@ mod tests {
                 let raw = compose(&base, &node, at, Compression::Raw);
                 prop_assert_eq!(stem(&name), stem(&raw));
             }
+        }
+    }
+
+    #[test]
+    fn operators_may_use_the_names_of_automatic_snapshots() {
+        for (base, reason, is_kept) in [
+            ("pre-upgrade", Some("pre-upgrade"), false),
+            ("pre-upgrade", Some("on-demand"), true),
+            ("after-upgrade", Some("on-demand"), true),
+            ("pre-restore", Some(""), true),
+            ("pre-restore", None, true),
+            // As in RKE2, the schedule's retention covers every snapshot with its name.
+            ("etcd-snapshot", Some("on-demand"), false),
+            ("etcd-snapshot", None, false),
+        ] {
+            assert_eq!(NamePrefix(base.into()).is_operators_snapshot(reason), is_kept, "{base} {reason:?}");
         }
     }
 }

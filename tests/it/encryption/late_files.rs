@@ -129,6 +129,9 @@ fn etcd_keeps_its_version_without_the_snapshot_before_an_upgrade() {
     let plain_executable = std::mem::replace(&mut node.executable, embedded);
     let version = |node: &Node| node.status_json()["etcd"]["version"].as_str().unwrap()[..3].to_owned();
     node.start_settled();
+    for _ in 0..4 {
+        snapshots(&node, "save --name pre-upgrade").succeeds();
+    }
     node.stop();
 
     fs::remove_file(key.recipients()).unwrap();
@@ -150,6 +153,7 @@ fn etcd_keeps_its_version_without_the_snapshot_before_an_upgrade() {
     node.executable = embedded;
     node.start_ready();
     assert_eq!(version(&node), "3.6");
-    assert!(snapshots(&node, "ls").succeeds().contains("pre-upgrade-"));
+    // The server only prunes its own snapshots with that name.
+    assert_eq!(snapshots(&node, "ls").succeeds().matches("pre-upgrade-").count(), 5);
     node.stop();
 }

@@ -334,7 +334,10 @@ pub async fn apply_retention(
     }
     let decided = plan_retention(all, base, owner, scope, policy, clock::unix_seconds(clock::now()));
     let mut dropped = names_to_delete(&decided);
-    dropped.retain(|name| !kept.contains(name));
+    let is_operators =
+        |listed: &&ListedSnapshot| base.is_operators_snapshot(listed.manifest.as_ref().map(|one| one.reason.as_str()));
+    let of_operators: HashSet<&String> = all.iter().filter(is_operators).map(|listed| &listed.name).collect();
+    dropped.retain(|name| !kept.contains(name) && !of_operators.contains(name));
     if dropped.is_empty() {
         return RetentionOutcome::default();
     }
