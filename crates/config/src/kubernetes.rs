@@ -144,6 +144,7 @@ const COUNTERPARTS: &[(&str, &str)] = &[
     ("etcd-snapshot-cron", "etcd-snapshot-schedule-cron"),
     ("etcd-snapshot-schedule", "etcd-snapshot-schedule-cron"),
     ("snapshot-cron", "etcd-snapshot-schedule-cron"),
+    ("url", "server"),
 ];
 
 /// Checks whether `name` is a k3s or RKE2 key that does not apply to quorate.

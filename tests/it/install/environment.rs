@@ -113,6 +113,9 @@ fn assert_other_settings_are_noticed(machine: &Machine) {
     machine.write(OVERRIDE, "[Service]\nEnvironmentFile=\n");
     machine.must("systemctl daemon-reload && systemctl start quorate-server");
     machine.must("test -d /var/lib/quorate/server/db/etcd/member && systemctl stop quorate-server");
+    machine
+        .run("quorate server --cluster-reset")
+        .fails(ErrorCode::InvalidConfiguration, &["/var/lib/quorate", "/srv/x"]);
 
     // Commands never apply the unit's own settings, so a reset refuses to guess.
     machine.must(&format!("rm {DEFAULTS} {SERVER_ENV}"));
@@ -127,7 +130,15 @@ fn assert_other_settings_are_noticed(machine: &Machine) {
     machine.write(OVERRIDE, "[Service]\nExecStart=\nExecStart=/usr/bin/quorate server -d /srv/x\n");
     machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "/srv/x"]);
 
+    // A further environment file overrides the usual files. With another configuration, that is only a warning.
+    machine.write("/srv/more.env", "QUORATE_DATA_DIR=/srv/x\n");
+    machine.write(OVERRIDE, "[Service]\nEnvironmentFile=/srv/more.env\n");
+    machine.run(reset).fails(ErrorCode::InvalidConfiguration, &["/srv/more.env:1", "/srv/x"]);
+    machine.run(&format!("{reset} --config /dev/null")).exits(0, &["/srv/more.env:1"]);
+
     // The configuration file that the unit names is the service's file too.
     machine.write(OVERRIDE, "[Service]\nExecStart=\nExecStart=/usr/bin/quorate server --config /srv/quorate.yaml\n");
     assert!(setting(machine, "quorate server --config /srv/quorate.yaml", "data-dir").contains(DEFAULTS));
+    machine.must(&format!("rm {DEFAULTS}"));
+    machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "/srv/from-config"]);
 }

@@ -32,7 +32,9 @@ fn apply(machines: &[Machine], name: &str, cluster_yml: &str) {
         // This returns once the restart is complete.
         machine.must("systemctl start quorate-server");
     }
-    machines.iter().for_each(|machine| machine.wait_for_voters(machines.len()));
+    for machine in machines {
+        machine.wait_for_voters(machines.len());
+    }
 }
 
 fn nodes(network: &Network, etcd: &[usize]) -> String {

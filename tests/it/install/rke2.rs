@@ -140,7 +140,9 @@ fn restoring_to_new_nodes(machines: &[Machine], snapshot: &str) {
 
     on_all(machines, START);
     assert_cluster_has(machines, "saved");
-    others.iter().for_each(|machine| assert_eq!(machine.must(READ_CA), ca));
+    for machine in others {
+        assert_eq!(machine.must(READ_CA), ca);
+    }
 }
 
 fn s3_support(machines: &[Machine], store: &Store) {

@@ -1,9 +1,11 @@
 //! Gives a command the settings that the systemd service gets from its environment files.
 //!
 //! [`with_environment`] adds the variables in those files to this process, below its own variables. It never applies a
-//! one-time operation. `environment_file` parses a file, and `unit` looks for settings that only systemd can read.
+//! one-time operation. `environment_file` parses a file, `unit` looks for settings that only systemd applies, and
+//! `recovery_check` compares both with what a reset or restore is about to use.
 
 mod environment_file;
+mod recovery_check;
 mod unit;
 
 use std::collections::BTreeMap;
@@ -13,8 +15,8 @@ use std::path::{Path, PathBuf};
 use environment_file::{Assignment, CommentRule};
 use quorate_base::environment::{self, FileVariable};
 use quorate_base::host;
-pub use unit::check_recovery;
-use unit::{ENVIRONMENT_FILES, is_same_file};
+pub use recovery_check::check_recovery;
+use unit::{ENVIRONMENT_FILES, UnitSettings, is_at, is_same_file};
 
 use crate::options::{self, CONFIG_VARIABLE, DEFAULT_CONFIG, OPTIONS, OptionScope, OptionSpec, WORKING_DIR};
 use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
@@ -55,7 +57,7 @@ struct ServiceEnvironment {
 #[must_use]
 pub fn with_environment(given: RawOptions) -> RawOptions {
     let mut service = ServiceEnvironment::read(&ENVIRONMENT_FILES.map(Path::new));
-    let is_services = |path: &Path| is_same_file(path, &service.config_file()) || unit::selects_config(path);
+    let is_services = |path: &Path| is_same_file(path, &service.config_file()) || selects_config(path);
     if given.config.as_ref().is_some_and(|(path, _)| !is_services(path)) {
         return given;
     }
@@ -68,12 +70,18 @@ pub fn with_environment(given: RawOptions) -> RawOptions {
     RawOptions { is_for_service: true, ..from_files.overridden_by(given) }
 }
 
+/// Checks whether the unit itself selects the configuration file at `path`.
+fn selects_config(path: &Path) -> bool {
+    let unit = UnitSettings::read();
+    unit.flags.config.or(unit.variables.config).is_some_and(|named| is_at(&named.path, path))
+}
+
 impl ServiceEnvironment {
     fn read(paths: &[&Path]) -> Self {
         let mut service = Self::default();
         for path in paths {
-            match read_text(path) {
-                Ok(text) => service.add_file(path, &text),
+            match read_assignments(path) {
+                Ok(assignments) => service.add_file(path, assignments),
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
                 Err(error) => {
                     let origin = OptionOrigin::File { path: path.to_path_buf(), line: 0 };
@@ -85,10 +93,8 @@ impl ServiceEnvironment {
         service
     }
 
-    fn add_file(&mut self, path: &Path, text: &str) {
-        let comments = if text.contains('\\') { installed_comment_rule() } else { CommentRule::EndsWithLine };
-
-        for assignment in environment_file::parse(text, comments) {
+    fn add_file(&mut self, path: &Path, assignments: Vec<Assignment>) {
+        for assignment in assignments {
             if assignment.has_valid_name() {
                 let Assignment { name, value, line } = assignment;
                 self.variables.insert(name, FileVariable { value, path: path.to_path_buf(), line });
@@ -135,10 +141,19 @@ fn is_operators_choice(name: &str) -> bool {
     name == "TZ" || name.starts_with("ETCDCTL_") || selects_server
 }
 
-/// Reads a file. As in systemd, the whole file is rejected if it is not text.
-fn read_text(path: &Path) -> io::Result<String> {
-    let text = String::from_utf8(host::read_small(path)?).ok().filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| io::Error::other("it is not UTF-8 text"))
+/// Reads a file. As in systemd, the whole file is rejected if a variable is not text, but comments may contain anything.
+fn read_assignments(path: &Path) -> io::Result<Vec<Assignment>> {
+    let bytes = host::read_small(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let comments = if text.contains('\\') { installed_comment_rule() } else { CommentRule::EndsWithLine };
+    let assignments = environment_file::parse(&text, comments);
+
+    let is_garbled =
+        |one: &Assignment| [&one.name, &one.value].iter().any(|part| part.contains(char::REPLACEMENT_CHARACTER));
+    if text.contains('\0') || (str::from_utf8(&bytes).is_err() && assignments.iter().any(is_garbled)) {
+        return Err(io::Error::other("it is not UTF-8 text"));
+    }
+    Ok(assignments)
 }
 
 /// Says what is wrong with a name, without repeating it, because it may be a part of a secret.
@@ -198,6 +213,11 @@ mod tests {
         let source = &service.variables[CONFIG_VARIABLE];
         assert!(source.path.ends_with("b") && source.line == 2, "{source:?}");
         assert_eq!(service.notes, []);
+    }
+
+    #[test]
+    fn comments_need_not_be_utf_8() {
+        assert_eq!(read(&[b"# Donn\xe9es\nQUORATE_CONFIG=/a\n"]).config_file(), Path::new("/a"));
     }
 
     #[test]

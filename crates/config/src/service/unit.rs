@@ -1,18 +1,12 @@
-//! Keeps a reset or restore from going to a data directory that the service does not use.
-//!
-//! An operator can also configure the service in its unit, with `Environment=` or with flags in `ExecStart=`. Commands
-//! never apply those settings. They only look for lines that select other data.
+//! Finds the settings that an operator has added to the service's unit, with `Environment=`, `EnvironmentFile=` or
+//! flags in `ExecStart=`. Commands never apply them, so this only looks for the lines that select other data.
 
 use std::path::{Path, PathBuf};
 
-use quorate_base::{environment, host};
+use quorate_base::host;
 
-use crate::files::main_file;
-use crate::load::ConfigErrors;
-use crate::model::Config;
 use crate::options::{CONFIG_VARIABLE, DATA_DIR, WORKING_DIR};
-use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
-use crate::raw_options::{RawOptions, print_config_command};
+use crate::problem::OptionOrigin;
 
 /// The files that `systemd/quorate-server.service` loads. A later file overrides an earlier file.
 pub(super) const ENVIRONMENT_FILES: [&str; 3] =
@@ -22,75 +16,33 @@ const UNIT: &str = "/etc/systemd/system/quorate-server.service";
 
 /// What the unit sets in place of the configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct UnitSettings {
+pub(super) struct UnitSettings {
     /// From `ExecStart=`, which overrides the environment files.
-    flags: UnitPaths,
+    pub flags: ServicePaths,
     /// From `Environment=`, which the environment files override.
-    variables: UnitPaths,
-    other_environment_file: Option<OptionOrigin>,
+    pub variables: ServicePaths,
+    /// The environment files that the service loads after the usual files, or in their place.
+    pub other_environment_files: Vec<NamedPath>,
+    /// True if an empty `EnvironmentFile=` keeps the service from loading the usual files.
+    pub drops_usual_files: bool,
 }
 
-/// The paths in one kind of setting, each with the line that sets it.
+/// The paths that one kind of setting gives the service.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct UnitPaths {
-    data_dir: Option<(String, OptionOrigin)>,
-    config: Option<(String, OptionOrigin)>,
+pub(super) struct ServicePaths {
+    pub data_dir: Option<NamedPath>,
+    pub config: Option<NamedPath>,
 }
 
-/// Checks whether the unit selects the configuration file at `path`.
-pub(super) fn selects_config(path: &Path) -> bool {
-    let unit = UnitSettings::read();
-    unit.flags.config.or(unit.variables.config).is_some_and(|(in_unit, _)| is_at(&in_unit, path))
+/// A path as it was written, and the line that has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NamedPath {
+    pub path: String,
+    pub origin: OptionOrigin,
 }
 
-/// Returns the warnings that a reset or restore must print before it changes anything, because it may lack some of the
-/// service's settings.
-///
-/// # Errors
-/// Fails if the unit names another data directory, unless the command was given its directory explicitly.
-pub fn check_recovery(given: &RawOptions, config: &Config) -> Result<Vec<ConfigProblem>, ConfigErrors> {
-    if !given.is_for_service {
-        return Ok(Vec::new());
-    }
-    let of_files = given.notes.iter().filter(|note| note.kind == ProblemKind::ServiceEnvironment);
-    let mut warnings: Vec<ConfigProblem> = of_files.cloned().collect();
-    let dir_origin = given.options.get(DATA_DIR.name).map(|(_, origin)| origin);
-    if dir_origin.is_some_and(|origin| !origin.is_file()) {
-        return Ok(warnings);
-    }
-
-    let UnitSettings { flags, mut variables, other_environment_file } = UnitSettings::read();
-    if dir_origin.is_some() {
-        variables.data_dir = None;
-    }
-    if environment::file_variable(CONFIG_VARIABLE).is_some() {
-        variables.config = None;
-    }
-
-    let data_dir = flags.data_dir.or(variables.data_dir);
-    if let Some((dir, origin)) = data_dir.filter(|(dir, _)| !is_at(dir, &config.data_dir)) {
-        let message = format!(
-            "the service uses the data directory {dir}, but this command would use {}. Move the service's settings to \
-             the configuration file, or pass them as flags, including --data-dir",
-            config.data_dir.display()
-        );
-        let problem = ConfigProblem::new(origin, message);
-        // systemd expands variables and specifiers, so such a value may still be this directory.
-        if !dir.contains(['$', '%']) {
-            return Err(ConfigErrors { problems: vec![problem], check: print_config_command(given) });
-        }
-        warnings.push(problem);
-    }
-
-    let unit_config = flags.config.or(variables.config);
-    let other_config = unit_config.filter(|(path, _)| !is_at(path, &main_file(given))).map(|(_, origin)| origin);
-    let message = "this command does not read the settings that this line gives the service; pass them as flags";
-    let unread = other_config.into_iter().chain(other_environment_file);
-    warnings.extend(unread.map(|origin| ConfigProblem::new(origin, message)));
-    Ok(warnings)
-}
-
-fn is_at(in_unit: &str, path: &Path) -> bool {
+/// Checks whether the service would find `path` under the name `in_unit`.
+pub(super) fn is_at(in_unit: &str, path: &Path) -> bool {
     is_same_file(&Path::new(WORKING_DIR).join(in_unit), path)
 }
 
@@ -111,7 +63,7 @@ fn unit_files() -> Vec<PathBuf> {
 }
 
 impl UnitSettings {
-    fn read() -> Self {
+    pub(super) fn read() -> Self {
         let mut unit = Self::default();
         for path in unit_files() {
             unit.add_file(&path, &String::from_utf8_lossy(&host::read_small(&path).unwrap_or_default()));
@@ -139,15 +91,19 @@ impl UnitSettings {
         let words: Vec<&str> = value.split([' ', '\t', '=', '"', '\'']).filter(|word| !word.is_empty()).collect();
         let after = |names: &[&str]| {
             let pair = words.windows(2).rfind(|pair| names.contains(&pair[0]))?;
-            Some((pair[1].to_owned(), origin.clone()))
+            Some(NamedPath { path: pair[1].to_owned(), origin: origin.clone() })
         };
 
         let (paths, data_dir, config) = match key {
             "Environment" => (&mut self.variables, after(&[&DATA_DIR.variable()]), after(&[CONFIG_VARIABLE])),
             "ExecStart" => (&mut self.flags, after(&["--data-dir", "-d"]), after(&["--config"])),
             "EnvironmentFile" => {
-                if !value.is_empty() && !ENVIRONMENT_FILES.contains(&value.trim_start_matches('-')) {
-                    self.other_environment_file = Some(origin.clone());
+                let path = value.trim_start_matches('-');
+                if path.is_empty() {
+                    self.other_environment_files.clear();
+                    self.drops_usual_files = true;
+                } else if self.drops_usual_files || !ENVIRONMENT_FILES.contains(&path) {
+                    self.other_environment_files.push(NamedPath { path: path.to_owned(), origin: origin.clone() });
                 }
                 return;
             }
@@ -156,7 +112,7 @@ impl UnitSettings {
 
         // An empty value resets the setting.
         if value.is_empty() {
-            *paths = UnitPaths::default();
+            *paths = ServicePaths::default();
         }
         paths.data_dir = data_dir.or(paths.data_dir.take());
         paths.config = config.or(paths.config.take());
@@ -194,7 +150,7 @@ mod tests {
         ] {
             let unit = read(text);
             assert_eq!(
-                unit.flags.data_dir.or(unit.variables.data_dir).map(|(dir, _)| dir).as_deref(),
+                unit.flags.data_dir.or(unit.variables.data_dir).map(|dir| dir.path).as_deref(),
                 expected,
                 "{text}"
             );
