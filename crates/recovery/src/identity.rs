@@ -151,6 +151,7 @@ impl RecoveryOperation<'_> {
         if token == GivenToken::Other && local_password.is_some() && !is_provisional {
             report.notes.push(REPLACED_TOKEN_NOTE.into());
         }
+        let lacks_token = sealed == SealedCas::Closed && given_password.is_none();
         match decision {
             IdentityDecision::Refused => {
                 return Err(SealTokenMismatch { is_own_kept: matches!(local, LocalCas::Valid { .. }) }.into());
@@ -159,7 +160,11 @@ impl RecoveryOperation<'_> {
                 report.notes.push(OUTDATED_TOKEN_NOTE.into());
             }
             IdentityDecision::Sealed => report.notes.push(snapshot_cas_note(data, local_cas(data), is_later)),
-            IdentityDecision::Local => report.notes.extend(local_cas_note(sealed, opened.as_ref(), data)),
+            IdentityDecision::Local => {
+                report.notes.extend(local_cas_note(sealed, opened.as_ref(), data));
+                // No client has used the CAs of an unused server either, so a repeat with the token may replace them.
+                report.lacked_token = lacks_token && self.options.replaces_unused;
+            }
             IdentityDecision::New => {
                 if !self.is_first_import() {
                     let act = if self.options.action.is_import() { "import" } else { "restore" };
@@ -171,7 +176,7 @@ impl RecoveryOperation<'_> {
                     });
                 }
                 report.has_new_cas = true;
-                report.lacked_token = sealed == SealedCas::Closed && given_password.is_none();
+                report.lacked_token = lacks_token;
             }
         }
         Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed), of_snapshot })
@@ -249,7 +254,7 @@ impl RecoveryOperation<'_> {
             })
             .await??
         } else {
-            if report.has_new_cas {
+            if report.has_new_cas || report.lacked_token {
                 durable::write_file(&data.unserved_cas(), b"", PRIVATE_FILE_MODE)?;
             }
             blocking(move || quorate_pki::ensure(&data, &names, CaSource::Create, EtcdState::Stopped)).await??;

@@ -82,8 +82,14 @@ fn forgotten_token_can_be_supplied_until_the_server_has_served() {
 
     let path = format!("--cluster-reset-restore-path={snapshot}");
     let token = format!("--token={PASSWORD}");
-    for has_served in [false, true] {
+    for (was_started, has_served) in [(false, false), (false, true), (true, false)] {
         let mut node = Node::new(&Etcd::usual());
+        if was_started {
+            // The package's instructions start the service, which creates an unused cluster.
+            node.start_settled();
+            node.stop();
+        }
+
         let flag = node.server_dir().join("db/reset-flag");
         node.run_server_with(&["--cluster-reset", &path])
             .exits(0, &[&format!("rm {}", flag.display()), "--token-file"]);
