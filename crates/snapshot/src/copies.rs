@@ -17,7 +17,7 @@ use crate::list::{self, ListedSnapshot, SnapshotStatus};
 use crate::manifest::{self, Manifest};
 
 /// For how long a listing starts to check further files. The next listing continues with the rest.
-pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+pub const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same limit for a server that has just started.
 pub const UPKEEP_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -30,7 +30,7 @@ pub fn recognize_all(dir: &Path, limit: Duration) {
 }
 
 /// Like [`recognize_all`], but for an existing listing of `dir`, which it updates.
-pub(crate) fn recognize_listed(dir: &Path, all: &mut [ListedSnapshot], limit: Duration) {
+pub fn recognize_listed(dir: &Path, all: &mut [ListedSnapshot], limit: Duration) {
     let begun = clock::monotonic();
     for listed in all.iter_mut().rev().take_while(|_| begun.elapsed() < limit) {
         recognize(dir, listed);

@@ -41,6 +41,11 @@ fn copied_snapshots_stay_good_and_are_pruned() {
     assert_eq!(list(&node).iter().map(|item| &item["status"]).collect::<Vec<_>>(), ["good"; 2]);
 
     copy("cp -r before snapshots");
+    let examined: serde_json::Value = serde_json::from_str(&node.quorate(&["doctor", "-o", "json"]).out).unwrap();
+    let row = examined["items"].as_array().unwrap().iter().find(|row| row["check"] == "snapshots").unwrap();
+    assert_eq!(row["result"], "ok", "{row}");
+
+    copy("cp -r before snapshots");
     node.start_ready();
     eventually("the last good snapshot", || node.status_json()["snapshots"]["last_good"].is_object().then_some(()));
     node.stop();

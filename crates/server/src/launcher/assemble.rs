@@ -28,7 +28,7 @@ use quorate_services::cluster::timing::TimingRestart;
 use quorate_services::cluster::view::ViewService;
 use quorate_services::cluster::{fault_check, moved, promotion, publish, reset_watch, timing, view};
 use quorate_services::condition::LoggedProblems;
-use quorate_services::context::ServerContext;
+use quorate_services::context::{LauncherCommand, ServerContext};
 use quorate_services::database_lock::DatabaseLock;
 use quorate_services::disk_sample::DiskSampler;
 use quorate_services::disruption::DisruptionService;
@@ -146,6 +146,7 @@ pub(super) fn assemble(
         data,
         config: config.clone(),
     });
+    let to_launcher = commands.clone();
     let services = ServiceInputs {
         context,
         remembered,
@@ -155,11 +156,7 @@ pub(super) fn assemble(
         seal,
         snapshot_settings: snapshot_seen,
         maintenance_settings: maintenance_seen,
-        controls: LauncherControls {
-            handle: handle.clone(),
-            commands: commands.clone(),
-            given: reloader.given.clone(),
-        },
+        controls: LauncherControls { handle: handle.clone(), commands, given: reloader.given.clone() },
         storage: storage.clone(),
         incarnation: incarnation_seen.clone(),
         rescued: rescued_seen,
@@ -168,12 +165,10 @@ pub(super) fn assemble(
     let state = Arc::new(services.create()?);
     let timing = TimingRestart { service: state.cluster.clone(), handle: handle.clone(), launch: again, until_others };
 
-    let mut tasks = start_watchers(supervisor, monitor, storage_watch);
-    tasks.spawn_finite("on-event", on_event::run(event_runner));
+    let mut tasks = start_watchers(supervisor, monitor, storage_watch, event_runner);
     start_member_tasks(&mut tasks, &state, rescued, timing, snapshot_settings.clone());
     start_incarnation_tasks(&mut tasks, &state, incarnation, prepared.identity.is_to_compare(), prepared.undecided);
-    start_services(&mut tasks, &state, listeners, relay);
-    tasks.spawn("key-lists", key_lists::run(state.snapshots.clone(), commands));
+    start_services(&mut tasks, &state, listeners, relay, to_launcher);
     start_peer_tasks(&mut tasks, &state, prepared.remote, prepared.opens_remote_later, prepared.copy);
     let launcher = Launcher {
         state,
@@ -278,16 +273,18 @@ fn build_launch_specs(
     (launch, again)
 }
 
-/// Spawns the first background tasks, which supervise etcd and monitor its health and disks.
+/// Spawns the first background tasks, which supervise etcd, monitor its health and disks, and run `on-event`.
 fn start_watchers(
     supervisor: Supervisor<ProcessSpawner>,
     health: HealthMonitor,
     storage: StorageMonitor,
+    events: on_event::EventRunner,
 ) -> BackgroundTasks {
     let mut tasks = BackgroundTasks::default();
     tasks.spawn("supervisor", supervisor.run());
     tasks.spawn("health", health.run());
     tasks.spawn("storage", storage.run());
+    tasks.spawn_finite("on-event", on_event::run(events));
     if std::process::id() == 1 {
         tasks.spawn("reaper", signals::reap_orphans(process::reap_adopted));
     }
@@ -359,6 +356,7 @@ fn start_services(
     state: &Arc<ServerState>,
     listeners: http::LocalListeners,
     relay: Option<ClientRelay>,
+    commands: mpsc::Sender<LauncherCommand>,
 ) {
     tasks.spawn("control", http::serve(listeners, state.clone()));
     if let Some(relay) = relay {
@@ -367,6 +365,7 @@ fn start_services(
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", upload_queue::run(state.snapshots.clone()));
     tasks.spawn("key-files", key_files::run(state.snapshots.clone()));
+    tasks.spawn("key-lists", key_lists::run(state.snapshots.clone(), commands));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
     let decided = || {
         let restore = state.restore.clone();

@@ -78,7 +78,8 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         ));
     }
     found.push(check_etcd_data(config, data, running).await);
-    found.extend(data.check_owners().err().map(|error| diagnostic_row("owner", &error)));
+    let access = data.check_owners().and_then(|()| data.check_etcd_user());
+    found.extend(access.err().map(|error| diagnostic_row("owner", &error)));
     found.extend(check_file_modes(data));
     let fsync = check_fsync(data).await;
     found.extend(check_disks(

@@ -279,7 +279,8 @@ fn newest<'a>(good: impl Iterator<Item = &'a Manifest>) -> Option<Manifest> {
 /// Returns the last good snapshot in `dir`, for a server that has no history yet. Blocks on file system access.
 #[must_use]
 pub fn last_good_in(dir: &std::path::Path) -> Option<Manifest> {
-    let all = list::list(dir).ok()?;
+    let mut all = list::list(dir).ok()?;
+    quorate_snapshot::copies::recognize_listed(dir, &mut all, quorate_snapshot::copies::LISTING_TIMEOUT);
     newest(good(&credible(ListingTrust::of(&all).filter(all))))
 }
 

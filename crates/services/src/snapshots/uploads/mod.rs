@@ -193,7 +193,7 @@ async fn upload_one(
             let cause = error.cause_code();
             let report = AppError::from(error).to_report();
             let mut failed = pending.clone();
-            let pause = failed.back_off(&report);
+            let pause = failed.back_off(&report, cause);
             log_failure!(
                 error,
                 report.clone(),

@@ -15,7 +15,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{PRIVATE_FILE_MODE, WriteError};
-use quorate_base::error::ErrorReport;
+use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_base::{clock, durable, faults, log_failure};
 use quorate_config::S3Config;
 use quorate_plan::uploads;
@@ -69,10 +69,15 @@ impl PendingUploadEntry {
     }
 
     /// Counts a failed attempt, and schedules the next attempt. Returns the time until then.
-    pub(crate) fn back_off(&mut self, failure: &ErrorReport) -> Duration {
+    pub(crate) fn back_off(&mut self, failure: &ErrorReport, cause: Option<ErrorCode>) -> Duration {
         let first = faults::tunable("QUORATE_TEST_UPLOAD_MS", uploads::MIN_RETRY_DELAY);
         self.failures = self.failures.saturating_add(1);
-        let pause = uploads::pause(self.failures, first, quorate_base::random::jitter());
+
+        // A missing file sends no request, and the upload should resume soon after the file appears.
+        let lacks_file = matches!(cause, Some(ErrorCode::InvalidConfiguration | ErrorCode::EncryptionUnavailable));
+        let failures = if lacks_file { 1 } else { self.failures };
+
+        let pause = uploads::pause(failures, first, quorate_base::random::jitter());
         (self.last_failure, self.due) = (Some(failure.to_string()), Some(clock::monotonic() + pause));
         pause
     }
@@ -340,7 +345,7 @@ impl UploadQueue {
         let mut failed = self.failed_base.lock();
         let earlier = failed.take().map_or_else(|| PendingUploadEntry::new(dir, name), |(entry, _)| entry);
         let mut entry = PendingUploadEntry { name: name.to_owned(), ..earlier };
-        let pause = entry.back_off(&failure);
+        let pause = entry.back_off(&failure, Some(failure.code));
         *failed = Some((entry, failure));
         pause
     }
