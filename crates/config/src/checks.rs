@@ -208,7 +208,9 @@ pub(super) fn only_affects_backups(problem: &ConfigProblem, config: &Config, rea
             let is_one_time = reader == LoadPurpose::Command || config.cluster_reset;
             let is_typed = is_one_time && matches!(problem.origin, OptionOrigin::CommandLine(_));
             let pauses_backups = problem.is_about(&options::ETCD_SNAPSHOT_RECIPIENTS_FILE);
-            !is_typed && (!pauses_backups || (config.external.is_none() && has_cluster()))
+            // A server for an external etcd has nothing to do but backups.
+            let can_wait = if config.external.is_some() { !pauses_backups } else { has_cluster() };
+            !is_typed && can_wait
         }
         _ => false,
     }

@@ -48,11 +48,11 @@ pub struct UpgradeFacts {
 #[must_use]
 pub fn pending_downgrade(target: EtcdVersion, invocation: &CliInvocation) -> SecurityWarning {
     let minor = target.minor_text();
-    let cancel = invocation.etcdctl_action(&["downgrade", "cancel"]);
+    let etcdctl = invocation.command("etcdctl");
     SecurityWarning {
         code: ErrorCode::EtcdMinorsDiffer,
         message: format!("a downgrade to etcd {minor} is unfinished, so new snapshots are restored as {minor}"),
-        next: format!("restart every server with etcd {minor}, or cancel the downgrade: {cancel}"),
+        next: format!("restart every server with etcd {minor}, or cancel the downgrade: {etcdctl} downgrade cancel"),
     }
 }
 

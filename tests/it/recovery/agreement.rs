@@ -143,8 +143,14 @@ fn restore_of_the_newest_state_never_loses_writes_during_the_prompt() {
 
         let rke1_restore = node.quorate_command(&["etcd", "snapshot-restore", "--name", "@latest"]);
         confirmed_after(&rke1_restore, || _ = put(&node, "key", "last")).unwrap();
-        // The revision bump of that restore does not count as a write.
-        confirmed_after(&restore, || {}).unwrap();
+
+        // The revision bump of that restore does not count as a write. The new timeline's first base does count as a
+        // newer backup, and may be saved during the prompt.
+        let bases = node.count_events("archive-base-saved");
+        if let Err(output) = confirmed_after(&restore, || {}) {
+            assert!(node.count_events("archive-base-saved") > bases, "{output}");
+            confirmed_after(&restore, || {}).unwrap();
+        }
         assert_eq!(value(), "last", "{datastore}");
         node.stop();
     }

@@ -266,7 +266,7 @@ fn the_newest_good_one_is_found_wherever_it_is() {
     let table = run(&node, &["ls"]);
     assert_eq!(table.succeeds().lines().count(), 3, "a row for each, wherever it is: {}", table.out);
     assert!(
-        table.out.lines().all(|line| !line.contains(&second) || line.ends_with("good    local, s3")),
+        table.out.lines().all(|line| !line.contains(&second) || line.ends_with("good    local, s3://backups/prod/")),
         "{}",
         table.out
     );

@@ -141,7 +141,7 @@ fn is_operators_choice(name: &str) -> bool {
     name == "TZ" || name.starts_with("ETCDCTL_") || selects_server
 }
 
-/// Reads a file. As in systemd, the whole file is rejected if a variable is not text, but comments may contain anything.
+/// Reads a file. As in systemd, the whole file is rejected if a variable is not text. Comments may contain any bytes.
 fn read_assignments(path: &Path) -> io::Result<Vec<Assignment>> {
     let bytes = host::read_small(path)?;
     let text = String::from_utf8_lossy(&bytes);
