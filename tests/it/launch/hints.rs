@@ -236,11 +236,12 @@ fn an_upload_from_a_directory_with_a_blank_is_cancelled() {
 
 /// RKE1's page restores on a new node before anything runs there.
 #[test]
-fn online_restore_without_a_server_names_the_offline_restore() {
+fn rke1_restore_without_a_server_restores_the_local_server() {
     let mut node = node();
     node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
     node.quorate(&["etcd-snapshot", "save", "--name", "saved"]).succeeds();
+    node.etcdctl(&["put", "a", "2"]);
 
     // The running server has not loaded these S3 settings.
     let (store, config) = (Store::start(), fs::read_to_string(node.config_path()).unwrap());
@@ -250,8 +251,11 @@ fn online_restore_without_a_server_names_the_offline_restore() {
     fs::write(node.config_path(), config).unwrap();
 
     node.stop();
-    let ran = node.quorate(&["etcd", "snapshot-restore", "--yes", "--name", "saved"]);
-    ran.fails(ErrorCode::NotRunning, &["quorate restore", " saved", "my data"]);
-    let before = ran.err.split_once("next:").unwrap().1.split_once("quorate restore").unwrap().0;
-    assert!(!before.contains("systemctl") && !before.contains("quorate server"), "{}", ran.err);
+    let etcd = Etcd::usual().binary().display().to_string();
+    let restore = ["etcd", "snapshot-restore", "--yes", "--name", "saved"];
+    node.quorate_with(&[("QUORATE_ETCD_BINARY", &etcd)], &restore).succeeds();
+
+    node.start_ready();
+    assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
+    node.stop();
 }
