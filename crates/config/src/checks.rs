@@ -250,7 +250,11 @@ pub(super) fn temporary_address_warning(
     config: &Config,
     host: &HostFacts,
 ) -> Option<ConfigProblem> {
-    let source = host.default_address.filter(|_| config.node_ip().is_ipv6() && !config.node_ip().is_loopback())?;
+    if !config.node_ip().is_ipv6() || config.node_ip().is_loopback() {
+        return None;
+    }
+
+    let source = host.default_address?;
     let interface = quorate_base::host::interface_of_temporary_address(source)?;
     let message = format!(
         "this host connects from the temporary address {source}, which will expire. Make it prefer its stable \

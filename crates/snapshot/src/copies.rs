@@ -5,20 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use aws_lc_rs::digest;
 use parking_lot::Mutex;
-use quorate_base::{clock, host};
+use quorate_base::clock;
 
 use crate::list::{self, ListedSnapshot, SnapshotStatus};
 use crate::manifest::{self, Manifest};
+use crate::trailer::file_sha256;
 
 /// For how long a listing starts to check further files. The next listing continues with the rest.
 pub const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same limit for a server that has just started.
+/// For how long a server that has just started keeps starting to check further files.
 pub const UPKEEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The modification time of each file that has other contents than its manifest says, so that it is only read once.
@@ -59,7 +58,7 @@ fn record_if_identical(dir: &Path, listed: &ListedSnapshot) -> Option<Manifest> 
     if ALTERED.lock().get(&path) == Some(&modified) {
         return None;
     }
-    if sha256_of(&path).ok()? != known.sha256 {
+    if file_sha256(&path).ok()? != known.sha256 {
         ALTERED.lock().insert(path, modified);
         return None;
     }
@@ -72,21 +71,10 @@ fn record_if_identical(dir: &Path, listed: &ListedSnapshot) -> Option<Manifest> 
     Some(current)
 }
 
-fn sha256_of(path: &Path) -> io::Result<String> {
-    let mut file = host::open_regular(path)?;
-    let mut hash = digest::Context::new(&digest::SHA256);
-    let mut buffer = vec![0; 1 << 18];
-
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(hex::encode(hash.finish())),
-            count => hash.update(&buffer[..count]),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::digest;
+
     use super::*;
     use crate::manifest::VerificationResult;
 

@@ -196,7 +196,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         _ => "The previous data is back in use.".to_owned(),
     };
     let invocation = &context.config.invocation;
-    let other_config = context.given.config.as_ref().filter(|_| !context.given.is_for_service);
+    let other_config = if context.given.is_for_service { None } else { context.given.config.as_ref() };
     let next = if context.host.is_server() {
         "The server is serving again.".to_owned()
     } else if plan.writes.is_empty() {
