@@ -31,7 +31,7 @@ cp -r systemd "$src/project/"
 cp tests/README.md "$src/project/tests/"
 cp -rL packaging/helm packaging/kubernetes "$src/project/packaging/"
 find "$src/project" -name '*.md' -exec \
-    sed -i 's|\(docs/\)README\.md)|\1index.md)|g; s|](\(\(\.\./\)*\)docs/|](\1../|g' {} +
+    sed -i 's|\(docs/\)README\.md\([)#]\)|\1index.md\2|g; s|](\(\(\.\./\)*\)docs/|](\1../|g' {} +
 
 chapter() { printf -- '- [%s](%s)\n' "$(sed -n '1s/^# //p' "$src/$1")" "$1"; }
 {
