@@ -130,6 +130,19 @@ fn assert_other_settings_are_noticed(machine: &Machine) {
     machine.write(OVERRIDE, "[Service]\nExecStart=\nExecStart=/usr/bin/quorate server -d /srv/x\n");
     machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "/srv/x"]);
 
+    // The flags may come from variables and specifiers.
+    machine.write(DEFAULTS, "DIR=/srv/x\nOPTIONS=--debug --data-dir /srv/x\n");
+    let command = |flags: &str| format!("[Service]\nExecStart=\nExecStart=/usr/bin/quorate server {flags}\n");
+    for flags in ["--data-dir $DIR", "--data-dir=${DIR}", "$OPTIONS"] {
+        machine.write(OVERRIDE, &command(flags));
+        machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "/srv/x"]);
+    }
+    machine.write(OVERRIDE, &command("--data-dir %S/quorate"));
+    let accepted = machine.run(reset);
+    accepted.exits(0, &[]);
+    assert!(!accepted.err.contains(OVERRIDE), "{}", accepted.err);
+    machine.write(DEFAULTS, "QUORATE_DATA_DIR=/var/lib/quorate\n");
+
     // A further environment file overrides the usual files. With another configuration, that is only a warning.
     machine.write("/srv/more.env", "QUORATE_DATA_DIR=/srv/x\n");
     machine.write(OVERRIDE, "[Service]\nEnvironmentFile=/srv/more.env\n");

@@ -7,6 +7,7 @@
 mod environment_file;
 mod recovery_check;
 mod unit;
+mod unit_syntax;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +17,7 @@ use environment_file::{Assignment, CommentRule};
 use quorate_base::environment::{self, FileVariable};
 use quorate_base::host;
 pub use recovery_check::check_recovery;
-use unit::{ENVIRONMENT_FILES, UnitSettings, is_at, is_same_file};
+use unit::{ENVIRONMENT_FILES, ServicePaths, UnitSettings, is_at, is_same_file};
 
 use crate::options::{self, CONFIG_VARIABLE, DEFAULT_CONFIG, OPTIONS, OptionScope, OptionSpec, WORKING_DIR};
 use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
@@ -72,8 +73,12 @@ pub fn with_environment(given: RawOptions) -> RawOptions {
 
 /// Checks whether the unit itself selects the configuration file at `path`.
 fn selects_config(path: &Path) -> bool {
-    let unit = UnitSettings::read();
-    unit.flags.config.or(unit.variables.config).is_some_and(|named| is_at(&named.path, path))
+    paths_in_unit(&UnitSettings::read()).config.is_some_and(|named| is_at(&named.path, path))
+}
+
+/// Returns the paths that the service gets from its unit and from the environment files that the unit loads.
+fn paths_in_unit(unit: &UnitSettings) -> ServicePaths {
+    unit.paths(&ServiceEnvironment::read(&unit.environment_files()).variables)
 }
 
 impl ServiceEnvironment {

@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use super::ServiceEnvironment;
 use super::unit::{ENVIRONMENT_FILES, NamedPath, ServicePaths, UnitSettings, is_at};
 use crate::files::{self, main_file};
 use crate::load::ConfigErrors;
 use crate::model::Config;
-use crate::options::{CONFIG_VARIABLE, DATA_DIR, DEFAULT_DATA_DIR, WORKING_DIR};
-use crate::problem::{ConfigProblem, OptionOrigin, ProblemKind};
+use crate::options::{DATA_DIR, DEFAULT_DATA_DIR, WORKING_DIR};
+use crate::problem::{ConfigProblem, ProblemKind};
 use crate::raw_options::{RawOptions, print_config_command};
 
 /// Returns the warnings that a reset or restore must print before it changes anything, because it may lack some of the
@@ -37,8 +36,7 @@ pub fn check_recovery(given: &RawOptions, config: &Config) -> Result<Vec<ConfigP
             config.data_dir.display()
         );
         let problem = ConfigProblem::new(dir.origin, message);
-        // systemd expands variables and specifiers, so such a value may still be this directory.
-        if given.is_for_service && !dir.path.contains(['$', '%']) {
+        if given.is_for_service && !may_expand_to(&dir.path, &config.data_dir) {
             return Err(ConfigErrors { problems: vec![problem], check: print_config_command(given) });
         }
         warnings.push(problem);
@@ -56,22 +54,16 @@ pub fn check_recovery(given: &RawOptions, config: &Config) -> Result<Vec<ConfigP
 
 /// Returns the service's data directory if it is known, and its configuration file if that is not the default.
 fn paths_of_service(unit: &UnitSettings) -> ServicePaths {
-    let usual = if unit.drops_usual_files { &[][..] } else { &ENVIRONMENT_FILES };
-    let added = unit.other_environment_files.iter().map(|named| named.path.as_str());
-    let paths: Vec<&Path> = usual.iter().copied().chain(added).map(Path::new).collect();
-    let environment = ServiceEnvironment::read(&paths);
-    let in_files = |name: &str| {
-        let variable = environment.variables.get(name).filter(|variable| !variable.value.is_empty())?;
-        let origin = OptionOrigin::File { path: variable.path.clone(), line: variable.line };
-        Some(NamedPath { path: variable.value.clone(), origin })
-    };
+    let mut paths = super::paths_in_unit(unit);
+    if paths.data_dir.is_none() {
+        paths.data_dir = data_dir_in(paths.config.as_ref());
+    }
+    paths
+}
 
-    let configs = [unit.flags.config.clone(), in_files(CONFIG_VARIABLE), unit.variables.config.clone()];
-    let config = configs.into_iter().flatten().next();
-
-    let dirs = [unit.flags.data_dir.clone(), in_files(&DATA_DIR.variable()), unit.variables.data_dir.clone()];
-    let data_dir = dirs.into_iter().flatten().next().or_else(|| data_dir_in(config.as_ref()));
-    ServicePaths { data_dir, config }
+/// Checks whether `in_unit` has a part that only systemd can expand, such as the machine's ID, and could then be `dir`.
+fn may_expand_to(in_unit: &str, dir: &Path) -> bool {
+    in_unit.split_once(['$', '%']).is_some_and(|(known, _)| dir.to_string_lossy().starts_with(known))
 }
 
 /// Returns the data directory that a configuration file selects, or `None` if that file has any problem.

@@ -1,10 +1,13 @@
 //! Finds the settings that an operator has added to the service's unit, with `Environment=`, `EnvironmentFile=` or
 //! flags in `ExecStart=`. Commands never apply them, so this only looks for the lines that select other data.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use quorate_base::environment::FileVariable;
 use quorate_base::host;
 
+use super::unit_syntax::{expand_command, expand_specifiers, split_words};
 use crate::options::{CONFIG_VARIABLE, DATA_DIR, WORKING_DIR};
 use crate::problem::OptionOrigin;
 
@@ -17,17 +20,17 @@ const UNIT: &str = "/etc/systemd/system/quorate-server.service";
 /// What the unit sets in place of the configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct UnitSettings {
-    /// From `ExecStart=`, which overrides the environment files.
-    pub flags: ServicePaths,
+    /// The words of `ExecStart=`, and its line. Its flags override all variables.
+    command: Option<(Vec<String>, OptionOrigin)>,
     /// From `Environment=`, which the environment files override.
-    pub variables: ServicePaths,
+    variables: BTreeMap<String, NamedPath>,
     /// The environment files that the service loads after the usual files, or in their place.
     pub other_environment_files: Vec<NamedPath>,
     /// True if an empty `EnvironmentFile=` keeps the service from loading the usual files.
-    pub drops_usual_files: bool,
+    drops_usual_files: bool,
 }
 
-/// The paths that one kind of setting gives the service.
+/// The paths that flags or variables give the service.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ServicePaths {
     pub data_dir: Option<NamedPath>,
@@ -87,36 +90,74 @@ impl UnitSettings {
     }
 
     fn add_setting(&mut self, setting: &str, origin: &OptionOrigin) {
-        let Some((key, value)) = setting.split_once('=').map(|(key, value)| (key.trim(), value.trim())) else { return };
-        let words: Vec<&str> = value.split([' ', '\t', '=', '"', '\'']).filter(|word| !word.is_empty()).collect();
-        let after = |names: &[&str]| {
-            let pair = words.windows(2).rfind(|pair| names.contains(&pair[0]))?;
-            Some(NamedPath { path: pair[1].to_owned(), origin: origin.clone() })
-        };
+        let Some((key, value)) = setting.split_once('=') else { return };
+        let value = expand_specifiers(value.trim());
+        let named = |path: &str| NamedPath { path: path.to_owned(), origin: origin.clone() };
 
-        let (paths, data_dir, config) = match key {
-            "Environment" => (&mut self.variables, after(&[&DATA_DIR.variable()]), after(&[CONFIG_VARIABLE])),
-            "ExecStart" => (&mut self.flags, after(&["--data-dir", "-d"]), after(&["--config"])),
+        // An empty value resets a setting.
+        match key.trim() {
+            "ExecStart" => self.command = Some((split_words(&value), origin.clone())),
+            "Environment" if value.is_empty() => self.variables.clear(),
+            "Environment" => {
+                for (name, value) in split_words(&value).iter().filter_map(|word| word.split_once('=')) {
+                    self.variables.insert(name.to_owned(), named(value));
+                }
+            }
+            "StateDirectory" => {
+                self.variables.insert("STATE_DIRECTORY".to_owned(), named(&format!("/var/lib/{value}")));
+            }
+            "EnvironmentFile" if value.is_empty() => {
+                self.other_environment_files.clear();
+                self.drops_usual_files = true;
+            }
             "EnvironmentFile" => {
                 let path = value.trim_start_matches('-');
-                if path.is_empty() {
-                    self.other_environment_files.clear();
-                    self.drops_usual_files = true;
-                } else if self.drops_usual_files || !ENVIRONMENT_FILES.contains(&path) {
-                    self.other_environment_files.push(NamedPath { path: path.to_owned(), origin: origin.clone() });
+                if self.drops_usual_files || !ENVIRONMENT_FILES.contains(&path) {
+                    self.other_environment_files.push(named(path));
                 }
-                return;
             }
-            _ => return,
+            _ => {}
+        }
+    }
+
+    /// Returns the environment files that the service loads, in order.
+    pub(super) fn environment_files(&self) -> Vec<&Path> {
+        let usual = if self.drops_usual_files { &[][..] } else { &ENVIRONMENT_FILES };
+        let added = self.other_environment_files.iter().map(|named| named.path.as_str());
+        usual.iter().copied().chain(added).map(Path::new).collect()
+    }
+
+    /// Returns the paths that the service gets from its flags or, failing that, from its variables. `in_files` has the
+    /// variables of its environment files.
+    pub(super) fn paths(&self, in_files: &BTreeMap<String, FileVariable>) -> ServicePaths {
+        let variable = |name: &str| match in_files.get(name) {
+            Some(FileVariable { value, path, line }) => {
+                Some(NamedPath { path: value.clone(), origin: OptionOrigin::File { path: path.clone(), line: *line } })
+            }
+            None => self.variables.get(name).cloned(),
+        };
+        let flag = |names: &[&str]| {
+            let (words, origin) = self.command.as_ref()?;
+            let arguments = expand_command(words, |name| variable(name).map(|named| named.path));
+            Some(NamedPath { path: flag_value(&arguments, names)?.to_owned(), origin: origin.clone() })
         };
 
-        // An empty value resets the setting.
-        if value.is_empty() {
-            *paths = ServicePaths::default();
+        let is_set = |named: &NamedPath| !named.path.is_empty();
+        ServicePaths {
+            data_dir: flag(&["--data-dir", "-d"]).or_else(|| variable(&DATA_DIR.variable())).filter(is_set),
+            config: flag(&["--config", "-c"]).or_else(|| variable(CONFIG_VARIABLE)).filter(is_set),
         }
-        paths.data_dir = data_dir.or(paths.data_dir.take());
-        paths.config = config.or(paths.config.take());
     }
+}
+
+/// Returns the last value that `arguments` give to the flag with one of these names.
+fn flag_value<'a>(arguments: &'a [String], names: &[&str]) -> Option<&'a str> {
+    let value_at = |index: usize, name: &str| match arguments[index].strip_prefix(name)? {
+        "" => arguments.get(index + 1).map(String::as_str),
+        attached if name.starts_with("--") => attached.strip_prefix('='),
+        attached => Some(attached.trim_start_matches('=')),
+    };
+    (0..arguments.len()).rev().find_map(|index| names.iter().find_map(|name| value_at(index, name)))
 }
 
 #[cfg(test)]
@@ -131,7 +172,9 @@ mod tests {
 
     #[test]
     fn shipped_unit_selects_nothing() {
-        assert_eq!(read(include_str!("../../../../systemd/quorate-server.service")), UnitSettings::default());
+        let unit = read(include_str!("../../../../systemd/quorate-server.service"));
+        assert_eq!(unit.paths(&BTreeMap::new()), ServicePaths::default());
+        assert_eq!(unit.environment_files(), ENVIRONMENT_FILES.map(Path::new));
     }
 
     #[test]
@@ -144,16 +187,20 @@ mod tests {
             ("ExecStart=quorate server -d /old\nExecStart=\nExecStart=quorate server", None),
             ("Environment=QUORATE_DATA_DIR=/srv/x\nExecStart=\nExecStart=quorate server", Some("/srv/x")),
             ("ExecStart=quorate server -d /srv/x\nEnvironment=QUORATE_DATA_DIR=/srv/y", Some("/srv/x")),
+            ("Environment=DIR=/srv/x\nExecStart=quorate server --data-dir=${DIR}", Some("/srv/x")),
+            ("ExecStart=quorate server $OPTIONS\nEnvironment=\"OPTIONS=--debug -d/srv/x\"", Some("/srv/x")),
+            ("Environment=IN_FILE=--debug\nExecStart=quorate server $IN_FILE", Some("/srv/file")),
+            ("ExecStart=quorate server -d %S/quorate", Some("/var/lib/quorate")),
+            ("StateDirectory=etcd\nExecStart=quorate server -d $STATE_DIRECTORY", Some("/var/lib/etcd")),
+            ("ExecStart=/bin/sh -c 'exec quorate server $IN_FILE'", Some("/srv/file")),
+            ("Environment=QUORATE_DATA_DIR=/srv/x\nEnvironment=", None),
             ("# Environment=QUORATE_DATA_DIR=/srv/x", None),
             ("ExecStartPre=/usr/bin/install -d /srv/x", None),
             ("RequiresMountsFor=/srv/x", None),
         ] {
-            let unit = read(text);
-            assert_eq!(
-                unit.flags.data_dir.or(unit.variables.data_dir).map(|dir| dir.path).as_deref(),
-                expected,
-                "{text}"
-            );
+            let in_file = FileVariable { value: "--data-dir /srv/file".into(), path: "server.env".into(), line: 1 };
+            let paths = read(text).paths(&[("IN_FILE".to_owned(), in_file)].into());
+            assert_eq!(paths.data_dir.map(|dir| dir.path).as_deref(), expected, "{text}");
         }
     }
 }
