@@ -215,7 +215,23 @@ fn parse_zap(line: &str) -> Option<LogLine> {
     fields.remove("ts");
     // The supervisor shows the error report separately.
     fields.remove(ErrorReport::FIELD);
+    mask_login_tokens(&mut fields);
     Some(LogLine { level, message, fields })
+}
+
+/// Masks the login tokens that etcd logs when it rejects a token, expires one, or is slow to apply a login
+/// (`server/auth` and `InternalRaftStringer` in `api/etcdserverpb`).
+fn mask_login_tokens(fields: &mut Map<String, Value>) {
+    const IN_REQUEST: &str = "simple_token:";
+
+    for (name, value) in fields {
+        let Value::String(text) = value else { continue };
+        if name == "token" {
+            "***".clone_into(text);
+        } else if let Some((before, _)) = text.split_once(IN_REQUEST) {
+            *text = format!("{before}{IN_REQUEST}***");
+        }
+    }
 }
 
 /// Parses the text format of etcd 3.4, such as `2026-11-21 03:50:00.123456 W | etcdserver: message`.
@@ -420,5 +436,17 @@ mod tests {
         let asked_meanwhile = OutputTail::new(&ETCD_LOG_FORMAT, false);
         asked_meanwhile.push("panic: failed to find local ID in cluster members");
         assert_eq!(code(&asked_meanwhile), Some(ErrorCode::MemberRemoved));
+    }
+
+    #[test]
+    fn login_tokens_are_masked() {
+        for line in [
+            r#"{"level":"warn","msg":"invalid auth token","token":"KXoASIMCcKtXaHcE.17"}"#,
+            r#"{"level":"info","msg":"deleted a simple token","user-name":"root","token":"KXoASIMCcKtXaHcE.17"}"#,
+            r#"{"level":"warn","msg":"slow","request":"authenticate:<name:root simple_token:KXoASIMCcKtXaHcE>"}"#,
+        ] {
+            let fields = Value::Object(parse_line(line).fields).to_string();
+            assert!(fields.contains("***") && !fields.contains("KXoA"), "{fields}");
+        }
     }
 }

@@ -23,8 +23,8 @@ use quorate_etcd::child::output::{DROPPED_LINES, set_verbose};
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::filter::{Targets, filter_fn};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -53,10 +53,16 @@ pub fn start(format: LogFormat, debug: bool) -> Result<(LogControl, LogFlushGuar
         })
         .with_writer(move || backlog.clone());
     // Tests can call this twice in one process, in which case the first subscriber stays in place.
-    let _ = tracing_subscriber::registry().with(filter).with(lines).try_init();
+    let _ = tracing_subscriber::registry().with(filter).with(filter_fn(is_safe_to_log)).with(lines).try_init();
     // Initialize the counter, so that the metric exists before any line is dropped.
     DROPPED_LINES.store(0, Ordering::Relaxed);
     Ok((control, guard))
+}
+
+/// Rejects the details that libraries log, whatever the filter asks for. They include S3 credentials and the bodies of
+/// requests.
+fn is_safe_to_log(line: &Metadata<'_>) -> bool {
+    *line.level() <= Level::WARN || [target::PROGRAM, "etcd"].contains(&target::displayed(line.target()))
 }
 
 /// A handle for changing the log format and level at runtime.
