@@ -87,6 +87,8 @@ pub(super) fn run(given: &RawOptions, args: &AdoptArgs) -> Result<AppExitCode, A
 }
 
 async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppError> {
+    // The plan keeps a launcher's certificate in a temporary directory.
+    interrupt::listen();
     let planned = adopt::plan(request).await?;
     let plan = &planned.plan;
     launcher::check_ports_beside(&planned.config, plan.pid)?;

@@ -50,6 +50,9 @@ pub(super) fn confirm(question: &str, is_confirmed: bool) -> Result<(), AppError
     if !will_prompt(is_confirmed) {
         return if is_confirmed { Ok(()) } else { Err(NoTerminal.into()) };
     }
+
+    // Ctrl-C is a common way to decline, and must not leave temporary files behind.
+    crate::cli::interrupt::listen();
     output::print_stderr(&format!("{question} [y/N] "));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);

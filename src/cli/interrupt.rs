@@ -111,6 +111,7 @@ fn handle_signals(ready: &SyncSender<()>) {
         // The directory may be gone already. If it cannot be removed, the next command removes it.
         let _ = durable::remove_dir_all(dir);
     }
+    durable::remove_temporary_dirs();
     terminal::clear_progress();
     let explanation = if ending.explanation.is_empty() { "" } else { ": " };
     output::print_stderr(&format!("quorate: interrupted ({name}){explanation}{}\n", ending.explanation));

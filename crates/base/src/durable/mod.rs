@@ -33,5 +33,5 @@ pub use file::{
     copy, copy_range, create, create_anonymous, link, open_lock, open_read_write, preallocate, probe, remove_file,
     remove_files, rewrite_open, set_length, sync, write_at, write_back, write_file, write_if_changed, write_stream,
 };
-pub use pending::{PendingDir, PendingFile, create_pending_dir};
+pub use pending::{PendingDir, PendingFile, create_pending_dir, remove_temporary_dirs};
 pub use sweep::{sweep, sweep_named};

@@ -10,6 +10,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 use crate::durable::access::PRIVATE_DIR_MODE;
 use crate::durable::dir::{sync_parent, undo_umask};
 use crate::durable::dir_error::DirError;
@@ -18,6 +20,21 @@ use crate::durable::error::{PathContext as _, WriteError};
 use crate::durable::file::create_file_new;
 use crate::durable::temporary::TemporaryEntry;
 use crate::durable::{error, temporary};
+use crate::host;
+
+/// This process's pending directories in the system's temporary directory. They may have keys or decrypted data, and
+/// no server sweeps that directory.
+static IN_TEMP_DIR: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Removes this process's pending directories from the system's temporary directory. Call it just before an exit that
+/// skips the destructors. No such directory can be created or published afterwards.
+pub fn remove_temporary_dirs() {
+    let paths = IN_TEMP_DIR.lock();
+    for path in paths.iter() {
+        let _ = crate::durable::remove_dir_all(path);
+    }
+    std::mem::forget(paths);
+}
 use crate::faults;
 
 /// A file that has a temporary name until it is published. It is removed if it is dropped before then.
@@ -129,6 +146,10 @@ pub fn create_pending_dir(path: &Path) -> Result<PendingDir, WriteError> {
     let TemporaryEntry { name, file } = temporary::create(label, make).on(act, path)?;
     let dir = DirHandle::from_file(file, parent.path().join(&name)).map_err(refused).on(act, path)?;
     let pending = PendingDir { parent, name, dir };
+
+    if error::parent(path) == host::temp_dir() {
+        IN_TEMP_DIR.lock().push(pending.path().to_path_buf());
+    }
     pending.parent.sync().map_err(|error| error.source).on(act, path)?;
     Ok(pending)
 }
@@ -152,6 +173,7 @@ impl PendingDir {
     /// # Errors
     /// Fails if the directory cannot be renamed, or if the new name cannot be made durable.
     pub fn publish(self, to: &Path) -> Result<(), DirError> {
+        self.unregister();
         self.parent.rename(&self.name, &self.parent, to.file_name().unwrap_or_default())
     }
 
@@ -161,6 +183,7 @@ impl PendingDir {
     /// # Errors
     /// Fails if an entry cannot be renamed, or if the new names cannot be made durable.
     pub fn publish_into(self, names: &[&str], to: &DirHandle) -> Result<(), DirError> {
+        self.unregister();
         for (count, name) in names.iter().enumerate() {
             if let Err(error) = self.dir.rename(name, to, name) {
                 // Move the earlier entries back, so that they are removed with the directory. Only the first error is
@@ -173,6 +196,10 @@ impl PendingDir {
         }
         Ok(())
     }
+
+    fn unregister(&self) {
+        IN_TEMP_DIR.lock().retain(|path| path != self.path());
+    }
 }
 
 impl Drop for PendingDir {
@@ -182,5 +209,6 @@ impl Drop for PendingDir {
             let path = self.path().display();
             tracing::warn!(%path, %error, "cannot remove an unfinished directory; remove it manually");
         }
+        self.unregister();
     }
 }
