@@ -107,7 +107,8 @@ async fn renew_if_due(
             let owner = wanted.certificate.owner.unwrap_or_default();
             let failure = closed.map(|closed| {
                 let next =
-                    "set `directory` to a directory that this user can access, or grant access: chmod o+x ".to_owned();
+                    "set `directory` to a directory that this user can access, or let every user enter it: chmod o+x "
+                        .to_owned();
                 (format!("{owner} cannot access {}", closed.display()), Some(next + &closed.to_string_lossy()))
             });
             return ClientCertStatus { name, not_after: Some(not_after), failure };

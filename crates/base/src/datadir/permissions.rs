@@ -70,7 +70,9 @@ diagnostic! { DataDirError [Write, Held] {
         shell::quote_path(path)
     ),
     Self::NotADirectory(path) => NotADirectory("move {} out of the way, or choose another --data-dir", shell::quote_path(path)),
-    Self::NotTraversable { path, .. } => NotTraversable("chmod o+x {}, or choose another --data-dir", shell::quote_path(path)),
+    Self::NotTraversable { path, .. } => NotTraversable(
+        "choose another --data-dir, or let every user enter that directory: chmod o+x {}", shell::quote_path(path)
+    ),
 }}
 
 /// A correction that was made to the permissions of a file or directory.

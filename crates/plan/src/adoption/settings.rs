@@ -34,6 +34,21 @@ const UNSUPPORTED_SWITCHES: [(&str, &str); 5] = [
     ("peer-skip-client-san-verification", "quorate always checks the addresses in peer certificates"),
     ("experimental-peer-skip-client-san-verification", "quorate always checks the addresses in peer certificates"),
 ];
+/// The unsupported flags that keep somebody out, each with what its removal allows.
+const ACCESS_CONTROLS: [(&str, &str); 5] = [
+    ("peer-cert-allowed-cn", OPENS_PEER_PORT),
+    ("peer-cert-allowed-hostname", OPENS_PEER_PORT),
+    (
+        "client-cert-allowed-hostname",
+        "Without that flag, every certificate from the trusted CAs can connect as a client, so enable authentication \
+         first if those CAs have issued certificates to others",
+    ),
+    ("auto-tls", "Give the members certificates from a CA instead, or their clients' traffic is no longer encrypted"),
+    ("peer-auto-tls", "Give the members certificates from a CA instead, or their traffic is no longer encrypted"),
+];
+const OPENS_PEER_PORT: &str = "Without that flag, every certificate from the peers' CA can reach the peer port, which \
+    checks no users. That includes the clients' certificates if they have the same CA. After the last host, `quorate \
+    certificate rotate-ca` gives the peers a CA of their own";
 /// The flags that are not passed on in `etcd-arg`, because they have their own option or quorate decides about them.
 const REPLACED_FLAGS: [&str; 7] = [
     "heartbeat-interval",
@@ -106,7 +121,9 @@ fn address_of(url: &EtcdUrl) -> Option<IpAddr> {
 pub fn check_flags(flags: &EtcdFlags) -> Result<(), AdoptionRefusal> {
     let given = UNSUPPORTED_FLAGS.iter().filter(|(key, _)| flags.get(key).is_some());
     if let Some((key, why)) = given.chain(UNSUPPORTED_SWITCHES.iter().filter(|(key, _)| flags.is_on(key))).next() {
-        let next = format!("remove {key} from every member, with a rolling restart. Otherwise, {USE_SNAPSHOT}");
+        let control = ACCESS_CONTROLS.iter().find(|(control, _)| control == key);
+        let opened = control.map(|(_, opened)| format!(". {opened}")).unwrap_or_default();
+        let next = format!("remove {key} from every member, with a rolling restart{opened}. Otherwise, {USE_SNAPSHOT}");
         return Err(AdoptionRefusal::new(format!("etcd runs with {key}, but {why}"), next));
     }
     if peer_urls(flags)?.iter().any(|url| url.is_tls) && flags.get("peer-trusted-ca-file").is_none() {
@@ -326,6 +343,20 @@ mod tests {
             [("/var/lib/etcd", true), ("/etcd", true), ("/usr/local/etcd/data", false), ("/etc/etcd/data", false)]
         {
             assert_eq!(check_data_dir(Path::new(dir)).is_ok(), is_accepted, "{dir}");
+        }
+    }
+
+    #[test]
+    fn advice_to_remove_an_access_control_says_what_that_opens() {
+        for (flag, opened) in [
+            ("--peer-cert-allowed-cn=etcd", "peer port"),
+            ("--peer-cert-allowed-hostname=etcd", "peer port"),
+            ("--client-cert-allowed-hostname=app", "connect as a client"),
+            ("--auto-tls", "no longer encrypted"),
+            ("--peer-auto-tls", "no longer encrypted"),
+        ] {
+            let refusal = check_flags(&EtcdFlags::of_process(&[flag.to_owned()], &[])).unwrap_err();
+            assert!(refusal.next.contains(opened), "{flag}: {}", refusal.next);
         }
     }
 }

@@ -222,11 +222,12 @@ diagnostic! { S3Error {
     ),
     Self { kind: S3ErrorKind::Tls, .. } => S3Tls(
         "set etcd-s3-endpoint-ca to the object store's CA certificate. If the object store uses plain HTTP, set \
-         etcd-s3-insecure instead"
+         etcd-s3-insecure instead, which lets anyone on the network read backups that are not encrypted"
     ),
     Self { kind: S3ErrorKind::NotTls, .. } => S3Tls(
         "if the object store uses plain HTTP, set etcd-s3-endpoint to http://HOST:PORT, or set it to HOST:PORT and \
-         enable etcd-s3-insecure. Otherwise, check the port in etcd-s3-endpoint"
+         enable etcd-s3-insecure. Anyone on the network can then read backups that are not encrypted. Otherwise, check \
+         the port in etcd-s3-endpoint"
     ),
     Self { kind: S3ErrorKind::Proxy, .. } => S3Proxy(
         "check etcd-s3-proxy (`none` disables the proxy), HTTPS_PROXY and NO_PROXY"

@@ -79,7 +79,10 @@ impl LoginError {
             Self::Method { why, next } => return target.misconfigured(why, next),
             Self::NoTls => {
                 let off = if target.endpoint.kind == DatabaseKind::Postgres { "sslmode=disable" } else { "tls=false" };
-                let next = format!("enable TLS on the database, or set {off} in datastore-endpoint");
+                let next = format!(
+                    "enable TLS on the database, or set {off} in datastore-endpoint, which lets anyone on the network \
+                     read and change the data"
+                );
                 ("the server does not support TLS".to_owned(), next)
             }
             Self::File(error) => {
@@ -109,7 +112,8 @@ fn explain_handshake(error: &rustls::Error, target: &ConnectTarget<'_>) -> (Stri
         }
         InvalidCertificate(Invalid::NotValidForNameContext { presented, .. }) => (
             format!("its certificate is valid for [{}], but not for {}", presented.join(", "), target.host_name()),
-            "use a name from the certificate in datastore-endpoint, or add sslmode=verify-ca to check only the CA",
+            "use a name from the certificate in datastore-endpoint, or add sslmode=verify-ca, which lets any host \
+             with a certificate from that CA pose as the database",
         ),
         InvalidCertificate(
             Invalid::Expired
