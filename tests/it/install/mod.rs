@@ -12,3 +12,4 @@ mod rke1;
 mod rke2;
 mod script;
 mod service;
+mod unprivileged;

@@ -1,0 +1,41 @@
+//! The package runs without root, with the commands that the manual prints.
+
+use crate::install::machine::Machine;
+
+/// Returns the indented blocks in the manual's section on running without root.
+fn documented_blocks() -> Vec<String> {
+    let page = include_str!("../../../docs/start/install.md");
+    let section = page.split("\n## Run without root\n").nth(1).unwrap().split("\n## ").next().unwrap();
+    let blocks = section.split("\n\n").filter(|block| block.starts_with("    "));
+    blocks.map(|block| block.lines().flat_map(|line| [&line[4..], "\n"]).collect()).collect()
+}
+
+#[test]
+fn existing_server_switches_to_an_ordinary_user() {
+    let Some(machine) = Machine::boot() else { return };
+    machine.must("apt-get install -y /dist/quorate_*.deb");
+    machine.write("/etc/quorate/token", "7f3a9c2e51b8d0467f3a9c2e51b8d046");
+    machine.must("chmod 600 /etc/quorate/token && echo 'token-file: /etc/quorate/token' >>/etc/quorate/config.yaml");
+    machine.must("systemctl enable --now quorate-server && quorate etcdctl put key good");
+
+    let blocks = documented_blocks();
+    let [drop_in, switch, restore] = blocks.as_slice() else { panic!("{blocks:?}") };
+    machine.write("/etc/systemd/system/quorate-server.service.d/user.conf", drop_in);
+    machine.must(&format!("set -e\n{switch}"));
+
+    let process = machine.must(&format!("grep -E '^(Uid|CapEff)' /proc/{}/status", machine.main_pid()));
+    assert!(!process.contains("Uid:\t0") && process.contains("CapEff:\t0000000000000000"), "{process}");
+
+    // Root can still use the commands that ask the server, and leaves no file that the server cannot use.
+    machine.must("quorate backup && quorate status && quorate doctor && systemctl reload quorate-server");
+    machine.must("quorate certificate rotate-ca && quorate certificate rotate-ca --drop-old");
+    machine.must("quorate certificate client app && quorate rolling-restart && quorate backup");
+    machine.must("apt-get install --reinstall -y /dist/quorate_*.deb && quorate etcdctl put key bad");
+
+    machine.must("systemctl stop quorate-server");
+    assert_ne!(machine.run("quorate restore latest --yes").code, Some(0));
+    machine.must(&format!("{} --yes", restore.trim()));
+    machine.must("systemctl start quorate-server");
+    assert_eq!(machine.get("key"), "good");
+    assert_eq!(machine.must("find /var/lib/quorate ! -user quorate"), "");
+}
