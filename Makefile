@@ -168,10 +168,11 @@ soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete a
 soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 2 robustness::
 
-soak-upgrades: $(SOAK_TOOLS) outdated-etcd ## Upgrade from quorate 0.3.0, 0.4.0 and 0.5.0, and between versions of etcd
+soak-upgrades: $(SOAK_TOOLS) outdated-etcd ## Upgrade from quorate 0.3.0 to 0.6.0, and between versions of etcd
 	scripts/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
 	scripts/build-released.sh 91174759 target/released/91174759 || [ $$? = 3 ]
 	scripts/build-released.sh 589f65bc target/released/589f65bc || [ $$? = 3 ]
+	scripts/build-released.sh a2f35463 target/released/a2f35463 || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output released::upgrade:: etcd_versions::
 
 soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS

@@ -259,6 +259,7 @@ pub mod pki {
     }
 
     pub mod tls {
+        pub use quorate_pki::ca_file::etcd_roots as authorities;
         pub use quorate_pki::tls::{AcceptAnyServerCert as AnyCertificate, *};
     }
 }

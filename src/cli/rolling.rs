@@ -47,13 +47,18 @@ pub(super) fn dry_run(
     act: RollingAction,
     format: OutputFormat,
 ) -> Result<AppExitCode, AppError> {
-    let status = send_request(target, &RollingRequest { act, is_dry_run: true })?;
+    let status = plan(target, act)?;
     if !output::print_structured(&status, format)? {
         let nodes: Vec<String> = status.steps.iter().map(|step| escape_control(&step.node)).collect();
         let skipped = skipped_note(&status);
         output::print_stdout(&format!("all members are serving; the order would be {}{skipped}\n", nodes.join(", ")))?;
     }
     Ok(AppExitCode::Done)
+}
+
+/// Checks that the operation could start, and returns the order of the servers.
+pub(super) fn plan(target: &ControlTarget, act: RollingAction) -> Result<RollingStatus, AppError> {
+    send_request(target, &RollingRequest { act, is_dry_run: true })
 }
 
 fn send_request(target: &ControlTarget, request: &RollingRequest) -> Result<RollingStatus, AppError> {

@@ -27,3 +27,4 @@ mod robustness;
 mod s3;
 mod snapshot;
 mod structure;
+mod trust;

@@ -113,6 +113,9 @@ pub struct ServerStatus {
     #[serde(default)]
     pub incidents: Vec<Incident>,
     pub certificates: Vec<CertificateValidity>,
+    /// True if the server tells the chain of a CA from the CAs that it trusts, which 0.6.0 and earlier do not.
+    #[serde(default)]
+    pub limits_trust: bool,
     /// The cluster's maintenance mode, while it is on.
     #[serde(default)]
     pub maintenance: Option<MaintenanceMode>,

@@ -5,6 +5,7 @@
 use quorate_base::error::ErrorReport;
 use quorate_pki::kdf::KdfParameters;
 use quorate_pki::proof::PROOF_BYTES;
+use quorate_pki::{CaBundle, CaKeyPair, PEER_CA, PkiError, SERVER_CA};
 use serde::{Deserialize, Serialize};
 
 /// The response to `GET /v1/token`.
@@ -101,6 +102,17 @@ pub struct CaFiles {
     pub server_key: String,
     pub peer_certificate: String,
     pub peer_key: String,
+}
+
+impl CaFiles {
+    /// Returns the CAs in these files, each with only its chain.
+    pub fn to_bundle(&self) -> Result<CaBundle, PkiError> {
+        Ok(CaBundle {
+            server: CaKeyPair::from_files(SERVER_CA, &self.server_certificate, &self.server_key)?,
+            peer: CaKeyPair::from_files(PEER_CA, &self.peer_certificate, &self.peer_key)?,
+            client: None,
+        })
+    }
 }
 
 /// The request for `POST /v1/authorities`, which prepares new CAs for a rotation.

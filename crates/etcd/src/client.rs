@@ -11,6 +11,7 @@ use etcd_client::{AlarmAction, AlarmType, Certificate, Client, ConnectOptions, I
 use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{causes, diagnostic};
+use quorate_pki::{CaFile, SERVER_CA};
 use quorate_plan::membership::{ListedMember, free_peer_url};
 use serde::{Deserialize, Serialize};
 
@@ -248,8 +249,9 @@ impl EtcdClient {
         Box::pin(async move {
             let read = |path: PathBuf| fs::read(&path).map_err(|source| ClientError::Certificate { path, source });
             let launcher = data.certificate("launcher");
+            let cas = read(data.certificate(SERVER_CA).certificate)?;
             let tls = TlsOptions::new()
-                .ca_certificate(Certificate::from_pem(read(data.certificate("server-ca").certificate)?))
+                .ca_certificate(Certificate::from_pem(CaFile::parse(&String::from_utf8_lossy(&cas), "").pem_for_etcd()))
                 .identity(Identity::from_pem(read(launcher.certificate)?, read(launcher.key)?));
             let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
             // Only a member that has not been adopted yet serves plain HTTP.

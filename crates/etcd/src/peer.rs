@@ -17,8 +17,9 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::diagnostic;
+use quorate_pki::ca_file::etcd_roots;
 use quorate_pki::tls::{TlsIdentity, invalid, provider};
-use quorate_pki::{PEER_CA, PEER_LEAF, PkiError, tls};
+use quorate_pki::{PEER_CA, PEER_LEAF, PkiError};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -89,7 +90,7 @@ pub(crate) fn get_with_headers<'a>(
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| invalid(PEER_LEAF, error))?
-            .with_root_certificates(tls::authorities(data, PEER_CA)?)
+            .with_root_certificates(etcd_roots(data, PEER_CA)?)
             .with_client_auth_cert(chain, key)
             .map_err(|error| invalid(PEER_LEAF, error))?;
         let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await;
@@ -207,7 +208,7 @@ pub async fn look(data: &DataDir, url: &str) -> Result<PeerProbe, ProbeError> {
 /// release the port.
 pub async fn answer(data: DataDir, listener: TcpListener, nonce: String) -> Result<(), ProbeError> {
     let TlsIdentity { chain, key } = TlsIdentity::load(&data, PEER_LEAF)?;
-    let roots = Arc::new(tls::authorities(&data, PEER_CA)?);
+    let roots = Arc::new(etcd_roots(&data, PEER_CA)?);
     let clients = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()

@@ -12,6 +12,8 @@ use quorate_base::datadir::DataDir;
 use quorate_base::host;
 use quorate_base::version::EtcdVersion;
 use quorate_config::{Config, EtcdArg};
+use quorate_pki::ca_file::etcd_trust_file;
+use quorate_pki::{PEER_CA, SERVER_CA};
 
 use crate::client_socket;
 
@@ -299,7 +301,8 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
     all.push(EtcdFlag::new("auto-compaction-mode", "periodic"));
     all.push(EtcdFlag::new("auto-compaction-retention", "1h"));
     all.push(EtcdFlag::new("log-outputs", "stderr"));
-    all.push(EtcdFlag::new("log-level", if config.debug { "debug" } else { "info" }));
+    // At the level `debug`, etcd logs every request with its values, password hashes and login tokens.
+    all.push(EtcdFlag::new("log-level", "info"));
     let is_wanted = |row: &&VersionedFlag| identity.is_compared || row.purpose != CHECK_AT_START;
     for row in VERSIONED_FLAGS.iter().filter(|row| row.from <= version && version < row.until).filter(is_wanted) {
         set_flag(&mut all, row.key, row.value);
@@ -333,7 +336,10 @@ pub fn rehearsal_settings(
     };
     let mut all = settings(config, data, &identity, version);
     isolate_on_loopback(&mut all, dir, ports);
-    set_flag(&mut all, "log-level", "info");
+    // A server that has not started since its upgrade has not written the files for etcd yet.
+    for (flag, name) in [("trusted-ca-file", SERVER_CA), ("peer-trusted-ca-file", PEER_CA)] {
+        set_flag(&mut all, flag, &data.certificate(name).certificate.to_string_lossy());
+    }
     if File::open(data.certificate("server-client").key).is_err() {
         let is_for_tls = |key: &str| {
             let key = key.strip_prefix("peer-").unwrap_or(key);
@@ -374,18 +380,21 @@ pub fn isolated_settings(
     let mut all = settings(config, trust, identity, version);
     isolate_on_loopback(&mut all, dir, ports);
     set_flag(&mut all, "quota-backend-bytes", &quota.to_string());
-    set_flag(&mut all, "log-level", if config.debug { "debug" } else { "error" });
+    set_flag(&mut all, "log-level", if config.debug { "info" } else { "error" });
     all
 }
 
 fn tls_flags(data: &DataDir) -> Vec<EtcdFlag> {
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     let mut all = Vec::new();
-    for (prefix, leaf, authority) in [("", "server-client", "server-ca"), ("peer-", "peer-server-client", "peer-ca")] {
+    for (prefix, leaf, authority) in [("", "server-client", SERVER_CA), ("peer-", "peer-server-client", PEER_CA)] {
         let files = data.certificate(leaf);
         all.push(EtcdFlag::new(&format!("{prefix}cert-file"), text(files.certificate)));
         all.push(EtcdFlag::new(&format!("{prefix}key-file"), text(files.key)));
-        all.push(EtcdFlag::new(&format!("{prefix}trusted-ca-file"), text(data.certificate(authority).certificate)));
+        all.push(EtcdFlag::new(
+            &format!("{prefix}trusted-ca-file"),
+            text(etcd_trust_file(data, authority).certificate),
+        ));
         all.push(EtcdFlag::new(&format!("{prefix}client-cert-auth"), "true"));
     }
     all

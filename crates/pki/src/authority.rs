@@ -10,13 +10,15 @@ use aws_lc_rs::hkdf;
 use quorate_base::datadir::{CertificatePaths, DataDir};
 use quorate_base::secret::Secret;
 use quorate_base::{clock, durable, random};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use rustls_pki_types::CertificateDer;
-use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::ca_file::{CaFile, TrustScope};
 use crate::error::PkiError;
 use crate::kdf::KEY_BYTES;
-use crate::tls::{der_certificates, read_if_exists, to_system_time};
+use crate::signer::CaSigner;
+use crate::tls::{der_certificates, key_pair_in, read_if_exists, to_system_time};
+use crate::x509::{self, GENERATED_NAME_PREFIX};
 
 /// The base file name of the CA that signs server and client certificates.
 pub const SERVER_CA: &str = "server-ca";
@@ -29,6 +31,8 @@ const CA_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
 /// Certificates are backdated by this much, so that peers whose clocks are behind accept them.
 pub(super) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(300);
 
+const KEY_MISMATCH: &str = "the key does not match the certificate";
+
 /// Where a CA comes from, if the data directory does not already have the right CA.
 #[derive(Clone, Copy, Debug)]
 pub enum CaSource<'a> {
@@ -37,7 +41,7 @@ pub enum CaSource<'a> {
     /// Fail, because this server should already have the CA.
     MustExist,
     /// Use the CAs received from the cluster that this server is joining. They replace a CA on disk that shares a
-    /// certificate with them. An unrelated CA on disk is an error.
+    /// key with them. An unrelated CA on disk is an error.
     Received(&'a CaBundle),
 }
 
@@ -64,44 +68,41 @@ impl CaKeyPair {
         let key = KeyPair::generate().map_err(failed)?;
         // The random suffix keeps the name unique, even if two CAs are created in the same second.
         let unique = random::random_bytes::<4>().map(hex::encode).map_err(PkiError::Random)?;
-        let params = root_ca_parameters(format!("quorate-etcd-{name}@{}-{unique}", clock::unix_seconds(now)), now);
+        let name = format!("{GENERATED_NAME_PREFIX}{name}@{}-{unique}", clock::unix_seconds(now));
+        let mut params = root_ca_parameters(name, now);
         let mut certificate = params.self_signed(&key).map_err(failed)?.pem();
+
         if let Some(present) = signed_by.filter(|present| present.may_sign_authorities()) {
-            let mut params = params;
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.not_after = present.leaf_expiry(now, CA_LIFETIME).into();
             params.use_authority_key_identifier_extension = true;
-            certificate += &params.signed_by(&key, present.issuer()).map_err(failed)?.pem();
+            certificate += &present.signer().issue(&params, &key).map_err(failed)?;
         }
         Ok(Self { certificate, key: Secret::new(key.serialize_pem()) })
     }
 
-    /// Returns this CA with the same name and key, and a full validity period that starts at `now`. Certificates that
-    /// it has issued stay valid, and clients that trust it continue to do so.
-    ///
-    /// # Errors
-    /// Fails if quorate did not create the CA, or if its certificate or key cannot be parsed.
-    pub(super) fn renewed(&self, files: &CertificatePaths, now: SystemTime) -> Result<Self, PkiError> {
-        let invalid = |why: &str| PkiError::CaInvalid { path: files.certificate.clone(), why: why.to_owned() };
-        let key =
-            KeyPair::from_pem(self.key.reveal()).map_err(|error| invalid(&format!("the key is invalid: {error}")))?;
-        let all = der_certificates(&self.certificate);
-        let own = all.iter().find(|der| is_root(der) && matches_key(der, &key));
-        let name = own.and_then(|der| {
-            let (_, parsed) = X509Certificate::from_der(der).ok()?;
-            let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-            name.starts_with("quorate-etcd-").then_some(name)
-        });
-        let name = name.ok_or_else(|| invalid("quorate did not create this CA, and cannot renew it"))?;
-        let failed = |source| PkiError::Issue { name: name.clone(), source };
-        let certificate = root_ca_parameters(name.clone(), now).self_signed(&key).map_err(failed)?.pem();
-        Ok(Self { certificate, key: self.key.clone() })
+    /// Returns the certificates, each with the scope in which it is trusted.
+    #[must_use]
+    pub fn file(&self) -> CaFile {
+        CaFile::parse(&self.certificate, self.key.reveal())
     }
 
-    /// Returns true if this CA contains any of the certificates in `pem`.
-    fn shares_certificate_with(&self, pem: &str) -> bool {
+    /// Returns a self-signed certificate with this CA's name and key, and a full validity period that starts at `now`.
+    /// Certificates that the CA has issued stay valid. `files` is only used in error messages.
+    pub(super) fn renewed_certificate(&self, files: &CertificatePaths, now: SystemTime) -> Result<String, PkiError> {
+        let invalid = |why: &str| PkiError::CaInvalid { path: files.certificate.clone(), why: why.to_owned() };
+        let key = key_pair_in(self.key.reveal()).map_err(|error| invalid(&format!("the key is invalid: {error}")))?;
+        let file = self.file();
+        let signing = file.signing().and_then(x509::parse).ok_or_else(|| invalid(KEY_MISMATCH))?;
+
+        let renewed = CaSigner::new(&signing, key).issue_own_root(root_ca_parameters(String::new(), now));
+        renewed.map_err(|source| PkiError::Issue { name: files.certificate.display().to_string(), source })
+    }
+
+    /// Returns true if this CA contains a certificate for any of the keys in `pem`.
+    fn shares_key_with(&self, pem: &str) -> bool {
         let ours = der_certificates(&self.certificate);
-        der_certificates(pem).iter().any(|der| ours.contains(der))
+        der_certificates(pem).iter().any(|theirs| ours.iter().any(|der| x509::have_same_key(der, theirs)))
     }
 }
 
@@ -210,35 +211,37 @@ impl CaBundle {
 
 /// A loaded CA that can sign certificates, together with any other CAs that are trusted during a rotation.
 pub struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
+    signer: CaSigner,
     /// The DER-encoded certificate that matches the private key.
     signing: Vec<u8>,
-    trusted: Vec<Vec<u8>>,
+    file: CaFile,
     not_after: SystemTime,
-    old_not_after: Option<SystemTime>,
 }
 
 impl CertificateAuthority {
     /// Loads the CA from `files`. If the CA is missing, `source` determines where it comes from.
     ///
     /// With [`CaSource::Received`], this also overwrites a CA on disk that differs from the received CA but shares a
-    /// certificate with it, as happens after a rotation.
+    /// key with it, as happens after a rotation.
     pub fn load(name: &str, files: &CertificatePaths, source: CaSource<'_>, now: SystemTime) -> Result<Self, PkiError> {
         let certificate = read_if_exists(&files.certificate)?;
         let key = read_if_exists(&files.key)?;
         match (certificate, key, source) {
             (Some(certificate), _, CaSource::Received(received))
-                if !received.get(name).shares_certificate_with(&certificate) =>
+                if !received.get(name).shares_key_with(&certificate) =>
             {
                 Err(PkiError::CaForeign(files.certificate.clone()))
             }
             // The CAs may have been rotated since this server was last in the cluster.
-            (Some(certificate), _, CaSource::Received(received))
-                if der_certificates(&certificate) != der_certificates(&received.get(name).certificate) =>
+            (Some(certificate), key, CaSource::Received(received))
+                if CaFile::parse(&certificate, key.as_deref().unwrap_or_default()) != received.get(name).file() =>
             {
                 Self::store(files, received.get(name), now)
             }
-            (Some(certificate), Some(key), _) => Self::parse(files, &certificate, &key, now),
+            (Some(certificate), Some(key), _) => {
+                let authority = Self::parse(files, &certificate, &key, now)?;
+                Ok(Self { file: authority.file.with_unrecorded_rotation(files)?, ..authority })
+            }
             // Either there is no CA yet, or an interrupted first start left only one of the two files.
             (_, _, CaSource::Received(received)) => Self::store(files, received.get(name), now),
             (Some(_), None, _) => {
@@ -270,38 +273,33 @@ impl CertificateAuthority {
         now: SystemTime,
     ) -> Result<Self, PkiError> {
         let unusable = |why: &str| PkiError::CaInvalid { path: files.certificate.clone(), why: why.to_owned() };
-        let key = KeyPair::from_pem(key).map_err(|error| unusable(&format!("the key is invalid: {error}")))?;
-        let trusted = der_certificates(certificate);
-        if trusted.is_empty() {
+        let file = CaFile::parse(certificate, key);
+        let key = key_pair_in(key).map_err(|error| unusable(&format!("the key is invalid: {error}")))?;
+
+        if file.all().is_empty() {
             return Err(unusable("no PEM certificate found"));
         }
-        let mut signing = None;
-        let mut not_before = std::time::SystemTime::UNIX_EPOCH;
-        for der in &trusted {
+        for der in file.all() {
             let (_, parsed) = X509Certificate::from_der(der).map_err(|error| unusable(&error.to_string()))?;
             if !parsed.is_ca() {
                 return Err(unusable("the file contains a certificate that is not a CA"));
             }
-            if parsed.public_key().subject_public_key.data.as_ref() == key.public_key_raw() {
-                signing.get_or_insert((der.clone(), to_system_time(parsed.validity().not_after)));
-                not_before = to_system_time(parsed.validity().not_before);
-            }
         }
-        let not_after_of =
-            |der: &Vec<u8>| Some(to_system_time(X509Certificate::from_der(der).ok()?.1.validity().not_after));
-        let old_not_after =
-            roots(&trusted).into_iter().filter(|der| !matches_key(der, &key)).filter_map(not_after_of).min();
-        let (signing, not_after) = signing.ok_or_else(|| unusable("the key does not match the certificate"))?;
+
+        let signing = file.signing().ok_or_else(|| unusable(KEY_MISMATCH))?.to_vec();
+        let (_, parsed) = X509Certificate::from_der(&signing).map_err(|error| unusable(&error.to_string()))?;
+        let not_before = to_system_time(parsed.validity().not_before);
+        let not_after = to_system_time(parsed.validity().not_after);
         if not_after <= now {
             return Err(PkiError::CaExpired { path: files.certificate.clone(), expired: clock::rfc3339(not_after) });
         }
         if now < not_before {
-            let (from, now) = (clock::rfc3339(not_before), clock::rfc3339(now));
-            return Err(PkiError::CaNotYetValid { path: files.certificate.clone(), from, now });
+            let path = files.certificate.clone();
+            return Err(PkiError::CaNotYetValid { path, from: clock::rfc3339(not_before), now: clock::rfc3339(now) });
         }
-        let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(signing.as_slice()), key)
-            .map_err(|error| unusable(&error.to_string()))?;
-        Ok(Self { issuer, signing, trusted, not_after, old_not_after })
+
+        let signer = CaSigner::new(&parsed, key);
+        Ok(Self { signer, signing, file, not_after })
     }
 
     /// Returns the SHA-256 hash of the signing certificate.
@@ -311,55 +309,36 @@ impl CertificateAuthority {
 
     /// Returns the cross-signed and intermediate certificates. They are appended to each leaf, for clients that only
     /// trust a CA higher up the chain.
-    pub(super) fn chain(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.trusted.iter().filter(|der| !is_root(der))
+    pub(super) fn chain(&self) -> impl Iterator<Item = &[u8]> {
+        self.file.all_chains().into_iter().filter(|der| !x509::is_root(der))
     }
 
-    /// Returns the earliest expiry among the root CAs that are still trusted but are not used for signing.
+    /// Returns the earliest expiry among the CAs of an unfinished rotation that are not used for signing.
     pub(super) fn old_ca_expiry(&self) -> Option<SystemTime> {
-        self.old_not_after
+        self.file.other_cas().into_iter().filter_map(x509::not_after).min()
     }
 
-    /// Returns true if this CA's path length constraint allows it to sign another CA.
+    /// Returns true if the path length constraints of this CA and its issuers allow it to sign another CA.
     fn may_sign_authorities(&self) -> bool {
-        let Ok((_, us)) = X509Certificate::from_der(&self.signing) else { return false };
-        let constraints = us.basic_constraints().ok().flatten();
-        constraints.is_some_and(|found| found.value.path_len_constraint.is_none_or(|length| length > 0))
+        (1..).zip(self.file.signing_chain()).all(|(cas_below, der)| x509::allows_cas_below(der, cas_below))
     }
 
-    /// Returns the signing certificate, followed by its chain of issuers.
-    pub(super) fn signing_chain(&self) -> Vec<Vec<u8>> {
-        let mut path = vec![self.signing.clone()];
-        while let Some(above) =
-            path.last().and_then(|last| self.find_issuer(last)).filter(|above| !path.contains(above))
-        {
-            path.push(above);
-        }
-        path
-    }
-
-    /// Returns true if the issuer name of `der` matches the signing CA or one of its issuers. Other trusted CAs do not
-    /// count, because clients may not have them yet.
+    /// Returns true if the signing CA or one of its issuers has issued `der`. Other trusted CAs do not count, because
+    /// clients may not have them yet.
     pub(super) fn is_issuer_of(&self, der: &[u8]) -> bool {
-        X509Certificate::from_der(der).is_ok_and(|(_, below)| contains_issuer(&self.signing_chain(), &below))
+        x509::parse(der).is_some_and(|below| self.file.signing_chain().iter().any(|ca| x509::has_issued(ca, &below)))
     }
 
-    /// Returns the trusted certificate whose subject is the issuer of `der`. Returns `None` for a root CA.
-    fn find_issuer(&self, der: &[u8]) -> Option<Vec<u8>> {
-        let (_, below) = X509Certificate::from_der(der).ok()?;
-        let is_above = |other: &&Vec<u8>| {
-            X509Certificate::from_der(other).is_ok_and(|(_, other)| other.subject().as_raw() == below.issuer().as_raw())
-        };
-        (!is_root(der)).then(|| self.trusted.iter().find(is_above).cloned()).flatten()
+    pub(super) fn is_imported(&self) -> bool {
+        x509::generated_name(&self.signing).is_none()
     }
 
-    pub(super) fn issuer(&self) -> &Issuer<'static, KeyPair> {
-        &self.issuer
+    pub(super) fn signer(&self) -> &CaSigner {
+        &self.signer
     }
 
-    /// Returns all trusted certificates, DER-encoded.
-    pub(super) fn trusted(&self) -> &[Vec<u8>] {
-        &self.trusted
+    pub(super) fn file(&self) -> &CaFile {
+        &self.file
     }
 
     /// Returns the time at which the signing certificate expires.
@@ -373,59 +352,15 @@ impl CertificateAuthority {
         (now + lifetime).min(self.not_after)
     }
 
-    /// Returns true if the issuer name of `leaf` matches any trusted CA.
+    /// Returns true if a CA that etcd trusts has issued `leaf`.
     pub(super) fn trusts_issuer_of(&self, leaf: &X509Certificate<'_>) -> bool {
-        contains_issuer(&self.trusted, leaf)
+        self.file.anchors(TrustScope::Etcd).iter().any(|ca| x509::has_issued(ca, leaf))
     }
 
-    /// Returns true if this CA issued `leaf`. Compares the issuer name and, if present, the key identifiers, but does
-    /// not verify the signature.
+    /// Returns true if this CA issued `leaf`.
     pub(super) fn issued(&self, leaf: &X509Certificate<'_>) -> bool {
-        let Ok((_, us)) = X509Certificate::from_der(&self.signing) else { return false };
-        if leaf.issuer().as_raw() != us.subject().as_raw() {
-            return false;
-        }
-        match (authority_key_id(leaf), subject_key_id(&us)) {
-            (Some(theirs), Some(ours)) => theirs == ours,
-            _ => true,
-        }
+        x509::has_issued(&self.signing, leaf)
     }
-}
-
-/// Returns true if the issuer name of `below` matches any of the `authorities`.
-pub(super) fn contains_issuer(authorities: &[Vec<u8>], below: &X509Certificate<'_>) -> bool {
-    let is_issuer = |der: &Vec<u8>| {
-        X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.subject().as_raw() == below.issuer().as_raw())
-    };
-    authorities.iter().any(is_issuer)
-}
-
-/// Returns the self-signed certificates among `trusted`.
-pub(super) fn roots(trusted: &[Vec<u8>]) -> Vec<&Vec<u8>> {
-    trusted.iter().filter(|der| is_root(der)).collect()
-}
-
-fn is_root(der: &[u8]) -> bool {
-    X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.subject().as_raw() == parsed.issuer().as_raw())
-}
-
-fn matches_key(der: &[u8], key: &KeyPair) -> bool {
-    X509Certificate::from_der(der)
-        .is_ok_and(|(_, parsed)| parsed.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
-}
-
-fn authority_key_id<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
-    certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::AuthorityKeyIdentifier(id) => id.key_identifier.as_ref().map(|id| id.0),
-        _ => None,
-    })
-}
-
-fn subject_key_id<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
-    certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
-        _ => None,
-    })
 }
 
 #[cfg(test)]
@@ -456,12 +391,12 @@ mod tests {
         assert!(matches!(load(&files, CaSource::MustExist), Err(PkiError::CaMissing(_))));
         assert!(!files.key.exists());
         let made = load(&files, CaSource::Create).unwrap();
-        assert_eq!(load(&files, CaSource::MustExist).unwrap().trusted(), made.trusted());
+        assert_eq!(load(&files, CaSource::MustExist).unwrap().file.all(), made.file.all());
 
         let (_other, joining) = data();
         let theirs = received(&files);
-        assert_eq!(load(&joining, CaSource::Received(&theirs)).unwrap().trusted(), made.trusted());
-        assert_eq!(load(&joining, CaSource::Received(&theirs)).unwrap().trusted(), made.trusted(), "it is the same");
+        assert_eq!(load(&joining, CaSource::Received(&theirs)).unwrap().file.all(), made.file.all());
+        assert_eq!(load(&joining, CaSource::Received(&theirs)).unwrap().file.all(), made.file.all(), "it is the same");
         let (_third, another) = data();
         load(&another, CaSource::Create).unwrap();
         assert!(matches!(load(&another, CaSource::Received(&theirs)), Err(PkiError::CaForeign(_))));
@@ -481,7 +416,7 @@ mod tests {
         // The new CA is first trusted everywhere, and only then used for signing.
         durable::write_file(&files.certificate, format!("{new_pem}{old_pem}").as_bytes(), 0o600).unwrap();
         let both = load(&files, CaSource::MustExist).unwrap();
-        assert_eq!(both.trusted(), [new.trusted(), old.trusted()].concat());
+        assert_eq!(both.file.all(), [new.file.all(), old.file.all()].concat());
         assert_eq!(both.signing, old.signing);
         durable::write_file(&files.key, received(&next).server.key.reveal().as_bytes(), 0o600).unwrap();
         assert_eq!(load(&files, CaSource::MustExist).unwrap().signing, new.signing);

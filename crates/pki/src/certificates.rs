@@ -11,11 +11,12 @@ use quorate_plan::renewal;
 use quorate_plan::renewal::{EtcdState, ObservedLeaf, RenewalStep};
 
 use crate::authority::{CLIENT_LEAF, CaBundle, CaSource, CertificateAuthority, PEER_CA, SERVER_CA};
+use crate::ca_file::{CaFile, etcd_trust_file};
 pub use crate::client_gate::{close, open};
 use crate::error::PkiError;
 use crate::leaf;
 use crate::leaf::{LEAF_PROFILES, LeafProfile, SubjectAltNames};
-use crate::tls::{ValidityPeriod, read_if_exists, validity};
+use crate::tls::{self, ValidityPeriod, read_if_exists, validity, validity_of};
 
 /// The base file names of the two CAs.
 const AUTHORITIES: [&str; 2] = [SERVER_CA, PEER_CA];
@@ -65,7 +66,7 @@ pub struct CertificateStatus {
     pub expiries: Vec<CertificateExpiry>,
     /// True if a leaf certificate was issued or renewed.
     pub has_changed: bool,
-    /// The DER-encoded certificates of all trusted CAs.
+    /// The contents of the CA files. etcd must be restarted if they change.
     pub authorities: Vec<Vec<u8>>,
 }
 
@@ -81,7 +82,11 @@ pub fn expiries(data: &DataDir) -> Result<Vec<CertificateExpiry>, PkiError> {
             not_before: Some(not_before),
             not_after,
         };
-        found.extend(validity(&pem).map(of));
+
+        // The signing CA need not be the first certificate in its file.
+        let ca = if AUTHORITIES.contains(&name) { CaFile::load(data, name).ok() } else { None };
+        let signing = ca.as_ref().and_then(CaFile::signing);
+        found.extend(signing.map_or_else(|| validity(&pem), validity_of).map(of));
     }
     Ok(found)
 }
@@ -113,8 +118,17 @@ pub fn ensure(
     let mut authorities = Vec::new();
     for name in AUTHORITIES {
         let authority = CertificateAuthority::load(name, &data.certificate(name), source, now)?;
-        status.authorities.extend_from_slice(authority.trusted());
+        status.authorities.push(tls::read(&data.certificate(name).certificate)?);
+        write_etcd_trust(data, name, authority.file())?;
         authorities.push(authority);
+    }
+
+    // An operator may have copied a CA into the directory of a new server.
+    if matches!(source, CaSource::Create)
+        && !data.token().exists()
+        && authorities.iter().any(CertificateAuthority::is_imported)
+    {
+        CaBundle::load(data)?.check(names)?;
     }
     if let CaSource::Received(bundle) = source {
         bundle.store_client(data)?;
@@ -146,6 +160,20 @@ pub fn ensure(
     let of_authorities: Vec<CertificateExpiry> = of_authorities.chain(of_old).collect();
     status.expiries.splice(0..0, of_authorities);
     Ok(status)
+}
+
+/// Writes the CAs that etcd trusts to a file of their own, unless that file is up to date.
+fn write_etcd_trust(data: &DataDir, name: &str, ca: &CaFile) -> Result<(), PkiError> {
+    let files = etcd_trust_file(data, name);
+    let text = ca.pem_for_etcd();
+
+    // `etcd-user` may have changed since the file was written.
+    let is_current = tls::read(&files.certificate).is_ok_and(|present| present == text.as_bytes())
+        && data.set_certificate_modes(&files).is_ok();
+    if !is_current {
+        durable::write_file(&files.certificate, text.as_bytes(), files.certificate_access)?;
+    }
+    Ok(())
 }
 
 /// Renews the certificates if they lack any of `names`, for example because the server's address has changed. It never
@@ -240,7 +268,7 @@ fn issue_and_log(
 ) -> Result<SystemTime, PkiError> {
     let LeafOnDisk { profile, files, .. } = leaf;
     let is_first = observed.leaf.is_none() && !files.certificate.exists();
-    let not_after = leaf::issue(profile, files, authority, &observed.wanted, now)?;
+    let not_after = leaf::issue(profile, files, authority, &observed.wanted, now, leaf::LEAF_LIFETIME)?;
     if is_first {
         tracing::debug!(certificate = profile.name, "certificate issued");
     } else {
@@ -344,5 +372,14 @@ mod tests {
         durable::remove_file(&ca.certificate).unwrap();
         assert!(ensure(&data, &names(&[]), EtcdState::Stopped).unwrap().has_changed);
         assert!(!ensure(&data, &names(&[]), EtcdState::Stopped).unwrap().has_changed);
+    }
+
+    #[test]
+    fn ca_that_was_copied_to_a_new_server_is_checked() {
+        let (_dir, data) = data();
+        let unfit =
+            crate::fixtures::TestCa::root_with("own", |ca| ca.key_usages = vec![rcgen::KeyUsagePurpose::CrlSign]);
+        crate::fixtures::TestCa::write(&data.certificate(SERVER_CA), &[&unfit], &unfit);
+        assert!(matches!(ensure(&data, &names(&[]), EtcdState::Stopped), Err(PkiError::CaUnfit { .. })));
     }
 }

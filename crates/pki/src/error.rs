@@ -40,6 +40,11 @@ pub enum PkiError {
     /// The files of a CA do not contain a usable CA.
     #[error("{} and its key are not a usable CA: {why}", path.display())]
     CaInvalid { path: PathBuf, why: String },
+    /// A CA that the operator has supplied would not work. `name` is its base file name.
+    #[error("the given {name} cannot be used, because {why}")]
+    CaUnfit { name: &'static str, why: String },
+    #[error("the CAs were imported and have not expired, so quorate does not renew them")]
+    CasNotRenewable,
     #[error("the CA {} expired on {expired}", path.display())]
     CaExpired { path: PathBuf, expired: String },
     #[error("the CA {} becomes valid at {from}, but this machine's clock shows {now}", path.display())]
@@ -101,9 +106,15 @@ diagnostic! { PkiError [Write, Dir, Worker] {
     Self::CaKeyMissing { key, .. } => CaKeyMissing("restore {} from a backup", shell::quote_path(key)),
     Self::CaInvalid { path, .. } => CaInvalid("restore {} and its key from a backup", shell::quote_path(path)),
     Self::CaExpired { .. } => CaExpired(
-        "renew the CAs on every server: quorate certificate renew-ca. Then start the servers, and copy the new \
-         server-ca.crt to all clients"
+        "renew the CAs on every server: quorate certificate renew-ca. If you have new CAs of your own, add --ca-dir \
+         DIR. Then start the servers, and copy the new server-ca.crt to all clients. To restore a backup whose CAs \
+         have expired, add --new-identity to the restore instead"
     ),
+    Self::CaUnfit { .. } => CaInvalid(
+        "nothing was changed. Supply a valid CA with its unencrypted key in PEM format. It must be allowed to issue \
+         server and client certificates for the servers' names and addresses, and for localhost, 127.0.0.1 and ::1"
+    ),
+    Self::CasNotRenewable => CaInvalid("start the servers, and replace the CAs: quorate certificate rotate-ca"),
     Self::RotationUnfinished => CaRotationUnfinished("once all clients have the new CA, finish the rotation: quorate certificate rotate-ca --drop-old"),
     Self::CaNotYetValid { .. } => CertificateNotValidNow(
         "compare the servers' clocks: timedatectl. If this server's clock is correct, the CA was created while a \

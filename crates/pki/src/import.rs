@@ -1,18 +1,26 @@
-//! Turns the CA of an existing etcd into a CA of the cluster, so that the etcd's clients and peers keep trusting it.
+//! Turns an operator's CA into a CA of the cluster. If it is the CA of an existing etcd, that etcd's clients and peers
+//! keep trusting the cluster.
 
 use std::time::{Duration, SystemTime};
 
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
+use quorate_base::durable;
 use quorate_base::secret::Secret;
 use rcgen::KeyPair;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::authority::{CaKeyPair, CaSource, CertificateAuthority, PEER_CA, contains_issuer};
+use crate::authority::{CaBundle, CaKeyPair, CaSource, CertificateAuthority, PEER_CA, SERVER_CA};
+use crate::ca_file::CaFile;
 use crate::error::PkiError;
-use crate::leaf::{LeafSubject, SubjectAltNames, alt_name_text, sign};
-use crate::tls::{der_certificates, pem_text, validity};
+use crate::leaf::{self, LAUNCHER_LEAF, LEAF_PROFILES, LeafSubject, PEER_LEAF, SubjectAltNames, alt_name_text, sign};
+use crate::tls::{der_certificates, pem_text, private_key_in, validity};
+use crate::x509;
 
+/// The maximum number of certificates in one imported CA file. Both files must fit in a seal, even during a rotation.
+pub const MAX_CERTIFICATES: usize = 20;
+/// How long the certificates of [`write_trial_certificates`] are valid, in case they are left behind.
+const TRIAL_LIFETIME: Duration = Duration::from_secs(86_400);
 /// The certificate of a member that has not been adopted is never renewed, so it only expires with its CA.
 const UNMANAGED_PEER_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
 
@@ -28,10 +36,7 @@ impl CaKeyPair {
     /// If the key's certificate is not in `trusted`, as with an intermediate CA, `key_file` must contain it.
     #[must_use]
     pub fn import(key_file: &Secret, trusted: &str, served: &str) -> Option<Self> {
-        let blocks = x509_parser::pem::Pem::iter_from_buffer(key_file.reveal().as_bytes());
-        let key = blocks.flatten().find(|block| block.label.ends_with("PRIVATE KEY"))?;
-        let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-        let key = Secret::new(pem::encode_config(&pem::Pem::new(key.label, key.contents), lines));
+        let key = private_key_in(key_file.reveal())?;
         let trusted = der_certificates(trusted);
         let mut with_own = der_certificates(key_file.reveal());
         with_own.retain(|der| !trusted.contains(der));
@@ -42,6 +47,28 @@ impl CaKeyPair {
         let ca =
             |all: Vec<Vec<u8>>| Self { certificate: all.iter().map(|der| pem_text(der)).collect(), key: key.clone() };
         [trusted, with_own].into_iter().map(ca).find(|ca| ca.is_trusted_with(served))
+    }
+
+    /// Returns the CA in an operator's certificate file and key file, with only its chain. `name` is [`SERVER_CA`] or
+    /// [`PEER_CA`].
+    pub fn from_files(name: &'static str, certificate: &str, key: &str) -> Result<Self, PkiError> {
+        let unfit = |why: &str| PkiError::CaUnfit { name, why: why.to_owned() };
+        let key = private_key_in(key).filter(|key| KeyPair::from_pem(key.reveal()).is_ok());
+        let key = key.ok_or_else(|| {
+            unfit("its key is not an unencrypted ECDSA, Ed25519 or RSA key (2048 to 4096 bits) in PEM format")
+        })?;
+
+        match der_certificates(certificate).len() {
+            0 => return Err(unfit("its file has no certificate in PEM format")),
+            1..=MAX_CERTIFICATES => {}
+            _ => return Err(unfit(&format!("its file has more than {MAX_CERTIFICATES} certificates"))),
+        }
+
+        let given = CaFile::parse(certificate, key.reveal());
+        if given.signing().is_none() {
+            return Err(unfit("its key does not match its certificate"));
+        }
+        Ok(Self { certificate: CaFile::of_chain(&given.all_chains()).plain_pem(), key })
     }
 
     /// Checks whether this CA, or one of its issuers, has issued a certificate of the chain `served`.
@@ -60,11 +87,35 @@ impl CaKeyPair {
     }
 }
 
+/// Returns the number of certificates in `pem`.
+#[must_use]
+pub fn certificate_count(pem: &str) -> usize {
+    der_certificates(pem).len()
+}
+
+/// Writes what a launcher needs to connect to etcd's members into the empty directory `trial`. The keys of the CAs are
+/// never written.
+pub fn write_trial_certificates(trial: &DataDir, cas: &CaBundle, names: &SubjectAltNames) -> Result<(), PkiError> {
+    let now = clock::now();
+    for (authority, name) in [(SERVER_CA, LAUNCHER_LEAF), (PEER_CA, PEER_LEAF)] {
+        let ca = cas.get(authority);
+        let files = trial.certificate(authority);
+        let authority = CertificateAuthority::parse(&files, &ca.certificate, ca.key.reveal(), now)?;
+        durable::write_file(&files.certificate, ca.certificate.as_bytes(), files.certificate_access)?;
+
+        for profile in LEAF_PROFILES.iter().filter(|profile| profile.name == name) {
+            let names = if profile.has_names { names.all().clone() } else { [].into() };
+            leaf::issue(profile, &trial.certificate(name), &authority, &names, now, TRIAL_LIFETIME)?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the `candidates` that a certificate in `trusted` has issued, directly or through other candidates. A file
 /// with a full chain also has the CAs above them, which would let in clients that etcd rejects today.
 fn issued_below(trusted: &[Vec<u8>], candidates: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let is_issued = |issuers: &[Vec<u8>], der: &Vec<u8>| {
-        X509Certificate::from_der(der).is_ok_and(|(_, parsed)| contains_issuer(issuers, &parsed))
+        x509::parse(der).is_some_and(|parsed| issuers.iter().any(|issuer| x509::has_issued(issuer, &parsed)))
     };
     let mut issuers = trusted.to_vec();
     while let Some(der) = candidates.iter().find(|der| !issuers.contains(der) && is_issued(&issuers, der)) {
@@ -141,5 +192,29 @@ mod tests {
         let imported = CaKeyPair::import(&chain, &below.pem(), &leaf).unwrap();
         assert!(imported.covers(&below.pem()) && !imported.covers(&root.pem()));
         assert_eq!(certificate_names(&served), ["db1.example", "10.0.0.1"]);
+    }
+
+    #[test]
+    fn edited_files_give_the_same_ca_and_unrelated_certificates_are_left_out() {
+        let root = crate::fixtures::TestCa::root("root");
+        let sub = root.below("sub");
+        let clean = crate::fixtures::TestCa::pair(&[&sub, &root]);
+        let shuffled = crate::fixtures::TestCa::pair(&[&root, &root.below("vpn"), &sub]).certificate;
+
+        let edit = |text: &str| format!("\u{feff}{}", text.replace('\n', " \r\n "));
+        let key =
+            format!("-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n{}", sub.key());
+        assert_eq!(CaKeyPair::from_files(SERVER_CA, &edit(&shuffled), &edit(&key)).unwrap(), clean);
+
+        let too_many = clean.certificate.repeat(MAX_CERTIFICATES);
+        for (certificate, key, cause) in [
+            (&clean.certificate, root.below("other").key(), "does not match"),
+            (&clean.certificate, clean.certificate.replace("CERTIFICATE", "ENCRYPTED PRIVATE KEY"), "unencrypted"),
+            (&sub.key(), sub.key(), "no certificate"),
+            (&too_many, sub.key(), "more than"),
+        ] {
+            let why = CaKeyPair::from_files(SERVER_CA, certificate, &key).unwrap_err().to_string();
+            assert!(why.contains(cause), "{why}");
+        }
     }
 }

@@ -18,7 +18,7 @@ use crate::error::PkiError;
 use crate::tls::{TlsIdentity, der_certificates, parse_certificates, pem_text, read_if_exists, to_system_time};
 
 /// How long a new leaf certificate is valid.
-const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
+pub(super) const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// The base file name of the certificate that etcd and the control API present to clients.
 pub const SERVER_LEAF: &str = "server-client";
@@ -185,6 +185,7 @@ pub(super) fn issue(
     authority: &CertificateAuthority,
     names: &BTreeSet<String>,
     now: SystemTime,
+    lifetime: Duration,
 ) -> Result<SystemTime, PkiError> {
     let failed = |source| PkiError::Issue { name: profile.name.to_owned(), source };
     let key = if let Some(key) = read_key(files) {
@@ -194,7 +195,7 @@ pub(super) fn issue(
         durable::write_file(&files.key, key.serialize_pem().as_bytes(), files.key_access)?;
         key
     };
-    let not_after = authority.leaf_expiry(now, LEAF_LIFETIME);
+    let not_after = authority.leaf_expiry(now, lifetime);
     let text = sign(&key, profile.subject(), profile.is_server, names, now, not_after, authority).map_err(failed)?;
     durable::write_file(&files.certificate, text.as_bytes(), files.certificate_access)?;
     Ok(not_after)
@@ -248,8 +249,8 @@ pub(super) fn sign(
             Err(_) => SanType::DnsName(Ia5String::try_from(name.clone())?),
         });
     }
-    let leaf = params.signed_by(key, authority.issuer())?;
-    Ok(std::iter::once(leaf.pem()).chain(authority.chain().map(|der| pem_text(der))).collect())
+    let leaf = authority.signer().issue(&params, key)?;
+    Ok(std::iter::once(leaf).chain(authority.chain().map(pem_text)).collect())
 }
 
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

@@ -10,7 +10,8 @@
 //! rejected.
 //!
 //! The new CAs are staged as `next-server-ca` and `next-peer-ca`, beside the current CAs, until the old CAs are
-//! dropped. Every step can therefore be repeated, even after an interruption.
+//! dropped. Every step can therefore be repeated, even after an interruption. The [`CaFile`] records which CAs are
+//! trusted meanwhile.
 
 use std::time::SystemTime;
 
@@ -18,10 +19,12 @@ use quorate_base::datadir::{CertificatePaths, DataDir};
 use quorate_base::secret::Secret;
 use quorate_base::{clock, durable};
 
-use crate::authority::{CaBundle, CaKeyPair, CaSource, CertificateAuthority, PEER_CA, SERVER_CA, roots};
+use crate::authority::{CaBundle, CaKeyPair, CaSource, CertificateAuthority, PEER_CA, SERVER_CA};
+use crate::ca_check::try_certificate;
+use crate::ca_file::{CaFile, TrustScope};
 use crate::error::PkiError;
-use crate::tls::{der_certificates, pem_text, read_if_exists};
-use crate::token;
+use crate::tls::{der_certificates, read_if_exists};
+use crate::{SubjectAltNames, token, x509};
 
 /// The base file name of each current CA, paired with the base file name of its staged replacement.
 const CURRENT_AND_STAGED_NAMES: [(&str, &str); 2] = [(SERVER_CA, "next-server-ca"), (PEER_CA, "next-peer-ca")];
@@ -33,9 +36,12 @@ const CURRENT_AND_STAGED_NAMES: [(&str, &str); 2] = [(SERVER_CA, "next-server-ca
 pub fn next(data: &DataDir) -> Result<Option<CaBundle>, PkiError> {
     let read = |name: &str| {
         let files = data.certificate(name);
-        let (certificate, key) = (read_if_exists(&files.certificate)?, read_if_exists(&files.key)?);
-        let found = certificate.zip(key);
-        Ok::<_, PkiError>(found.map(|(certificate, key)| CaKeyPair { certificate, key: Secret::new(key) }))
+        let (Some(certificate), Some(key)) = (read_if_exists(&files.certificate)?, read_if_exists(&files.key)?) else {
+            return Ok::<_, PkiError>(None);
+        };
+        // The comments tell a rotation of this version from a rotation of 0.6.0, so they must not reach such a server.
+        let certificate = CaFile::parse(&certificate, "").plain_pem();
+        Ok(Some(CaKeyPair { certificate, key: Secret::new(key) }))
     };
     let [(_, server), (_, peer)] = CURRENT_AND_STAGED_NAMES;
     Ok(read(server)?.zip(read(peer)?).map(|(server, peer)| CaBundle { server, peer, client: None }))
@@ -69,7 +75,7 @@ pub fn signing_next(data: &DataDir) -> Result<[u8; 32], PkiError> {
     if next(data)?.is_some() { waiting(data) } else { signing(data) }
 }
 
-/// Checks whether the current server CA has cross-signed the staged server CA.
+/// Checks whether the staged server CA has a chain that leads to the current server CA or to one of its issuers.
 ///
 /// The first result is true if clients that only trust the current CA will accept certificates from the staged CA. The
 /// second result is the expiry of the current CA.
@@ -77,13 +83,25 @@ pub fn signing_next(data: &DataDir) -> Result<[u8; 32], PkiError> {
 /// # Errors
 /// Fails if no CA is staged, or if either CA is unusable.
 pub fn vouched_for(data: &DataDir) -> Result<(bool, SystemTime), PkiError> {
-    let (name, next) = CURRENT_AND_STAGED_NAMES[0];
-    let load =
-        |file: &str| CertificateAuthority::load(file, &data.certificate(file), CaSource::MustExist, clock::now());
-    let (present, next) = (load(name)?, load(next)?);
+    let now = clock::now();
+    let files = data.certificate(SERVER_CA);
+    let present = CertificateAuthority::load(SERVER_CA, &files, CaSource::MustExist, now)?;
+
+    // The chain of a new certificate comes from the file that `trust` writes.
+    let staged = require_staged(data)?.server;
+    let both = with_new_ca(present.file(), &staged).pem();
+    let next = CertificateAuthority::parse(&files, &both, staged.key.reveal(), now)?;
+
     // This server may already sign with the new CA, while some other servers do not yet.
-    let is_present = present.fingerprint() == next.fingerprint();
-    let is_vouched_for = is_present || next.chain().any(|der| present.is_issuer_of(der));
+    if present.fingerprint() == next.fingerprint() {
+        return Ok((true, present.not_after()));
+    }
+
+    // A client may have only the top of the chain, such as an organization's root.
+    let top = present.file().signing_chain().pop();
+    let cas_below = next.chain().filter(|der| top.is_some_and(|top| !x509::have_same_key(der, top))).count();
+    let anchors: Vec<&[u8]> = top.into_iter().filter(|top| x509::allows_cas_below(top, cas_below)).collect();
+    let is_vouched_for = try_certificate(&next, &SubjectAltNames::new([]), &anchors, now).is_ok();
     Ok((is_vouched_for, present.not_after()))
 }
 
@@ -97,15 +115,19 @@ pub fn prepare(data: &DataDir, given: Option<CaBundle>) -> Result<CaBundle, PkiE
     let now = clock::now();
     let present = |name: &str| CertificateAuthority::load(name, &data.certificate(name), CaSource::MustExist, now);
     let (server, peer) = (present(SERVER_CA)?, present(PEER_CA)?);
-    let is_unfinished = server.old_ca_expiry().is_some() || peer.old_ca_expiry().is_some();
     let waiting = next(data)?;
-    let is_same = |waiting: &CaBundle| given.as_ref().is_none_or(|given| *given == *waiting);
+    let is_same = |waiting: &CaBundle| given.as_ref().is_none_or(|given| is_same_bundle(given, waiting));
     if let Some(waiting) = waiting.filter(is_same) {
         return Ok(waiting);
     }
-    if is_unfinished {
-        return Err(PkiError::RotationUnfinished);
+    if server.old_ca_expiry().is_some() || peer.old_ca_expiry().is_some() {
+        // CAs that were given by mistake can be replaced for as long as they have not signed anything.
+        let is_signing = |staged: CaBundle| staged.server.file().signing() == server.file().signing();
+        if next(data)?.is_none_or(is_signing) {
+            return Err(PkiError::RotationUnfinished);
+        }
     }
+
     let bundle = match given {
         Some(given) => given,
         None => CaBundle {
@@ -118,22 +140,41 @@ pub fn prepare(data: &DataDir, given: Option<CaBundle>) -> Result<CaBundle, PkiE
     Ok(bundle)
 }
 
+/// Checks whether both bundles have the same signing CAs and chains, however their files are formatted.
+fn is_same_bundle(one: &CaBundle, other: &CaBundle) -> bool {
+    [SERVER_CA, PEER_CA].iter().all(|name| one.get(name).file().all_chains() == other.get(name).file().all_chains())
+}
+
 /// Stages new CAs that another server has generated.
 ///
 /// # Errors
 /// Fails if the CAs are unusable, or if a file cannot be written.
 pub fn keep(data: &DataDir, bundle: &CaBundle) -> Result<(), PkiError> {
+    if next(data)?.is_some_and(|staged| is_same_bundle(&staged, bundle)) {
+        return Ok(());
+    }
+
     let now = clock::now();
     for (name, next) in CURRENT_AND_STAGED_NAMES {
-        CertificateAuthority::parse(
-            &data.certificate(next),
-            &bundle.get(name).certificate,
-            bundle.get(name).key.reveal(),
-            now,
-        )?;
+        let new = bundle.get(name);
+        CertificateAuthority::parse(&data.certificate(next), &new.certificate, new.key.reveal(), now)?;
+        check_not_renamed(name, &CaFile::load(data, name)?, &new.file())?;
     }
+
     for (name, next) in CURRENT_AND_STAGED_NAMES {
-        CertificateAuthority::store(&data.certificate(next), bundle.get(name), now)?;
+        let new = bundle.get(name);
+        let certificate = CaFile::of_chain(&new.file().all_chains()).commented_pem();
+        CertificateAuthority::store(&data.certificate(next), &CaKeyPair { certificate, key: new.key.clone() }, now)?;
+    }
+    Ok(())
+}
+
+/// The key selects the signing CA, so a server would use the new name before the other servers trust it.
+fn check_not_renamed(name: &'static str, present: &CaFile, new: &CaFile) -> Result<(), PkiError> {
+    let Some((present, new)) = present.signing().zip(new.signing()) else { return Ok(()) };
+    let subject = |der| x509::parse(der).map(|parsed| parsed.subject().as_raw().to_vec());
+    if x509::have_same_key(present, new) && subject(present) != subject(new) {
+        return Err(PkiError::CaUnfit { name, why: "it has the key of the current CA, but another name".into() });
     }
     Ok(())
 }
@@ -145,18 +186,25 @@ pub fn keep(data: &DataDir, bundle: &CaBundle) -> Result<(), PkiError> {
 /// # Errors
 /// Fails if no CAs are staged, or if a file cannot be read or written.
 pub fn trust(data: &DataDir) -> Result<bool, PkiError> {
-    let next =
-        next(data)?.ok_or_else(|| PkiError::CaMissing(data.certificate(CURRENT_AND_STAGED_NAMES[0].1).certificate))?;
+    let next = require_staged(data)?;
     token::remember(data)?;
     let mut has_changed = false;
     for (name, _) in CURRENT_AND_STAGED_NAMES {
-        let files = data.certificate(name);
-        let present = der_certificates(&read_if_exists(&files.certificate)?.unwrap_or_default());
-        let mut all = der_certificates(&next.get(name).certificate);
-        all.extend(present.into_iter().filter(|der| !der_certificates(&next.get(name).certificate).contains(der)));
-        has_changed |= write_trusted_certificates(&files, &all)?;
+        let both = with_new_ca(&CaFile::load(data, name)?, next.get(name));
+        has_changed |= write_ca_file(&data.certificate(name), &both)?;
     }
     Ok(has_changed)
+}
+
+fn require_staged(data: &DataDir) -> Result<CaBundle, PkiError> {
+    next(data)?.ok_or_else(|| PkiError::CaMissing(data.certificate(CURRENT_AND_STAGED_NAMES[0].1).certificate))
+}
+
+/// Returns a file that trusts `new`, and everything that `present` trusts.
+fn with_new_ca(present: &CaFile, new: &CaKeyPair) -> CaFile {
+    let mut both = CaFile::of_chain(&new.file().all_chains());
+    both.merge(present);
+    both
 }
 
 /// Returns true if the staged CAs are trusted, or if no CAs are staged.
@@ -166,8 +214,8 @@ pub fn trust(data: &DataDir) -> Result<bool, PkiError> {
 pub fn is_trusted(data: &DataDir) -> Result<bool, PkiError> {
     let Some(next) = next(data)? else { return Ok(true) };
     for (name, _) in CURRENT_AND_STAGED_NAMES {
-        let trusted = der_certificates(&read_if_exists(&data.certificate(name).certificate)?.unwrap_or_default());
-        if der_certificates(&next.get(name).certificate).iter().any(|der| !trusted.contains(der)) {
+        let present = CaFile::load(data, name)?;
+        if !next.get(name).file().signing().is_some_and(|new| present.anchors(TrustScope::Cluster).contains(&new)) {
             return Ok(false);
         }
     }
@@ -191,7 +239,8 @@ pub fn sign(data: &DataDir) -> Result<(), PkiError> {
     Ok(())
 }
 
-/// Stops trusting all CAs except those used for signing, and removes the staged files.
+/// Stops trusting all CAs except those used for signing, and removes the staged files. The issuers of the signing CAs
+/// only remain as their chain.
 ///
 /// Returns true if the trusted CAs changed. etcd must then be restarted, because it only reads the CAs at startup.
 ///
@@ -200,39 +249,81 @@ pub fn sign(data: &DataDir) -> Result<(), PkiError> {
 pub fn drop_old(data: &DataDir) -> Result<bool, PkiError> {
     token::remember(data)?;
     let mut has_changed = false;
-    for (name, waiting) in CURRENT_AND_STAGED_NAMES {
+    for (name, _) in CURRENT_AND_STAGED_NAMES {
         let files = data.certificate(name);
         let present = CertificateAuthority::load(name, &files, CaSource::MustExist, clock::now())?;
-        has_changed |= write_trusted_certificates(&files, &present.signing_chain())?;
-        let files = data.certificate(waiting);
+        has_changed |= write_ca_file(&files, &CaFile::of_chain(&present.file().signing_chain()))?;
+    }
+
+    remove_staged(data)?;
+    Ok(has_changed)
+}
+
+fn remove_staged(data: &DataDir) -> Result<(), PkiError> {
+    for (_, staged) in CURRENT_AND_STAGED_NAMES {
+        let files = data.certificate(staged);
         durable::remove_file(&files.key)?;
         durable::remove_file(&files.certificate)?;
     }
-    Ok(has_changed)
+    Ok(())
 }
 
 /// Extends the validity of this server's CAs, keeping their names and keys. Existing certificates stay valid until
 /// their own expiry, and servers that renew their CAs separately still trust each other.
 ///
+/// An imported CA is only renewed once it has expired, and then becomes a root. An unfinished rotation is abandoned,
+/// but etcd's ports keep trusting any other issuers.
+///
 /// # Errors
-/// Fails if quorate did not create the CAs, or if a file cannot be read or written.
+/// Fails if neither CA can be renewed, or if a file cannot be read or written.
 pub fn renew(data: &DataDir) -> Result<(), PkiError> {
-    let present = CaBundle::load(data)?;
-    token::remember(data)?;
     let now = clock::now();
+    let bundle = CaBundle::load(data)?;
+    let is_renewable = |der: &[u8]| x509::generated_name(der).is_some() || x509::not_after(der) <= Some(now);
+
+    let mut renewed = Vec::new();
+    let mut has_renewed = false;
     for (name, _) in CURRENT_AND_STAGED_NAMES {
         let files = data.certificate(name);
-        CertificateAuthority::store(&files, &present.get(name).renewed(&files, now)?, now)?;
+        let present = CaFile::load(data, name)?;
+        let signing = match present.signing() {
+            Some(der) if !is_renewable(der) => vec![der.to_vec()],
+            _ => {
+                has_renewed = true;
+                der_certificates(&bundle.get(name).renewed_certificate(&files, now)?)
+            }
+        };
+
+        let mut file = CaFile::of_chain(&signing.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        file.merge(&present.without_own_cas());
+        renewed.push((files, file));
     }
-    Ok(())
+    if !has_renewed {
+        return Err(PkiError::CasNotRenewable);
+    }
+
+    token::remember(data)?;
+    for (files, file) in renewed {
+        write_ca_file(&files, &file)?;
+    }
+    remove_staged(data)
 }
 
-/// Writes `all` as the trusted certificates of a CA. Returns true if the file changed.
-fn write_trusted_certificates(files: &CertificatePaths, all: &[Vec<u8>]) -> Result<bool, PkiError> {
-    debug_assert!(!roots(all).is_empty());
-    let text: String = all.iter().map(|der| pem_text(der)).collect();
-    let present = read_if_exists(&files.certificate)?.unwrap_or_default();
-    if der_certificates(&present) == all {
+/// Makes a stopped server trust the `given` CAs and sign with them, even if its own CAs have expired. The rotation
+/// stays unfinished until [`drop_old`].
+///
+/// # Errors
+/// Fails if the CAs are unusable, or if a file cannot be read or written.
+pub fn switch_while_stopped(data: &DataDir, given: &CaBundle) -> Result<(), PkiError> {
+    keep(data, given)?;
+    trust(data)?;
+    sign(data)
+}
+
+/// Writes the certificates of a CA. Returns true if the file changed.
+fn write_ca_file(files: &CertificatePaths, file: &CaFile) -> Result<bool, PkiError> {
+    let text = file.pem();
+    if read_if_exists(&files.certificate)?.as_ref() == Some(&text) {
         return Ok(false);
     }
     durable::write_file(&files.certificate, text.as_bytes(), files.certificate_access)?;
@@ -246,16 +337,10 @@ mod tests {
     use rustls_pki_types::{CertificateDer, UnixTime};
 
     use super::*;
-    use crate::tls::{TlsIdentity, authorities, provider, roots as parse_roots};
-    use crate::{EtcdState, SERVER_LEAF, SubjectAltNames};
-
-    fn server() -> (tempfile::TempDir, DataDir) {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::new(dir.path());
-        data.prepare_for_lock().unwrap();
-        data.prepare().unwrap();
-        (dir, data)
-    }
+    use crate::ca_file::etcd_roots;
+    use crate::fixtures::{TestCa, data as server, joined};
+    use crate::tls::{TlsIdentity, provider, roots as parse_roots};
+    use crate::{EtcdState, SERVER_LEAF};
 
     fn ensure(data: &DataDir, source: CaSource<'_>) {
         crate::ensure(data, &SubjectAltNames::new([]), source, EtcdState::Running).unwrap();
@@ -279,7 +364,7 @@ mod tests {
         let client = parse_roots("client", first.server.certificate.as_bytes()).unwrap();
         let check = |step: &str| {
             for (from, to) in [(one, other), (other, one)] {
-                assert!(accepts(&authorities(from, SERVER_CA).unwrap(), to), "{step}");
+                assert!(accepts(&etcd_roots(from, SERVER_CA).unwrap(), to), "{step}");
             }
         };
         let made = prepare(one, None).unwrap();
@@ -306,7 +391,7 @@ mod tests {
             }
         }
         assert!(!drop_old(one).unwrap());
-        assert_eq!(authorities(one, SERVER_CA).unwrap().len(), 1);
+        assert_eq!(etcd_roots(one, SERVER_CA).unwrap().len(), 1);
         assert!(!accepts(&client, &servers[0].1) || CaBundle::load(one).unwrap().server != first.server);
     }
 
@@ -336,8 +421,111 @@ mod tests {
         renew(&data).unwrap();
         let after = CaBundle::load(&data).unwrap();
         assert!(after.server.key == before.server.key && after.server.certificate != before.server.certificate);
-        assert!(accepts(&authorities(&data, SERVER_CA).unwrap(), &data));
+        assert!(accepts(&etcd_roots(&data, SERVER_CA).unwrap(), &data));
         let ensured = crate::ensure(&data, &SubjectAltNames::new([]), CaSource::MustExist, EtcdState::Running).unwrap();
         assert!(!ensured.has_changed);
+    }
+
+    /// Returns the CAs with which the server accepts another launcher.
+    fn launcher_roots(data: &DataDir) -> rustls::RootCertStore {
+        CaFile::load(data, SERVER_CA).unwrap().roots(SERVER_CA, TrustScope::Cluster).unwrap()
+    }
+
+    #[test]
+    fn any_ca_is_replaced_by_any_other() {
+        let root = TestCa::root("root");
+        let namesake = TestCa::root("root");
+        let limited = TestCa::root_with("limited", |ca| {
+            ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(1));
+        });
+        let [one, two] = ["sub", "sub"].map(|name| root.below(name));
+        let kinds: [(&str, &[&TestCa]); 7] = [
+            ("generated", &[]),
+            ("root", &[&root]),
+            ("namesake", &[&namesake]),
+            ("one", &[&one, &root]),
+            ("two", &[&two, &root]),
+            ("no chain", &[&root.below("alone")]),
+            ("limited", &[&limited.below("last"), &limited]),
+        ];
+
+        for ((from, old), (to, new)) in kinds.iter().flat_map(|old| kinds.iter().map(move |new| (old, new))) {
+            let case = format!("{from} to {to}");
+            let mut before = TestCa::bundle(if old.is_empty() { kinds[1].1 } else { old });
+            if old.is_empty() {
+                before.server = CaKeyPair::create(SERVER_CA).unwrap();
+            }
+            let servers = [joined(&before), joined(&before), joined(&before)];
+            let [(_, first), (_, second), (_, removed)] = &servers;
+            let client = parse_roots("client", before.server.certificate.as_bytes()).unwrap();
+
+            let staged = prepare(first, (!new.is_empty()).then(|| TestCa::bundle(new))).unwrap();
+            keep(second, &staged).unwrap();
+            let (is_vouched_for, _) = vouched_for(first).unwrap();
+            let shares_root = ["root", "one", "two"].contains(from) && ["root", "one", "two", "no chain"].contains(to);
+            let is_cross_signed = *to == "generated" && *from != "limited";
+            if *from != "no chain" || *to == "generated" {
+                assert_eq!(is_vouched_for, shares_root || is_cross_signed || (from == to && !old.is_empty()), "{case}");
+            }
+
+            let steps: [fn(&DataDir) -> Result<bool, PkiError>; 3] =
+                [trust, |data| sign(data).map(|()| true), drop_old];
+            for (step, data) in steps.iter().flat_map(|step| [(step, first), (step, second)]) {
+                step(data).unwrap();
+                ensure(data, CaSource::MustExist);
+                assert!(accepts(&launcher_roots(first), second) && accepts(&launcher_roots(second), first), "{case}");
+                assert!(!is_vouched_for || accepts(&client, first), "{case}");
+            }
+
+            let is_below_new = *to == "root" && ["one", "two", "no chain"].contains(from);
+            let is_revoked = !is_below_new && (from != to || old.is_empty());
+            assert_eq!(accepts(&etcd_roots(first, SERVER_CA).unwrap(), removed), !is_revoked, "{case}");
+            assert!(CaFile::load(first, SERVER_CA).unwrap().all().len() >= new.len(), "{case}: the chain is kept");
+            prepare(first, None).unwrap();
+        }
+    }
+
+    #[test]
+    fn wrong_cas_can_be_replaced_until_they_sign() {
+        let (_dir, data) = joined(&TestCa::bundle(&[&TestCa::root("old")]));
+        for name in ["wrong", "right"] {
+            prepare(&data, Some(TestCa::bundle(&[&TestCa::root(name)]))).unwrap();
+            trust(&data).unwrap();
+        }
+
+        sign(&data).unwrap();
+        let late = prepare(&data, Some(TestCa::bundle(&[&TestCa::root("late")])));
+        assert!(matches!(late, Err(PkiError::RotationUnfinished)));
+        drop_old(&data).unwrap();
+        assert_eq!(x509::subject(CaFile::load(&data, SERVER_CA).unwrap().all().concat().as_slice()), "CN=right");
+    }
+
+    #[test]
+    fn key_under_another_name_is_refused() {
+        let root = TestCa::root("root");
+        let sub = root.below("sub");
+        let (_dir, data) = joined(&TestCa::bundle(&[&sub, &root]));
+
+        let renamed = TestCa::bundle(&[&root.reissue(&sub, "renamed"), &root]);
+        assert!(matches!(prepare(&data, Some(renamed)), Err(PkiError::CaUnfit { .. })));
+        assert_eq!(next(&data).unwrap(), None);
+    }
+
+    #[test]
+    fn imported_ca_is_only_renewed_once_it_has_expired() {
+        let root = TestCa::root("root");
+        let valid = TestCa::pair(&[&root.below("valid"), &root]);
+        let (_dir, data) = joined(&CaBundle { server: valid.clone(), peer: valid.clone(), client: None });
+        assert!(matches!(renew(&data), Err(PkiError::CasNotRenewable)));
+
+        let expired = root.below_with("expired", |ca| ca.not_after = rcgen::date_time_ymd(2020, 1, 1));
+        TestCa::write(&data.certificate(SERVER_CA), &[&expired, &root], &expired);
+        renew(&data).unwrap();
+        ensure(&data, CaSource::MustExist);
+
+        assert!(accepts(&launcher_roots(&data), &data));
+        assert_eq!(launcher_roots(&data).len(), 1);
+        assert_eq!(etcd_roots(&data, SERVER_CA).unwrap().len(), 2);
+        assert_eq!(CaBundle::load(&data).unwrap().peer.file().all(), valid.file().all());
     }
 }

@@ -9,6 +9,8 @@ use std::{fs, io};
 pub use quorate_base::crypto::provider;
 use quorate_base::datadir::DataDir;
 use quorate_base::host::files::read_small;
+use quorate_base::secret::Secret;
+use rcgen::KeyPair;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -75,11 +77,6 @@ impl TlsIdentity {
     }
 }
 
-/// Loads the CA file called `name` from a data directory, as trust roots.
-pub fn authorities(data: &DataDir, name: &str) -> Result<RootCertStore, PkiError> {
-    roots(name, &read(&data.certificate(name).certificate)?)
-}
-
 /// Parses PEM-encoded CAs as trust roots. `name` is only used in error messages.
 pub fn roots(name: &str, pem: &[u8]) -> Result<RootCertStore, PkiError> {
     let mut roots = RootCertStore::empty();
@@ -139,10 +136,6 @@ impl ServerCertVerifier for AcceptAnyServerCert {
     }
 }
 
-/// The maximum number of certificates read from one PEM file. A CA file needs far fewer, even while two CAs overlap
-/// during a rotation.
-const MAX_CERTIFICATES: usize = 16;
-
 /// Reads a text file, or returns `None` if it does not exist.
 pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
@@ -152,12 +145,31 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, PkiError> {
     }
 }
 
+/// Removes what editors add to a PEM file: a byte order mark, carriage returns and stray spaces.
+fn tidy(pem: &str) -> String {
+    pem.replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect()
+}
+
+/// Returns the first private key in `pem`, without any other blocks, such as OpenSSL's `EC PARAMETERS`.
+pub(super) fn private_key_in(pem: &str) -> Option<Secret> {
+    let pem = tidy(pem);
+    let mut blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).flatten();
+    let key = blocks.find(|block| block.label.ends_with("PRIVATE KEY"))?;
+
+    let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    Some(Secret::new(pem::encode_config(&pem::Pem::new(key.label, key.contents), lines)))
+}
+
+/// Parses the first private key in `pem`.
+pub(super) fn key_pair_in(pem: &str) -> Result<KeyPair, rcgen::Error> {
+    KeyPair::from_pem(private_key_in(pem).ok_or(rcgen::Error::CouldNotParseKeyPair)?.reveal())
+}
+
 /// Returns the certificates in `pem`, DER-encoded and in order. Malformed blocks are skipped.
 pub(super) fn der_certificates(pem: &str) -> Vec<Vec<u8>> {
-    x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes())
+    x509_parser::pem::Pem::iter_from_buffer(tidy(pem).as_bytes())
         .flatten()
         .filter(|block| block.label == "CERTIFICATE")
-        .take(MAX_CERTIFICATES)
         .map(|block| block.contents)
         .collect()
 }
@@ -177,8 +189,11 @@ pub(super) struct ValidityPeriod {
 
 /// Returns the validity period of the first certificate in `pem`, or `None` if it cannot be parsed.
 pub(super) fn validity(pem: &str) -> Option<ValidityPeriod> {
-    let all = der_certificates(pem);
-    let (_, parsed) = X509Certificate::from_der(all.first()?).ok()?;
+    validity_of(der_certificates(pem).first()?)
+}
+
+pub(super) fn validity_of(der: &[u8]) -> Option<ValidityPeriod> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
     let validity = parsed.validity();
     Some(ValidityPeriod {
         not_before: to_system_time(validity.not_before),

@@ -76,7 +76,11 @@ pub fn certificate(name: &str, days_left: Option<u64>, invocation: &CliInvocatio
         Some(days) if days < EXPIRY_WARNING_DAYS => CheckRow::note(
             "certificates",
             format!("{name} expires in {days} days"),
-            "a running server renews it automatically",
+            if name.ends_with("-ca") {
+                format!("replace the CAs: {}", invocation.command("certificate rotate-ca"))
+            } else {
+                "a running server renews it automatically".to_owned()
+            },
         ),
         Some(days) => CheckRow::ok("certificates", format!("valid for {days} more days ({name} expires first)")),
     }

@@ -20,7 +20,7 @@ const FIRST_SAFE_RELEASES: [EtcdVersion; 3] =
 pub enum ClientAccess {
     /// The URL is served only while etcd's authentication is enabled.
     Password,
-    /// The URL is served whether or not authentication is enabled.
+    /// The URL is served whether or not authentication is enabled, except that it waits for `root-password-file`.
     Open,
 }
 

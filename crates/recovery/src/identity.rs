@@ -116,7 +116,7 @@ impl RecoveryOperation<'_> {
                     // `--new-identity` is the way past unusable CAs.
                     Ok(bundle) if self.options.new_identity && bundle.made(data, clock::now()).is_err() => {}
                     Ok(bundle) => {
-                        sealed = SealedCas::Opened { made: clock::unix_seconds(bundle.made(data, clock::now())?) };
+                        sealed = SealedCas::Opened { made: creation_time(&bundle, data)? };
                         (opened, is_later) = (Some((bundle, password)), is_other);
                         break;
                     }
@@ -280,6 +280,14 @@ impl RecoveryOperation<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns when the sealed CAs were created, or 0 if this server has already had them. An imported CA may have been
+/// created before the CA that it has replaced.
+fn creation_time(sealed: &CaBundle, data: &DataDir) -> Result<u64, PkiError> {
+    let made = clock::unix_seconds(sealed.made(data, clock::now())?);
+    let has_had = quorate_pki::token::has_had_authority(data, &sealed.server.certificate).unwrap_or(false);
+    Ok(if has_had { 0 } else { made })
 }
 
 /// Determines whether this server's CAs are missing, unusable or valid.

@@ -19,7 +19,7 @@ use quorate_plan::client_access::{
 };
 use tokio::sync::{Notify, watch};
 
-use crate::context::ServerContext;
+use crate::context::{RootSetup, ServerContext};
 use crate::restore_all::service::RestoreService;
 use crate::seal_history::SealHistory;
 
@@ -160,8 +160,21 @@ impl ClientUrlService {
         self.refusals().iter().any(|(_, refusal)| *refusal == ClientRefusal::EtcdNotReady)
     }
 
-    /// Waits until every kind of URL has been checked since etcd became ready, or until a check has taken too long.
+    /// Checks whether the first attempt to enable authentication with `root-password-file` is still to end. It does not
+    /// count during an undecided restore, because the attempt waits for that decision.
+    #[must_use]
+    pub fn awaits_root_setup(&self) -> bool {
+        *self.context.root_setup.borrow() == RootSetup::Pending && !self.restore.is_undecided()
+    }
+
+    /// Waits for the first attempt to enable authentication, and until every kind of URL has been checked since etcd
+    /// became ready. It stops waiting for a step that takes too long.
     pub async fn wait_until_decided(&self) {
+        if self.awaits_root_setup() {
+            let mut setup = self.context.root_setup.subscribe();
+            drop(tokio::time::timeout(DECISION_TIMEOUT, setup.wait_for(|setup| *setup != RootSetup::Pending)).await);
+        }
+
         for access in self.configured_kinds() {
             let mut latest = self.admission(access).latest.subscribe();
             let decided = latest.wait_for(|check| check.refusal != Some(ClientRefusal::EtcdNotReady));
@@ -177,21 +190,31 @@ impl ClientUrlService {
     pub async fn run_checks(&self, access: ClientAccess, socket: &ClientSocket) {
         let (admission, context) = (self.admission(access), &self.context);
         let mut child = context.child.clone();
-        let (mut probe, mut seals) = (AuthProbe::default(), SealHistory::default());
+        let mut root_setup = context.root_setup.subscribe();
+        let mut probe = AuthProbe::default();
+        let mut seals = SealHistory::default();
+        let mut awaits_authentication = context.config.root_password_file.is_some();
+
         loop {
             let started = clock::monotonic();
+            let is_running = matches!(child.borrow_and_update().state, ChildState::Running(_));
+            let is_set_up = *root_setup.borrow_and_update() != RootSetup::Pending;
             let facts = AdmissionFacts {
                 is_restore_undecided: self.restore.is_undecided(),
-                is_etcd_ready: matches!(child.borrow_and_update().state, ChildState::Running(_)),
+                is_etcd_ready: is_running && is_set_up,
                 etcd_version: context.binary.datastore.is_etcd().then_some(context.binary.version),
             };
+
             let mut decision = check_server(access, facts);
-            if decision.is_ok() {
-                decision = match access {
-                    ClientAccess::Password => check_authentication(probe.is_auth_enabled(socket).await),
-                    ClientAccess::Open => check_seals(seals.check(context).await),
-                };
+            if decision.is_ok() && (access == ClientAccess::Password || awaits_authentication) {
+                decision = check_authentication(probe.is_auth_enabled(socket).await);
+                // An open URL only waits once, so that a failed probe during an election does not close it.
+                awaits_authentication &= decision.is_err();
             }
+            if decision.is_ok() && access == ClientAccess::Open {
+                decision = check_seals(seals.check(context).await);
+            }
+
             if admission.publish(Check { started, refusal: decision.err() }) {
                 let urls = self.urls(access).map(ToString::to_string).collect::<Vec<_>>().join(",");
                 tracing::info!(
@@ -203,6 +226,7 @@ impl ClientUrlService {
             tokio::select! {
                 () = admission.check_now.notified() => {}
                 Ok(()) = child.changed() => {}
+                Ok(()) = root_setup.changed() => {}
                 () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {}
             }
         }

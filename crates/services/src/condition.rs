@@ -81,6 +81,9 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         child.last_exit.as_deref().filter(|_| has_just_ended && !matches!(child.state, ChildState::Running(_)));
     let last_words = last_words.and_then(disk_in_last_words);
     let (mut not_serving, is_settling) = match why_not_serving(child.state, child.last_exit.as_deref(), &health) {
+        (None, _) if state.client_urls.awaits_root_setup() => {
+            (Some("authentication is being set up with root-password-file".into()), true)
+        }
         (None, _) if state.client_urls.is_undecided() => {
             (Some("the URLs for clients without a certificate are still being checked".into()), true)
         }
@@ -161,7 +164,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         unapplied_change: state.context.unapplied_change.clone(),
         lost_address: Some(state.context.config.node_ip()).filter(|own| !is_external && !host::can_listen_on(*own)),
         awaited_address: state.context.config.awaited_address(),
-        root_setup_failure: state.context.root_setup_failure.lock().clone(),
+        root_setup_failure: state.context.root_setup.borrow().failure(),
         other_life: state.incarnation.borrow().competing_cluster().cloned(),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),

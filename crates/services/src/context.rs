@@ -76,8 +76,7 @@ pub struct ServerContext {
     /// The problem to report if this start has kept the previous version of etcd, or the previous `advertise-host`,
     /// which `config` then has too.
     pub unapplied_change: Option<ErrorReport>,
-    /// Why the last attempt to enable authentication with `root-password-file` has failed.
-    pub root_setup_failure: Mutex<Option<ErrorReport>>,
+    pub root_setup: watch::Sender<RootSetup>,
     /// The options that a reload found changed, but that only take effect at the next restart.
     pub pending_restart: Mutex<Vec<&'static str>>,
     /// The warnings about the configuration, as of the start or the last successful reload.
@@ -198,6 +197,28 @@ impl LauncherCommand {
     /// caller is cancelled. A launcher that is stopping reads no more commands.
     pub fn deliver(self, commands: mpsc::Sender<Self>) {
         tokio::spawn(async move { drop(commands.send(self).await) });
+    }
+}
+
+/// How far the server is in enabling authentication with `root-password-file`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RootSetup {
+    /// The first attempt has not ended yet.
+    Pending,
+    Failed(ErrorReport),
+    /// Authentication is enabled, or the option is not set.
+    Done,
+}
+
+impl RootSetup {
+    #[must_use]
+    pub fn at_start(config: &Config) -> watch::Sender<Self> {
+        watch::Sender::new(if config.root_password_file.is_some() { Self::Pending } else { Self::Done })
+    }
+
+    #[must_use]
+    pub fn failure(&self) -> Option<ErrorReport> {
+        if let Self::Failed(report) = self { Some(report.clone()) } else { None }
     }
 }
 

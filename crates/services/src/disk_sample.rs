@@ -66,6 +66,7 @@ pub struct DiskSample {
     pub lost_certificate: Option<PathBuf>,
     /// The warning that the configured token is outdated or wrong.
     pub token_warning: Option<SecurityWarning>,
+    pub ca_warnings: Vec<SecurityWarning>,
     pub exported_certs: Vec<quorate_pki::exported::ExportedCert>,
 }
 
@@ -211,6 +212,7 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
         old_data: retired::list(data),
         lost_certificate: lost_certificate(data),
         token_warning: token::setting::check(&context.config, data),
+        ca_warnings: crate::ca_warnings::check(data, &context.config.invocation),
         exported_certs: quorate_pki::exported::list(data),
         drills: DrillRecord::read(data),
         s3: match s3.target() {

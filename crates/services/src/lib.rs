@@ -15,7 +15,7 @@
 //! | Token | `token` rotates the token and stores the sealed CAs in etcd |
 //! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
 //! | Safeguards | `disruption` lets one member at a time stop serving. `maintenance_mode` pauses automatic repairs |
-//! | Certificates | `client_certs` renews the client certificates of programs on this host, and `exported_certs` reports on those elsewhere |
+//! | Certificates | `client_certs` renews the client certificates of programs on this host, `exported_certs` reports on those elsewhere, and `ca_warnings` on the CAs |
 //! | Client URLs | `client_urls` decides whether clients without a certificate are served. `root_user` enables authentication |
 //! | Dashboard | `settings` saves the changed settings, and `history` samples the data for the charts |
 //! | Key browser | `keys` reads the live data and snapshots, and copies keys back |
@@ -24,6 +24,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod auth_bypass;
+pub mod ca_warnings;
 mod cache_file;
 pub mod client_certs;
 pub mod client_urls;

@@ -1,26 +1,29 @@
 //! Enables authentication with the password in `root-password-file`, if it is disabled when the server starts.
 //!
 //! Every restore restarts the server, so this also covers restored data without users. If authentication is enabled,
-//! nothing is changed, so a password that was changed in etcd stays valid.
+//! nothing is changed, so a password that was changed in etcd stays valid. The server is not ready until the first
+//! attempt has ended, and `client_urls` serves no URL until authentication is enabled.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::backoff::Backoff;
+use quorate_base::clock;
 use quorate_base::error::{ErrorReport, diagnostic};
 use quorate_base::job::{WorkerPanicked, blocking};
 use quorate_config::dashboard_password::{self, PasswordFileError};
 use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_etcd::settings::ListenAddresses;
 
-use crate::context::ServerContext;
+use crate::context::{RootSetup, ServerContext};
 use crate::retry::{AttemptOutcome, retry_while_serving};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a follower waits for the leader to enable authentication. Setting the password again would invalidate the
 /// tokens of the first clients.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +50,12 @@ pub async fn run(context: Arc<ServerContext>, decided: impl Future<Output = ()>)
     let Some(path) = &context.config.root_password_file else { return };
     decided.await;
     let attempt = || async {
-        let failure = enable_if_disabled(&context, path).await.err();
-        *context.root_setup_failure.lock() = failure.as_ref().map(|failure| ErrorReport::of(failure));
-        if failure.is_some() { AttemptOutcome::Failed } else { AttemptOutcome::Done }
+        let (setup, outcome) = match enable_if_disabled(&context, path).await {
+            Ok(()) => (RootSetup::Done, AttemptOutcome::Done),
+            Err(failure) => (RootSetup::Failed(ErrorReport::of(&failure)), AttemptOutcome::Failed),
+        };
+        context.root_setup.send_replace(setup);
+        outcome
     };
     retry_while_serving::<(), _>(
         context.health.clone(),
@@ -63,12 +69,19 @@ pub async fn run(context: Arc<ServerContext>, decided: impl Future<Output = ()>)
 async fn enable_if_disabled(context: &ServerContext, path: &Path) -> Result<(), RootSetupError> {
     let url = ListenAddresses::local_client_url(&context.config);
     let mut etcd = EtcdClient::connect_for(&context.data, &url, REQUEST_TIMEOUT).await?;
-    if context.facts().is_ok_and(|facts| !facts.is_leader) && !etcd.is_auth_enabled().await? {
-        tokio::time::sleep(LEADER_TIMEOUT).await;
+
+    let is_follower = context.facts().is_ok_and(|facts| !facts.is_leader);
+    let started = clock::monotonic();
+    loop {
+        if etcd.is_auth_enabled().await? {
+            return Ok(());
+        }
+        if !is_follower || started.elapsed() >= LEADER_TIMEOUT {
+            break;
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
-    if etcd.is_auth_enabled().await? {
-        return Ok(());
-    }
+
     let path = path.to_owned();
     let read = move || dashboard_password::read(&path).map_err(|why| RootSetupError::File { path, why });
     etcd.enable_auth(&blocking(read).await??).await?;

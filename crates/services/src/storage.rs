@@ -25,6 +25,8 @@ use quorate_base::host::files::{OpenFile, file_id, open_files};
 use quorate_base::{clock, durable, faults, log_failure};
 use quorate_config::SnapshotConfig;
 use quorate_etcd::child::handle::ChildStatus;
+use quorate_pki::ca_file::etcd_trust_file;
+use quorate_pki::{PEER_CA, SERVER_CA};
 use quorate_plan::child::says_read_only;
 use quorate_plan::health::{FilePresence, StorageFacts, WatchedDisk};
 use tokio::sync::watch;
@@ -305,13 +307,13 @@ impl EssentialFiles {
 
     fn read(&self) -> Vec<(PathBuf, Vec<u8>, FileAccess)> {
         let names = ["server-ca", "peer-ca", "server-client", "peer-server-client", "client", "launcher"];
+        let for_etcd = [SERVER_CA, PEER_CA].map(|name| etcd_trust_file(&self.data, name));
         let mut paths = vec![
             (self.data.cluster(), FileAccess::from(PRIVATE_FILE_MODE)),
             (self.data.token(), PRIVATE_FILE_MODE.into()),
             (self.data.external(), PRIVATE_FILE_MODE.into()),
         ];
-        for name in names {
-            let files = self.data.certificate(name);
+        for files in names.map(|name| self.data.certificate(name)).into_iter().chain(for_etcd) {
             paths.push((files.certificate, files.certificate_access));
             paths.push((files.key, files.key_access));
         }

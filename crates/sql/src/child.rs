@@ -234,6 +234,9 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
     let tokens = TokenSigner::new(flags.login_key.clone(), header.cluster_id)?;
     let api = ApiServer::new(engine.clone(), limits, one, tokens, is_stopping);
     let (client_port, metrics_port) = (api.client_port(flags.concurrent_streams), api.metrics_port());
+    if is_secure && flags.tls.authority.is_some() {
+        client_port.recognize_servers(flags.tls.cluster_verifier()?);
+    }
     for (listeners, port) in [(&flags.client_listeners, &client_port), (&flags.metrics_listeners, &metrics_port)] {
         for ListenAddress { is_secure, address } in listeners {
             let listener =

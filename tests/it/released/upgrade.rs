@@ -2,12 +2,16 @@
 
 use std::path::PathBuf;
 
+use quorate_base::error::ErrorCode;
+
 use crate::archive::bucket::{uploading, wait_uploaded};
 use crate::archive::json;
 use crate::kit::dns::Dns;
 use crate::kit::s3::Store;
 use crate::kit::{self, Cluster, Etcd, Node, TOKEN, Writer};
 use crate::recovery::new_machine::{bare_machine, restore_from};
+use crate::trust::organization::Organization;
+use crate::trust::{rotate, warnings};
 
 fn released_executable(commit: &str) -> Option<PathBuf> {
     let path = kit::target().join(format!("released/{commit}/quorate"));
@@ -140,5 +144,97 @@ fn mixed_cluster_is_restored_from_either_version() {
         let values = cluster.all(|node| node.etcdctl(&["get", "key", "--print-value-only"]));
         assert_eq!(values, ["good\n"; 3]);
     }
+    cluster.stop();
+}
+
+/// Returns three servers of 0.6.0, and an organization with names that this version can use.
+fn servers_of_0_6() -> Option<(Cluster, Organization)> {
+    let released = released_executable("a2f35463")?;
+    let organization = Organization::in_domain("/O=example");
+    for name in ["one", "two", "peers", "vpn"] {
+        organization.add_ca(name);
+        // That version only reads the first block of a key file.
+        organization.run(&format!("openssl pkey -in {name}.key -out key && mv key {name}.key"));
+    }
+
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    for node in cluster.nodes_mut() {
+        node.executable.clone_from(&released);
+    }
+    cluster.start_ready();
+    cluster.all(|node| crate::cluster::join::wait_for_voters(node, 3));
+    Some((cluster, organization))
+}
+
+fn upgrade(cluster: &mut Cluster, index: usize) {
+    cluster[index].stop();
+    cluster[index].executable = kit::executable();
+    cluster[index].start_ready();
+    cluster.all(|node| kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(())));
+}
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn intermediate_ca_of_0_6_locks_nobody_out_and_is_then_replaced() {
+    let Some((mut cluster, organization)) = servers_of_0_6() else { return };
+    rotate(&cluster[0], &["--ca-dir", &organization.ca_dir("one", "peers"), "--sign"]);
+    rotate(&cluster[0], &["--drop-old"]);
+    assert_eq!(organization.access(&cluster[0], "vpn"), "client peer token");
+
+    // This client depends on the wider trust.
+    let client = organization.issue("vpn", "/CN=app").display().to_string();
+    organization.run(&format!(
+        "mkdir app; cp root.crt app/server-ca.crt; cp {client} app/client.crt; cp leaf.key app/client.key"
+    ));
+    let of_vpn = Writer::start(cluster.all(|node| kit::Access { tls: organization.path("app"), ..node.access() }), 1);
+
+    for index in 0..3 {
+        if index > 0 {
+            let early = cluster[0].quorate(&["certificate", "rotate-ca", "--drop-old"]);
+            early.fails(ErrorCode::RestartRequired, &["0.6.0"]);
+            assert_ne!(cluster[2].quorate(&["certificate", "rotate-ca", "--drop-old"]).code, Some(0));
+        }
+        upgrade(&mut cluster, index);
+        of_vpn.wait_for_more(20);
+        assert_eq!(organization.access(&cluster[index], "vpn"), "client peer");
+        assert!(warnings(&cluster[index], ErrorCode::CaRotationUnfinished).contains("CN=root"));
+    }
+
+    let writer = Writer::start(cluster.all(Node::access), 2);
+    rotate(&cluster[1], &["--ca-dir", &organization.ca_dir("two", "peers")]);
+    of_vpn.wait_for_more(20);
+    of_vpn.stop().verify(&cluster[0].access());
+
+    assert!(rotate(&cluster[2], &["--drop-old"]).contains("CN=root"));
+    writer.wait_for_more(20);
+    writer.stop().verify(&cluster[0].access());
+    for node in cluster.nodes() {
+        let access = ["two", "one", "vpn", "root"].map(|issuer| organization.access(node, issuer));
+        assert_eq!(access, ["client token", "", "", ""]);
+    }
+    cluster.stop();
+}
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn rotation_that_0_6_has_begun_is_finished() {
+    let Some((mut cluster, organization)) = servers_of_0_6() else { return };
+    organization.copy_server_ca(&cluster[0], "generated");
+    rotate(&cluster[0], &["--ca-dir", &organization.ca_dir("one", "peers")]);
+    let writer = Writer::start(cluster.all(Node::access), 3);
+
+    upgrade(&mut cluster, 0);
+    rotate(&cluster[0], &["--sign"]);
+    upgrade(&mut cluster, 1);
+    upgrade(&mut cluster, 2);
+    rotate(&cluster[2], &["--drop-old"]);
+
+    writer.wait_for_more(20);
+    writer.stop().verify(&cluster[0].access());
+    for node in cluster.nodes() {
+        let access = ["one", "generated", "vpn"].map(|issuer| organization.access(node, issuer));
+        assert_eq!(access, ["client token", "", ""]);
+    }
+    assert!(cluster.all(|node| node.quorate(&["token", "show"]).out).windows(2).all(|pair| pair[0] == pair[1]));
     cluster.stop();
 }

@@ -21,7 +21,7 @@ use quorate_config::server_url::ServerUrl;
 use quorate_pki::kdf::PasswordKey;
 use quorate_pki::proof::{EXPORTER_LABEL, ProofTranscript, ProverRole};
 use quorate_pki::token::TokenParts;
-use quorate_pki::{PkiError, SERVER_CA, proof, tls, token};
+use quorate_pki::{CaFile, PkiError, SERVER_CA, TrustScope, proof, token};
 use rustls::AlertDescription;
 use rustls_pki_types::ServerName;
 use serde::Serialize;
@@ -203,7 +203,8 @@ impl RemoteConnection {
         if !token::is_hash_of(hash, &pem) {
             return Err(RemoteError::WrongCaHash { url });
         }
-        let roots = tls::roots(SERVER_CA, &pem).map_err(|source| RemoteError::Local { url: url.clone(), source })?;
+        let roots = CaFile::parse(&String::from_utf8_lossy(&pem), "").roots(SERVER_CA, TrustScope::Cluster);
+        let roots = roots.map_err(|source| RemoteError::Local { url: url.clone(), source })?;
         let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
         if trust::is_temporary(leaf) {
             // The server still has the CA from its earlier data and is rejoining.

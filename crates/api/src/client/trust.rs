@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_pki::tls::{AcceptAnyServerCert, TlsIdentity, forward_signature_checks, invalid, provider};
-use quorate_pki::{CaBundle, LAUNCHER_LEAF, PkiError, SERVER_CA, leaf, tls};
+use quorate_pki::{CaBundle, CaFile, LAUNCHER_LEAF, PkiError, SERVER_CA, TrustScope, leaf};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore, version};
@@ -78,12 +78,13 @@ impl ClientTls {
     /// Returns a configuration that presents this server's launcher certificate, and only trusts servers of the same
     /// cluster.
     pub fn launcher(data: &DataDir) -> Result<Self, PkiError> {
-        Self::mutual(TlsIdentity::load(data, LAUNCHER_LEAF)?, tls::authorities(data, SERVER_CA)?)
+        let identity = TlsIdentity::load(data, LAUNCHER_LEAF)?;
+        Self::mutual(identity, CaFile::load(data, SERVER_CA)?.roots(SERVER_CA, TrustScope::Cluster)?)
     }
 
     /// Like [`Self::launcher`], for the cluster that has these CAs. It neither reads nor writes any file in `data`.
     pub fn temporary_launcher(cas: &CaBundle, data: &DataDir) -> Result<Self, PkiError> {
-        let roots = tls::roots(SERVER_CA, cas.server.certificate.as_bytes())?;
+        let roots = cas.server.file().roots(SERVER_CA, TrustScope::Cluster)?;
         Self::mutual(leaf::temporary_launcher(cas, data, clock::now())?, roots)
     }
 

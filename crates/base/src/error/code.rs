@@ -149,7 +149,7 @@ codes! {
         "Choose another directory, or move the existing files out of the way.";
     NotTraversable "not-traversable" Usage
         "The user that etcd runs as cannot enter a parent directory of the data directory.",
-        "Run `chmod o+x` on that directory, or choose another `data-dir`.";
+        "Choose another `data-dir`, or run `chmod o+x` on that directory, which lets every user enter it.";
     DanglingLink "dangling-link" Refused
         "The target of a symbolic link does not exist, possibly because a disk is not mounted.",
         "Mount the disk that holds the target. If the target never held any data, remove the link.";
@@ -525,15 +525,16 @@ codes! {
         "A CA certificate exists, but its key is missing.",
         "Restore the key from a backup.";
     CaInvalid "ca-invalid" Failed
-        "A CA certificate or its key is invalid.",
-        "Restore both files from a backup.";
+        "A CA certificate or its key is invalid, or a CA that you have supplied cannot issue working certificates.",
+        "Supply another CA if the message says so. Otherwise, restore both files from a backup.";
     CaExpired "ca-expired" Failed
         "A CA has expired.",
-        "Run `quorate certificate renew-ca` on every server, then start the servers. Copy the new `server-ca.crt` to \
-        every client.";
+        "Run `quorate certificate renew-ca` on every server, with `--ca-dir` if you have new CAs of your own. Then \
+        start the servers, and copy the new `server-ca.crt` to every client.";
     CaRotationUnfinished "ca-rotation-unfinished" Refused
         "The previous CA rotation is not finished. The old CAs are still trusted, for clients that do not have the new \
-        files yet.",
+        files yet. As a warning, it means that etcd's ports still trust the other issuers of an adopted etcd, or the \
+        chain of a CA that 0.6.0 or earlier has imported.",
         "Give every client the new files, then run `quorate certificate rotate-ca --drop-old`.";
     CertificateFailed "certificate-failed" Failed
         "A certificate cannot be created, or cannot be used for TLS.",
@@ -891,7 +892,7 @@ codes! {
     S3Tls "s3-tls" Failed
         "The TLS connection to the object store failed, usually because its certificate is not trusted.",
         "Set `etcd-s3-endpoint-ca` to the object store's CA. If the object store uses plain HTTP, set \
-        `etcd-s3-insecure`.";
+        `etcd-s3-insecure`, which lets anyone on the network read backups that are not encrypted.";
     S3Proxy "s3-proxy" Failed
         "The proxy rejected the request.",
         "Check `etcd-s3-proxy`, `HTTPS_PROXY` and `NO_PROXY`.";
@@ -1094,7 +1095,8 @@ codes! {
         when the next snapshot is due.";
     CertificateExpiring "certificate-expiring" Failed
         "A certificate or CA expires within 30 days. If it is a certificate, its automatic renewal is failing. If it \
-        is a CA, you must replace it, because CAs are never replaced automatically.",
+        is a CA, you must replace it, because CAs are never replaced automatically. A CA gets a warning from 180 days \
+        before it expires.",
         "Run `quorate certificate check` to see what is expiring. For a certificate, check the log to find out why it \
         was not renewed. For a CA, run `quorate certificate rotate-ca`.";
     ClientCertificateFailing "client-certificate-failing" Failed
@@ -1110,7 +1112,7 @@ codes! {
         `client-certificates`, so that its certificate is renewed automatically.";
     RootNotSetUp "root-not-set-up" Failed
         "`root-password-file` is set, but the server cannot read the file or enable authentication. Until it can, \
-        password URLs refuse all clients, and open URLs give full access.",
+        password URLs and open URLs refuse all clients, and every client with a certificate has full access.",
         "Fix the cause that the message reports. The server retries every few seconds.";
     HeartbeatFailed "heartbeat-failed" Failed
         "A request to `heartbeat-url` failed, or its response did not have a 2xx status. The server's health is not \

@@ -26,8 +26,12 @@ pub(crate) const WORKING_DIR: &str = "/";
 /// The default of `data-dir`.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/quorate";
 
-pub const DEBUG: OptionSpec =
-    live(global(spec("debug", OptionKind::Switch, "false", "Enable debug logging for quorate and etcd.")));
+pub const DEBUG: OptionSpec = live(global(spec(
+    "debug",
+    OptionKind::Switch,
+    "false",
+    "Enable debug logging, and show etcd's informational messages.",
+)));
 
 pub const LOG_FORMAT: OptionSpec = live(global(spec(
     "log-format",

@@ -17,7 +17,7 @@ use quorate_etcd::binary::{self, InstalledEtcd};
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::external::ExternalEtcd;
 use quorate_etcd::rehearsal;
-use quorate_pki::import::certificate_names;
+use quorate_pki::import::{certificate_names, write_trial_certificates};
 use quorate_pki::{CaBundle, CaKeyPair};
 use quorate_plan::adoption::members::{self, ObservedMember};
 use quorate_plan::adoption::record::{AdoptionState, DataPlace, EtcdService, can_be_given_back};
@@ -33,6 +33,8 @@ use crate::adopt::{cluster, data, options, trust};
 /// The files in etcd's data directory with which a plain etcd connects to adopted members, and the flag for each.
 pub(super) const PEER_FILES: [(&str, &str); 3] =
     [("peer-cert-file", "peer.crt"), ("peer-key-file", "peer.key"), ("peer-trusted-ca-file", "peer-ca.crt")];
+
+const TRIAL_DIR_LABEL: &str = "quorate-adopt";
 
 /// What the operator has given to `quorate adopt`.
 #[derive(Debug)]
@@ -125,6 +127,8 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         }
         kept.settings.extend(program_setting);
         let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
+        trust::check(&bundle, &config)?;
+        kept.warnings.extend(trust::warnings(&bundle));
         kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);
         kept.warnings.push(members::restart_warning(listed.len(), &running.service()));
         kept.warnings.extend(options::weak_token_warning(&password, &running));
@@ -135,10 +139,8 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         }
         check_etcd_starts(&config, &program).await?;
 
-        let trial = durable::create_pending_dir(&host::temp_dir().join("quorate-adopt"))?;
+        let trial = create_trial_dir(&config, &bundle)?;
         let trial_data = DataDir::new(trial.path());
-        trial_data.prepare()?;
-        trust::install(&config, &trial_data, &bundle)?;
         let launcher = ExternalEtcd::as_launcher(&trial_data, request.access.login.clone());
         let mut members = cluster::observe(listed, &source.client, &launcher, &trial_data).await?;
         members::check(&members)?;
@@ -191,6 +193,18 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
             _trial: trial,
         })
     })
+}
+
+/// Returns a temporary data directory with the certificates that the checks connect with.
+fn create_trial_dir(config: &Config, bundle: &CaBundle) -> Result<PendingDir, AppError> {
+    // 0.6.0 left the CAs' keys there if it was interrupted.
+    let _ = durable::sweep_named(&host::temp_dir(), TRIAL_DIR_LABEL);
+
+    let dir = durable::create_pending_dir(&host::temp_dir().join(TRIAL_DIR_LABEL))?;
+    let data = DataDir::new(dir.path());
+    data.prepare()?;
+    write_trial_certificates(&data, bundle, &config.certificate_names())?;
+    Ok(dir)
 }
 
 /// Checks that the server is meant to run etcd, and has no data of its own.

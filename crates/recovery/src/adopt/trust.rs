@@ -13,10 +13,11 @@ use quorate_base::secret::Secret;
 use quorate_config::Config;
 use quorate_etcd::client::EtcdClient;
 use quorate_pki::bootstrap::{BOOTSTRAP_KEY_PREFIX, BootstrapRecord, RecordKey};
+use quorate_pki::import::{MAX_CERTIFICATES, certificate_count};
 use quorate_pki::seal::SealedCaBundle;
-use quorate_pki::{CaBundle, CaKeyPair, CaSource, EtcdState, PEER_CA, SERVER_CA};
+use quorate_pki::{CaBundle, CaKeyPair, CaSource, EtcdState, PEER_CA, SERVER_CA, trust_report};
 use quorate_plan::adoption::settings::{client_urls, peer_urls};
-use quorate_plan::adoption::{AdoptionRefusal, USE_SNAPSHOT};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
 use serde::Serialize;
 
 use crate::adopt::process::RunningEtcd;
@@ -111,6 +112,13 @@ fn import(
     let Some(served) = &port.served else {
         return Ok(own.cloned().map_or_else(|| CaKeyPair::create(port.authority), Ok)?);
     };
+    if certificate_count(&port.trusted) > MAX_CERTIFICATES {
+        let why = format!("{} has more than {MAX_CERTIFICATES} certificates", port.flag);
+        let next =
+            "give etcd a file with only the CAs of its clients and peers, restart it, and run this command again";
+        return Err(AdoptionRefusal::new(why, next).into());
+    }
+
     keys.iter().find_map(|key| CaKeyPair::import(key, &port.trusted, served)).ok_or_else(|| {
         let ca = running.flags.get(port.flag).unwrap_or("the CA of etcd's certificate");
         let key = ca.strip_suffix(".crt").map_or_else(|| "FILE".to_owned(), |stem| format!("{stem}.key"));
@@ -126,6 +134,26 @@ fn import(
         );
         AdoptionRefusal::new(why, next).into()
     })
+}
+
+/// Proves that the CAs can issue working certificates for this host.
+pub(super) fn check(bundle: &CaBundle, config: &Config) -> Result<(), AdoptionRefusal> {
+    bundle.check(&config.certificate_names()).map_err(|unfit| {
+        let next = format!(
+            "pass a CA to --ca-key that may issue server and client certificates for this host and for localhost. \
+             Otherwise, {USE_SNAPSHOT}"
+        );
+        AdoptionRefusal::new(unfit.to_string(), next)
+    })
+}
+
+/// Warns about the access that others get, or keep, through the CAs.
+pub(super) fn warnings(bundle: &CaBundle) -> Vec<AdoptionWarning> {
+    let warning = |access: String| {
+        let message = format!("{access}. To end that, run `quorate certificate rotate-ca` after the last host");
+        AdoptionWarning::new(WarningKind::AccessGained, message)
+    };
+    trust_report::import_warnings(bundle).into_iter().map(warning).collect()
 }
 
 /// Opens the CAs that are stored in etcd for the cluster `cluster_id`, if there are any.

@@ -21,6 +21,7 @@ use quorate_config::external::ExternalEtcdConfig;
 use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::client::ClientError;
 use quorate_etcd::external::ExternalEtcd;
+use quorate_pki::{CaFile, SERVER_CA};
 use tokio::runtime::Runtime;
 
 const MAX_OPERATIONS: usize = 128;
@@ -186,7 +187,7 @@ impl<'a> KeyWriter<'a> {
             |path: &std::path::Path| std::fs::read(path).map_err(system_error("read this server's certificates"));
         let tls = TlsOptions::new()
             .timeout(REQUEST_TIMEOUT)
-            .ca_certificate(Certificate::from_pem(read(&data.certificate("server-ca").certificate)?))
+            .ca_certificate(Certificate::from_pem(CaFile::load(&data, SERVER_CA)?.pem_for_etcd()))
             .identity(Identity::from_pem(read(&launcher.certificate)?, read(&launcher.key)?));
         let options =
             ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(REQUEST_TIMEOUT);

@@ -28,7 +28,7 @@ use quorate_services::cluster::timing::TimingRestart;
 use quorate_services::cluster::view::ViewService;
 use quorate_services::cluster::{fault_check, moved, promotion, publish, reset_watch, timing, view};
 use quorate_services::condition::LoggedProblems;
-use quorate_services::context::{LauncherCommand, ServerContext};
+use quorate_services::context::{LauncherCommand, RootSetup, ServerContext};
 use quorate_services::database_lock::DatabaseLock;
 use quorate_services::disk_sample::DiskSampler;
 use quorate_services::disruption::DisruptionService;
@@ -137,7 +137,7 @@ pub(super) fn assemble(
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         unapplied_change: prepared.kept_host.map(|kept| kept.problem).or(prepared.postponed_upgrade),
-        root_setup_failure: Mutex::default(),
+        root_setup: RootSetup::at_start(&config),
         most_members: Mutex::new(most_members(remembered, prepared.epoch)),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         config_warnings: Mutex::new(reloader.warnings.clone()),

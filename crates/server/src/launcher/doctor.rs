@@ -33,7 +33,7 @@ use quorate_plan::incident::IncidentCause;
 use quorate_plan::{check_row, command, health};
 use quorate_services::disk_sample::DiskBreakdown;
 use quorate_services::snapshots::service::last_good_in;
-use quorate_services::{auth_bypass, disk_sample};
+use quorate_services::{auth_bypass, ca_warnings, disk_sample};
 use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::{data_checks, share};
 
@@ -107,6 +107,8 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     let versions = running.map_or_else(|| etcd.iter().map(|etcd| etcd.version).collect(), auth_bypass::versions_in);
     found.extend(auth_bypass::check_own(data, &config.invocation, versions).await.map(CheckRow::from));
     found.push(check_certificates(config, data));
+    let of_cas = ca_warnings::check(data, &config.invocation).into_iter();
+    found.extend(of_cas.map(|warning| CheckRow::note("certificates", warning.message, warning.next)));
     let warnings = running.iter().flat_map(|status| &status.warnings);
     found.extend(warnings.filter_map(|warning| match warning.code {
         ErrorCode::ExportedCertificateExpiring => Some(CheckRow::note("certificates", &warning.message, &warning.next)),

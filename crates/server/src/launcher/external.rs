@@ -148,7 +148,7 @@ fn assemble(
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         unapplied_change: None,
-        root_setup_failure: Mutex::default(),
+        root_setup: watch::Sender::new(quorate_services::context::RootSetup::Done),
         most_members: Mutex::default(),
         pending_restart: Mutex::default(),
         config_warnings: Mutex::new(reloader.warnings.clone()),

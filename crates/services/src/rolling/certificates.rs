@@ -13,18 +13,18 @@ use quorate_api::rolling::{RollingAction, RollingOperation};
 use quorate_api::token::{CaFiles, PreparedCa};
 use quorate_base::error::{AppError, system_error};
 use quorate_base::job::blocking;
-use quorate_base::secret::Secret;
 use quorate_base::{clock, faults};
 use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_pki::seal::SealedCaBundle;
-use quorate_pki::{CaBundle, CaKeyPair, CaSource, EtcdState, PkiError, rotation};
+use quorate_pki::trust_report::RevocationPlan;
+use quorate_pki::{CaBundle, CaSource, EtcdState, PkiError, rotation};
 use quorate_plan::timeout;
 use quorate_sql::datastore;
 
 use crate::context::LauncherCommand;
 use crate::disruption::DisruptionPermit;
 use crate::rolling::RollingService;
-use crate::rolling::error::RollingStepError;
+use crate::rolling::error::{RollingError, RollingStepError};
 use crate::token;
 
 /// How long etcd may take to serve after a restart, in addition to the time it needs to read its database.
@@ -38,15 +38,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if an earlier rotation is unfinished, or if the given CAs are unusable.
 pub async fn prepare(service: &RollingService, given: Option<CaFiles>) -> Result<PreparedCa, AppError> {
-    let ca = |certificate, key| CaKeyPair { certificate, key: Secret::new(key) };
-    let given = given.map(|files| CaBundle {
-        server: ca(files.server_certificate, files.server_key),
-        peer: ca(files.peer_certificate, files.peer_key),
-        client: None,
-    });
     let data = service.cluster.context.data.clone();
+    let names = service.cluster.context.config.certificate_names();
     let dir = data.tls().display().to_string();
+
     let (is_vouched_for, old) = blocking(move || {
+        let given = given.as_ref().map(CaFiles::to_bundle).transpose()?;
+        if let Some(given) = &given {
+            given.check(&names)?;
+        }
         rotation::prepare(&data, given)?;
         rotation::vouched_for(&data)
     })
@@ -110,6 +110,24 @@ pub(super) async fn check_rotation_step(
     }
 }
 
+/// Rejects the last step of a rotation if another server would keep trusting the issuers of an imported CA.
+pub(super) async fn check_versions(service: &RollingService, operation: &RollingOperation) -> Result<(), AppError> {
+    let data = service.cluster.context.data.clone();
+    if operation.act != RollingAction::DropOldCa || !blocking(move || RevocationPlan::of(&data)).await??.has_imported_ca
+    {
+        return Ok(());
+    }
+
+    for server in operation.servers.iter().filter(|server| server.node != service.node()) {
+        let url = &server.control_url;
+        let asked = async { service.cluster.connect(url).await?.get(endpoints::OWN_STATUS).await };
+        if !with_timeout(REQUEST_TIMEOUT, url, asked).await?.limits_trust {
+            return Err(RollingError::TrustsWholeChain(server.node.clone()).into());
+        }
+    }
+    Ok(())
+}
+
 /// Fetches the pending CAs from the server that started the operation, and trusts them in addition to the old CAs.
 pub(super) async fn trust_new_cas(
     service: &RollingService,
@@ -120,7 +138,9 @@ pub(super) async fn trust_new_cas(
     if operation.ordered_on != service.node() {
         let bundle = fetch_ca_bundle(service, operation, endpoints::PENDING_CAS).await?;
         let data = data.clone();
-        blocking(move || rotation::keep(&data, &bundle)).await??;
+        let names = service.cluster.context.config.certificate_names();
+        // A CA's name constraints may allow the names of the first server, but not the names of this server.
+        blocking(move || bundle.check(&names).and_then(|()| rotation::keep(&data, &bundle))).await??;
     }
     faults::point("rotation::trust").map_err(system_error("trust the new CAs"))?;
     permit.hand_over_leadership().await?;

@@ -59,6 +59,7 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
         servers,
         stopped,
     };
+    certificates::check_versions(service, &operation).await?;
     if request.is_dry_run {
         let steps = operation.servers.iter().map(|server| unknown_step(&server.node)).collect();
         return Ok(RollingStatus { operation: Some(operation), steps });
@@ -140,6 +141,11 @@ fn unknown_step(node: &str) -> RollingStep {
 /// Fails if this server has an unfinished step in another operation, is not ready for this step of a CA rotation, or
 /// cannot write the record.
 pub async fn accept(service: &RollingService, operation: RollingOperation) -> Result<(), AppError> {
+    // The server that has started the operation may be too old to check this.
+    if operation.ordered_on != service.node() {
+        certificates::check_versions(service, &operation).await?;
+    }
+
     let _turn = service.changing.lock().await;
     certificates::check_rotation_step(service, &operation).await?;
     match service.read_step().await? {

@@ -17,6 +17,10 @@ pub enum RollingError {
     Stopped(Vec<String>),
     #[error("nothing was started, because {node} did not accept the operation: {why}")]
     NotAccepted { node: String, why: String, code: ErrorCode },
+    #[error(
+        "nothing was revoked, because {0} runs quorate 0.6.0 or earlier, which trusts every issuer in a CA's chain"
+    )]
+    TrustsWholeChain(String),
 }
 
 diagnostic! { RollingError {
@@ -28,6 +32,10 @@ diagnostic! { RollingError {
         "start quorate on those servers, and run the command again. If a server is permanently lost, remove it: \
          quorate member remove {}",
         nodes.first().map_or("NAME", String::as_str)
+    ),
+    Self::TrustsWholeChain(_) => RestartRequired(
+        "install this version of quorate on every server, and restart them: quorate rolling-restart. Then run the \
+         command again"
     ),
     Self::NotAccepted { code, .. } => {*code}(
         "check the cluster: quorate status. Run the command again when all members are serving"

@@ -13,6 +13,7 @@ pub mod worker;
 
 use std::sync::Arc;
 
+pub use error::RollingError;
 use parking_lot::Mutex;
 use quorate_api::rolling::LocalRollingStatus;
 use quorate_base::error::AppError;

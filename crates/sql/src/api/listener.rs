@@ -1,7 +1,7 @@
 //! Accepts the connections of a port, within the limits of `connections`, and serves HTTP/1.1 and HTTP/2 on them.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -10,7 +10,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, ServerConfig};
+use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
@@ -41,6 +43,8 @@ pub struct ServerPort {
     http: auto::Builder<TokioExecutor>,
     anonymous: Arc<EvictionQueue>,
     callers: Callers,
+    /// Accepts the certificates of the cluster's own CAs. Without it, no client counts as a server.
+    cluster_cas: OnceLock<Arc<dyn ClientCertVerifier>>,
     /// Each listener and each connection holds a receiver until it is closed.
     is_draining: watch::Sender<bool>,
 }
@@ -87,6 +91,7 @@ impl ServerPort {
             http: http_builder(max_streams),
             anonymous: EvictionQueue::new(limits.handshakes),
             callers,
+            cluster_cas: OnceLock::new(),
             is_draining: watch::Sender::default(),
         })
     }
@@ -99,8 +104,26 @@ impl ServerPort {
             http: http_builder(MAX_METRICS_STREAMS),
             anonymous,
             callers: Callers::Anonymous,
+            cluster_cas: OnceLock::new(),
             is_draining: watch::Sender::default(),
         })
+    }
+
+    /// Treats a client as a server if its certificate has a server's subject, and `cluster_cas` accepts it.
+    pub fn recognize_servers(&self, cluster_cas: Arc<dyn ClientCertVerifier>) {
+        let _ = self.cluster_cas.set(cluster_cas);
+    }
+
+    /// Classifies a client by its verified certificate. The port may also trust issuers from outside the cluster.
+    fn origin_of(&self, chain: &[CertificateDer<'_>]) -> ConnectionOrigin {
+        let is_of_cluster = || {
+            let Some((cas, (leaf, issuers))) = self.cluster_cas.get().zip(chain.split_first()) else { return false };
+            cas.verify_client_cert(leaf, issuers, UnixTime::now()).is_ok()
+        };
+        match ConnectionOrigin::of_certificate(chain.first().map(|leaf| &leaf[..])) {
+            ConnectionOrigin::Cluster(name) if !is_of_cluster() => ConnectionOrigin::Client(name),
+            origin => origin,
+        }
     }
 
     /// Stops accepting connections and calls, and returns when the calls in flight have been answered. HTTP/2 clients
@@ -169,7 +192,8 @@ fn http_builder(max_streams: u32) -> auto::Builder<TokioExecutor> {
 pub async fn serve(listener: TcpListener, tls: Option<Arc<ServerConfig>>, port: Arc<ServerPort>) {
     let acceptor = tls.map(TlsAcceptor::from);
     while let Some((stream, address)) = accept_next(&port, || listener.accept()).await {
-        let (port, opening) = (port.clone(), Connection::open(stream, address, acceptor.clone()));
+        let port = port.clone();
+        let opening = Connection::open(stream, address, acceptor.clone(), port.clone());
         tokio::spawn(async move { port.serve_connection(opening, &address.to_string()).await });
     }
 }
@@ -214,15 +238,19 @@ struct Connection {
 
 impl Connection {
     /// Performs the TLS handshake if the listener has TLS. Returns `None` if it fails.
-    async fn open(stream: TcpStream, address: SocketAddr, tls: Option<TlsAcceptor>) -> Option<Self> {
+    async fn open(
+        stream: TcpStream,
+        address: SocketAddr,
+        tls: Option<TlsAcceptor>,
+        port: Arc<ServerPort>,
+    ) -> Option<Self> {
         let _ = stream.set_nodelay(true);
         let Some(acceptor) = tls else {
             return Some(Self { stream: Box::new(stream), origin: ConnectionOrigin::Plaintext });
         };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await.ok()? {
             Ok(stream) => {
-                let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let origin = ConnectionOrigin::of_certificate(leaf.map(|leaf| &leaf[..]));
+                let origin = port.origin_of(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 Some(Self { stream: Box::new(stream), origin })
             }
             Err(error) => {

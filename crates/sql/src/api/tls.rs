@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_base::host::files::read_small;
-use quorate_pki::PkiError;
 use quorate_pki::tls::{TlsIdentity, forward_signature_checks, invalid, provider, read, roots};
+use quorate_pki::{CaFile, PkiError, SERVER_CA, TrustScope};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, ClientConfig, DistinguishedName, ServerConfig, SupportedProtocolVersion};
+use rustls::{
+    CertificateError, ClientConfig, DistinguishedName, RootCertStore, ServerConfig, SupportedProtocolVersion,
+};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
@@ -56,12 +58,23 @@ impl TlsFiles {
         Ok(config)
     }
 
+    /// Returns the verifier that tells the cluster's servers from clients whose certificates have the same subject.
+    pub fn cluster_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.cluster_roots()?), provider());
+        verifier.build().map_err(|error| invalid(SERVER_CA, error))
+    }
+
+    fn cluster_roots(&self) -> Result<RootCertStore, PkiError> {
+        let path = self.authority.as_deref().unwrap_or(&self.certificate);
+        let file = CaFile::parse(&String::from_utf8_lossy(&read(path)?), "");
+        file.roots(&path.display().to_string(), TrustScope::Cluster)
+    }
+
     /// Builds the TLS configuration for connections to the other servers, whose certificates come from the same CA.
     /// Fails if a file cannot be used.
     pub fn client_config(&self) -> Result<ClientConfig, PkiError> {
         let name = |path: &Path| path.display().to_string();
-        let authority = self.authority.as_deref().unwrap_or(&self.certificate);
-        let roots = roots(&name(authority), &read(authority)?)?;
+        let roots = self.cluster_roots()?;
         let TlsIdentity { chain, key } = TlsIdentity::read(&name(&self.certificate), &self.certificate, &self.key)?;
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&self.versions)

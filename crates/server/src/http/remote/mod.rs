@@ -12,6 +12,7 @@
 mod tests;
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,10 +27,11 @@ use quorate_api::session::{ClientIdentity, RemoteSession, rate_limit_key};
 use quorate_base::datadir::DataDir;
 use quorate_pki::proof::EXPORTER_LABEL;
 use quorate_pki::tls::{TlsIdentity, invalid, provider};
-use quorate_pki::{LAUNCHER_ORGANIZATION, PkiError, SERVER_CA, SERVER_LEAF, fingerprint, tls};
+use quorate_pki::{CaFile, LAUNCHER_ORGANIZATION, PkiError, SERVER_CA, SERVER_LEAF, TrustScope, fingerprint};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{ServerConfig, version};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -84,8 +86,7 @@ pub async fn serve(listener: TcpListener, front: watch::Receiver<ListenerState>)
             continue;
         }
         let session = Arc::<std::sync::OnceLock<Arc<RemoteSession>>>::default();
-        let present = front.borrow().clone();
-        let task = tasks.spawn(serve_connection(stream, address, present, session.clone()));
+        let task = tasks.spawn(serve_connection(stream, address, front.clone(), session.clone()));
         open.push_back(Connection { task, address, session });
     }
 }
@@ -113,24 +114,34 @@ fn make_room(open: &mut VecDeque<Connection>, address: IpAddr) -> bool {
 async fn serve_connection(
     stream: TcpStream,
     address: IpAddr,
-    front: ListenerState,
+    latest: watch::Receiver<ListenerState>,
     known: Arc<std::sync::OnceLock<Arc<RemoteSession>>>,
 ) {
+    let front = latest.borrow().clone();
     let _ = stream.set_nodelay(true);
     let accepted = TlsAcceptor::from(front.tls.config.clone()).accept(stream);
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, accepted).await else { return };
     let (_, connection) = stream.get_ref();
     let Ok(exporter) = connection.export_keying_material([0; 32], EXPORTER_LABEL, None) else { return };
     // If the client presented a certificate, the handshake has already verified it.
-    let client = connection.peer_certificates().and_then(<[_]>::first);
-    let identity = if client.is_some_and(is_launcher) { ClientIdentity::Launcher } else { ClientIdentity::Unknown };
+    let chain = connection.peer_certificates().unwrap_or_default().to_vec();
+    let has_launcher = chain.first().is_some_and(is_launcher);
+    let identity = if has_launcher { ClientIdentity::Launcher } else { ClientIdentity::Unknown };
     let session = Arc::new(RemoteSession::new(identity, address, exporter, front.tls.certificate));
     let _ = known.set(session.clone());
     let router = TowerToHyperService::new(front.router);
     let of_requests = session.clone();
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        // A connection must not outlive the CA that has admitted it.
+        let tls = latest.borrow().tls.clone();
+        let is_revoked = has_launcher && !Arc::ptr_eq(&tls.config, &front.tls.config) && !tls.accepts_client(&chain);
+
         request.extensions_mut().insert(of_requests.clone());
-        router.call(request)
+        let response = (!is_revoked).then(|| router.call(request));
+        async move {
+            let Ok(response) = response.ok_or(io::Error::from(io::ErrorKind::PermissionDenied))?.await;
+            Ok::<_, io::Error>(response)
+        }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -164,13 +175,15 @@ pub struct ServerTls {
     pub config: Arc<ServerConfig>,
     /// The SHA-256 fingerprint of the certificate.
     pub certificate: [u8; 32],
+    /// Verifies client certificates, if the listener asks for them.
+    clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl ServerTls {
     /// Loads the server certificate from a data directory. Clients may present a certificate from the server CA, but do
     /// not have to.
     pub fn load(data: &DataDir) -> Result<Self, PkiError> {
-        let roots = Arc::new(tls::authorities(data, SERVER_CA)?);
+        let roots = Arc::new(CaFile::load(data, SERVER_CA)?.roots(SERVER_CA, TrustScope::Cluster)?);
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
             .build()
@@ -178,8 +191,14 @@ impl ServerTls {
         let builder = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&version::TLS13])
             .map_err(|error| invalid(SERVER_LEAF, error))?
-            .with_client_cert_verifier(clients);
-        Self::from_builder(builder, TlsIdentity::load(data, SERVER_LEAF)?)
+            .with_client_cert_verifier(clients.clone());
+        Ok(Self { clients: Some(clients), ..Self::from_builder(builder, TlsIdentity::load(data, SERVER_LEAF)?)? })
+    }
+
+    /// Checks whether a new connection with this client certificate would be accepted.
+    fn accepts_client(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((clients, (leaf, issuers))) = self.clients.as_ref().zip(chain.split_first()) else { return false };
+        clients.verify_client_cert(leaf, issuers, UnixTime::now()).is_ok()
     }
 
     /// Generates a self-signed certificate in memory, for a server that has no CA yet. Clients authenticate such a
@@ -214,7 +233,7 @@ impl ServerTls {
         // Disable session resumption, because a resumed connection would not request the client's certificate again.
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { config: Arc::new(config), certificate })
+        Ok(Self { config: Arc::new(config), certificate, clients: None })
     }
 }
 

@@ -71,6 +71,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let (data, invocation) = (&state.context.data, &state.context.config.invocation);
     let warning = auth_bypass::check_own(data, invocation, auth_bypass::versions_in(&status)).await;
     status.warnings.extend(warning);
+    status.warnings.extend(sample.ca_warnings.iter().cloned());
     status.warnings.extend(exported_certs::warnings(&state));
     status.warnings.extend(unread_identities_warning(&state));
     let downgrade = state.context.facts().ok().and_then(|facts| facts.downgrade_target);
@@ -200,6 +201,7 @@ pub(super) fn build_status(
         evidence: None,
         incidents: Vec::new(),
         certificates: certificate_validities(state),
+        limits_trust: true,
         maintenance: None,
         rolling: state.rolling.current_step(),
         disk: DiskStatus {

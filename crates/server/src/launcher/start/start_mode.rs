@@ -282,7 +282,10 @@ pub(in crate::launcher) async fn establish_trust(
         Err(early @ PkiError::CaNotYetValid { .. }) if is_lone => {
             tracing::warn!(event = "certificate-renewed", certificate = SERVER_CA, why = %early, "the CAs are not valid yet; renewing them");
             let of_data = data.clone();
-            blocking(move || quorate_pki::rotation::renew(&of_data)).await??;
+            match blocking(move || quorate_pki::rotation::renew(&of_data)).await? {
+                Err(PkiError::CasNotRenewable) => return Err(early.into()),
+                renewed => renewed?,
+            }
             ensure_certificates(data, config.certificate_names()).await?
         }
         ensured => ensured,
