@@ -71,6 +71,9 @@ pub struct RollingOperation {
     /// For a CA rotation, the hexadecimal SHA-256 of the certificate of the CA concerned.
     #[serde(default)]
     pub authority: Option<String>,
+    /// The hexadecimal SHA-256 of that CA's public key, if no new CAs are staged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authority_key: Option<String>,
     /// The participating servers, in the order that was planned when the operation started.
     pub servers: Vec<RollingServer>,
     /// The node names of servers that use the shared database but were not running, and so do not take part.

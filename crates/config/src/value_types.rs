@@ -160,8 +160,8 @@ pub fn reserved_flag_hint(key: &str) -> Option<&'static str> {
         "name" => NAME,
         "listen-peer-urls" | "advertise-client-urls" => ADDRESS,
         "listen-client-urls" | "listen-client-http-urls" => {
-            "use `node-ip` and the port options. For clients without a certificate, use `client-urls-password`, or \
-             `client-urls-open`, which gives anyone full access while authentication is disabled"
+            "for clients without a certificate, use `client-urls-password`, or `client-urls-open`, which gives anyone \
+             full access while authentication is disabled. Otherwise, use `node-ip` and the port options"
         }
         "listen-metrics-urls" => "use `etcd-expose-metrics: true`, and `etcd-metrics-port` to change the port",
         "cert-file"

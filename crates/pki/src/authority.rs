@@ -329,6 +329,12 @@ impl CertificateAuthority {
         x509::parse(der).is_some_and(|below| self.file.signing_chain().iter().any(|ca| x509::has_issued(ca, &below)))
     }
 
+    /// Checks whether a leaf's `chain` has this CA's certificate, if clients need it. An intermediate CA may get a new
+    /// certificate for the same key, and the old certificate stays in use until the rotation is finished.
+    pub(super) fn is_in(&self, chain: &[Vec<u8>]) -> bool {
+        x509::is_root(&self.signing) || chain.contains(&self.signing) || !self.file.other_cas().is_empty()
+    }
+
     pub(super) fn is_imported(&self) -> bool {
         x509::generated_name(&self.signing).is_none()
     }

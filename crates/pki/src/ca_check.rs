@@ -43,10 +43,7 @@ impl CaKeyPair {
             Err(other) => return Err(other.to_string()),
         };
 
-        // Follow one path up. A root may also be in the file in a cross-signed version, which clients do not need.
-        let chain = authority.file().signing_chain();
-        let root = chain.iter().position(|der| x509::is_root(der));
-        let path = &chain[..root.map_or(chain.len(), |root| root + 1)];
+        let path = authority.file().path_to_root();
         for (cas_below, der) in path.iter().enumerate() {
             if let Some(flaw) = flaw_of(der, cas_below, now) {
                 return Err(format!("the certificate \"{}\" {flaw}", x509::subject(der)));

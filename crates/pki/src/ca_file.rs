@@ -152,9 +152,20 @@ impl CaFile {
         trusted.commented_pem()
     }
 
-    /// Returns the text of the file. A single certificate needs no comment.
+    /// Returns the text of the file. A single certificate needs no comment. Neither do generated CAs, whose names
+    /// identify them, so servers of 0.6.0 can take part in their rotation and end up with the same file.
     pub(crate) fn pem(&self) -> String {
-        if self.certificates.len() == 1 { self.plain_pem() } else { self.commented_pem() }
+        let are_roots_trusted =
+            self.certificates.iter().all(|(der, scope)| *scope == TrustScope::Cluster || !x509::is_root(der));
+        let is_evident = self.certificates.len() == 1 || (are_roots_trusted && !self.has_imported_ca());
+        if is_evident { self.plain_pem() } else { self.commented_pem() }
+    }
+
+    /// Checks for a certificate that is neither a generated CA nor a cross-signed version of one.
+    pub(crate) fn has_imported_ca(&self) -> bool {
+        let all = self.all();
+        let generated: Vec<&[u8]> = all.iter().copied().filter(|der| x509::generated_name(der).is_some()).collect();
+        !all.iter().all(|der| generated.iter().any(|root| x509::have_same_key(root, der)))
     }
 
     pub(crate) fn plain_pem(&self) -> String {
@@ -181,6 +192,15 @@ impl CaFile {
     /// Returns the signing certificate, followed by its issuers.
     pub(crate) fn signing_chain(&self) -> Vec<&[u8]> {
         x509::with_issuers(self.signing().into_iter().collect(), &self.all())
+    }
+
+    /// Returns the [`Self::signing_chain`] up to its first root. Clients do not need any cross-signed roots above that.
+    pub(crate) fn path_to_root(&self) -> Vec<&[u8]> {
+        let mut chain = self.signing_chain();
+        if let Some(root) = chain.iter().position(|der| x509::is_root(der)) {
+            chain.truncate(root + 1);
+        }
+        chain
     }
 
     /// Returns the signing certificate and its cross-signed versions, followed by their issuers.
@@ -211,6 +231,15 @@ impl CaFile {
     pub(crate) fn merge(&mut self, other: &Self) {
         for (der, scope) in &other.certificates {
             self.add(der, *scope);
+        }
+    }
+
+    /// Limits the CAs of an abandoned rotation to etcd's ports, where they may have been trusted before.
+    pub(crate) fn abandon_rotation(&mut self) {
+        for (der, scope) in &mut self.certificates {
+            if self.signing.as_ref() != Some(der) {
+                *scope = TrustScope::Etcd.min(*scope);
+            }
         }
     }
 

@@ -101,7 +101,7 @@ pub fn write_trial_certificates(trial: &DataDir, cas: &CaBundle, names: &Subject
         let ca = cas.get(authority);
         let files = trial.certificate(authority);
         let authority = CertificateAuthority::parse(&files, &ca.certificate, ca.key.reveal(), now)?;
-        durable::write_file(&files.certificate, ca.certificate.as_bytes(), files.certificate_access)?;
+        durable::write_file(&files.certificate, ca.file().pem_for_etcd().as_bytes(), files.certificate_access)?;
 
         for profile in LEAF_PROFILES.iter().filter(|profile| profile.name == name) {
             let names = if profile.has_names { names.all().clone() } else { [].into() };

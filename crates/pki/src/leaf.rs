@@ -107,9 +107,10 @@ pub(super) fn inspect(
 ) -> ObservedLeaf {
     let key = read_key(files);
     let pem = read_if_exists(&files.certificate).ok().flatten();
-    let leaf = pem.and_then(|pem| der_certificates(&pem).into_iter().next()).and_then(|der| {
-        parse_leaf_facts(&der, |subject| subject.organization == profile.organization, authority, key.as_ref())
-    });
+    let chain = der_certificates(&pem.unwrap_or_default());
+
+    let is_current = |subject: LeafSubject<'_>| subject.organization == profile.organization && authority.is_in(&chain);
+    let leaf = chain.first().and_then(|der| parse_leaf_facts(der, is_current, authority, key.as_ref()));
     ObservedLeaf { leaf, has_key: key.is_some(), wanted }
 }
 

@@ -75,7 +75,32 @@ pub fn signing_next(data: &DataDir) -> Result<[u8; 32], PkiError> {
     if next(data)?.is_some() { waiting(data) } else { signing(data) }
 }
 
-/// Checks whether the staged server CA has a chain that leads to the current server CA or to one of its issuers.
+/// Returns the SHA-256 hash of the public key of the server CA that this server signs with. Unlike the certificate, the
+/// key is the same on servers that have renewed the CA separately.
+///
+/// # Errors
+/// Fails if the CA's files cannot be read.
+pub fn signing_key(data: &DataDir) -> Result<Option<[u8; 32]>, PkiError> {
+    Ok(CaFile::load(data, SERVER_CA)?.signing().and_then(x509::public_key).map(|key| crate::fingerprint(&key)))
+}
+
+/// Checks whether a current or staged CA was imported. 0.6.0 cannot take part in the rotation of such a CA, because it
+/// trusts the whole chain, and may issue certificates with a wrong issuer.
+///
+/// # Errors
+/// Fails if a file cannot be read.
+pub fn has_imported_ca(data: &DataDir) -> Result<bool, PkiError> {
+    let staged = next(data)?;
+    for (name, _) in CURRENT_AND_STAGED_NAMES {
+        let is_staged = staged.as_ref().is_some_and(|staged| staged.get(name).file().has_imported_ca());
+        if is_staged || CaFile::load(data, name)?.has_imported_ca() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Checks whether the current server CA has signed the staged server CA.
 ///
 /// The first result is true if clients that only trust the current CA will accept certificates from the staged CA. The
 /// second result is the expiry of the current CA.
@@ -97,11 +122,14 @@ pub fn vouched_for(data: &DataDir) -> Result<(bool, SystemTime), PkiError> {
         return Ok((true, present.not_after()));
     }
 
-    // A client may have only the top of the chain, such as an organization's root.
-    let top = present.file().signing_chain().pop();
-    let cas_below = next.chain().filter(|der| top.is_some_and(|top| !x509::have_same_key(der, top))).count();
-    let anchors: Vec<&[u8]> = top.into_iter().filter(|top| x509::allows_cas_below(top, cas_below)).collect();
-    let is_vouched_for = try_certificate(&next, &SubjectAltNames::new([]), &anchors, now).is_ok();
+    // A client may have only the signing CA, or only the top of its chain.
+    let path = present.file().path_to_root();
+    let accepts = |anchor: &&[u8]| {
+        let cas_below = next.chain().take_while(|der| !x509::have_same_key(der, anchor)).count();
+        x509::allows_cas_below(anchor, cas_below)
+            && try_certificate(&next, &SubjectAltNames::new([]), &[anchor], now).is_ok()
+    };
+    let is_vouched_for = path.first().into_iter().chain(path.last()).all(accepts);
     Ok((is_vouched_for, present.not_after()))
 }
 
@@ -200,10 +228,16 @@ fn require_staged(data: &DataDir) -> Result<CaBundle, PkiError> {
     next(data)?.ok_or_else(|| PkiError::CaMissing(data.certificate(CURRENT_AND_STAGED_NAMES[0].1).certificate))
 }
 
-/// Returns a file that trusts `new`, and everything that `present` trusts.
+/// Returns a file that trusts `new` as well as `present`. `new` takes the place of any CA that was staged before.
 fn with_new_ca(present: &CaFile, new: &CaKeyPair) -> CaFile {
-    let mut both = CaFile::of_chain(&new.file().all_chains());
-    both.merge(present);
+    let new = new.file();
+    let mut present = present.clone();
+    if present.signing() != new.signing() {
+        present.abandon_rotation();
+    }
+
+    let mut both = CaFile::of_chain(&new.all_chains());
+    both.merge(&present);
     both
 }
 
@@ -462,11 +496,9 @@ mod tests {
             let staged = prepare(first, (!new.is_empty()).then(|| TestCa::bundle(new))).unwrap();
             keep(second, &staged).unwrap();
             let (is_vouched_for, _) = vouched_for(first).unwrap();
-            let shares_root = ["root", "one", "two"].contains(from) && ["root", "one", "two", "no chain"].contains(to);
+            let is_below_old = *from == "root" && ["one", "two", "no chain"].contains(to);
             let is_cross_signed = *to == "generated" && *from != "limited";
-            if *from != "no chain" || *to == "generated" {
-                assert_eq!(is_vouched_for, shares_root || is_cross_signed || (from == to && !old.is_empty()), "{case}");
-            }
+            assert_eq!(is_vouched_for, is_below_old || is_cross_signed || from == to, "{case}");
 
             let steps: [fn(&DataDir) -> Result<bool, PkiError>; 3] =
                 [trust, |data| sign(data).map(|()| true), drop_old];
@@ -491,6 +523,7 @@ mod tests {
         for name in ["wrong", "right"] {
             prepare(&data, Some(TestCa::bundle(&[&TestCa::root(name)]))).unwrap();
             trust(&data).unwrap();
+            assert_eq!(launcher_roots(&data).len(), 2);
         }
 
         sign(&data).unwrap();
@@ -527,5 +560,34 @@ mod tests {
         assert_eq!(launcher_roots(&data).len(), 1);
         assert_eq!(etcd_roots(&data, SERVER_CA).unwrap().len(), 2);
         assert_eq!(CaBundle::load(&data).unwrap().peer.file().all(), valid.file().all());
+    }
+
+    /// The token has the hash of the file, so it must be the same on servers of both versions.
+    #[test]
+    fn generated_cas_are_rotated_with_the_same_files_as_in_0_6_0() {
+        let (_dir, data) = server();
+        crate::ensure(&data, &SubjectAltNames::new([]), CaSource::Create, EtcdState::Stopped).unwrap();
+        let old = CaBundle::load(&data).unwrap().server.certificate;
+
+        let new = prepare(&data, None).unwrap().server.certificate;
+        trust(&data).unwrap();
+        assert_eq!(CaBundle::load(&data).unwrap().server.certificate, new + &old);
+        assert!(!has_imported_ca(&data).unwrap());
+    }
+
+    #[test]
+    fn ca_that_moves_to_another_root_is_presented_with_its_new_chain() {
+        let [old_root, new_root] = ["old", "new"].map(TestCa::root);
+        let sub = old_root.below("sub");
+        let (_dir, data) = joined(&TestCa::bundle(&[&sub, &old_root]));
+        let only = |root| parse_roots("client", TestCa::pair(&[root]).certificate.as_bytes()).unwrap();
+
+        switch_while_stopped(&data, &TestCa::bundle(&[&new_root.reissue(&sub, "sub"), &new_root])).unwrap();
+        ensure(&data, CaSource::MustExist);
+        assert!(accepts(&only(&old_root), &data));
+
+        drop_old(&data).unwrap();
+        ensure(&data, CaSource::MustExist);
+        assert!(accepts(&only(&new_root), &data));
     }
 }

@@ -2,6 +2,7 @@
 //! nothing.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use quorate_base::datadir::DataDir;
 
@@ -37,6 +38,13 @@ pub fn wider_trust(data: &DataDir) -> Result<Option<String>, PkiError> {
     Ok(Some(format!("{}, including those of subordinate CAs and of unrelated services", clauses.join(", and "))))
 }
 
+/// Returns the subject and the expiry of the issuer above the cluster's CAs that expires first, if there is any.
+pub fn first_expiring_issuer(data: &DataDir) -> Result<Option<(String, SystemTime)>, PkiError> {
+    let files = [CaFile::load(data, SERVER_CA)?, CaFile::load(data, PEER_CA)?];
+    let issuers = files.iter().flat_map(|file| file.path_to_root().into_iter().skip(1));
+    Ok(issuers.filter_map(|der| Some((quoted(der), x509::not_after(der)?))).min_by_key(|(_, expiry)| *expiry))
+}
+
 /// What [`rotation::drop_old`] would change once this server signs with the staged CAs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RevocationPlan {
@@ -44,8 +52,6 @@ pub struct RevocationPlan {
     pub revoked: Vec<String>,
     /// Why certificates from an old CA are still accepted afterwards.
     pub still_accepted: Vec<String>,
-    /// True if an imported CA is involved, for which 0.6.0 does not drop the same CAs.
-    pub has_imported_ca: bool,
 }
 
 impl RevocationPlan {
@@ -63,7 +69,7 @@ impl RevocationPlan {
         let known: Vec<&[u8]> = files.iter().flat_map(|(file, _)| file.all()).collect();
         let generated: Vec<&[u8]> = known.iter().copied().filter(|der| x509::generated_name(der).is_some()).collect();
         let is_generated = |der: &&[u8]| generated.iter().any(|root| x509::have_same_key(root, der));
-        let mut plan = Self { has_imported_ca: !known.iter().all(is_generated), ..Self::default() };
+        let mut plan = Self::default();
 
         for (file, own_port) in &files {
             for old in file.anchors(TrustScope::Etcd) {
@@ -160,7 +166,7 @@ mod tests {
             let expected: Vec<_> = revoked.iter().map(|name| format!("\"CN={name}\" on etcd's client port")).collect();
             assert_eq!(plan.revoked, expected);
             assert_eq!(plan.still_accepted.len(), usize::from(!reason.is_empty()), "{plan:?}");
-            assert!(plan.has_imported_ca && plan.still_accepted.concat().contains(reason), "{plan:?}");
+            assert!(plan.still_accepted.concat().contains(reason), "{plan:?}");
 
             rotation::sign(&data).unwrap();
             rotation::drop_old(&data).unwrap();
@@ -187,5 +193,13 @@ mod tests {
             assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
             assert!(warnings.iter().zip(expected).all(|(warning, fact)| warning.contains(fact)), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn issuer_that_expires_before_its_ca_is_found() {
+        let root = TestCa::root_with("root", |ca| ca.not_after = rcgen::date_time_ymd(3000, 1, 1));
+        let (_dir, data) = joined(&TestCa::bundle(&[&root.below("sub"), &root]));
+        let expected = ("\"CN=root\"".to_owned(), rcgen::date_time_ymd(3000, 1, 1).into());
+        assert_eq!(first_expiring_issuer(&data).unwrap(), Some(expected));
     }
 }

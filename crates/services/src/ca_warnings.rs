@@ -30,14 +30,23 @@ fn wider_trust(data: &DataDir, invocation: &CliInvocation) -> Option<SecurityWar
 fn expiring_ca(data: &DataDir, invocation: &CliInvocation) -> Option<SecurityWarning> {
     let expiries = quorate_pki::expiries(data).ok()?;
     let cas = expiries.into_iter().filter(|expiry| [SERVER_CA, PEER_CA].contains(&expiry.name));
-    let first = cas.min_by_key(|expiry| expiry.not_after)?;
-    if first.days_left()? >= CA_WARNING_DAYS {
+    let own = cas.min_by_key(|expiry| expiry.not_after)?;
+    // A CA that is not valid now is reported as a problem.
+    let own_days = own.days_left()?;
+
+    let (name, expiry, consequence) = match trust_report::first_expiring_issuer(data).ok()? {
+        Some((issuer, expiry)) if expiry < own.not_after && own_days >= CA_WARNING_DAYS => {
+            (format!("the issuer {issuer}"), expiry, "clients that verify the whole chain cannot connect")
+        }
+        _ => (own.name.to_owned(), own.not_after, "the cluster stops"),
+    };
+    if clock::days_until(expiry).is_some_and(|days| days >= CA_WARNING_DAYS) {
         return None;
     }
 
     Some(SecurityWarning {
         code: ErrorCode::CertificateExpiring,
-        message: format!("{} expires at {}, and the cluster then stops", first.name, clock::rfc3339(first.not_after)),
+        message: format!("{name} is only valid until {}. After that, {consequence}", clock::rfc3339(expiry)),
         next: format!(
             "replace the CAs, and add --ca-dir DIR to use your own: {}",
             invocation.command("certificate rotate-ca")

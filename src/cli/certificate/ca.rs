@@ -120,6 +120,9 @@ pub(super) fn rotate(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitC
     let config = load_config(given, CommandAccess::Write)?;
     // Always use the local server, so that this command never sends CA keys over the network.
     let target = local_target(&config);
+    if args.ca_dir.is_some() || rotation::has_imported_ca(&config.data()).unwrap_or(false) {
+        check_own_version(&target)?;
+    }
     if args.drop_old {
         return drop_old(&target, &config.data(), args);
     }
@@ -153,18 +156,16 @@ pub(super) fn rotate(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitC
     Ok(AppExitCode::Done)
 }
 
+/// Fails if the local server is too old for an imported CA. That server checks the other servers.
+fn check_own_version(target: &ControlTarget) -> Result<(), AppError> {
+    let own = block_on(target.get(endpoints::OWN_STATUS, STATUS_TIMEOUT))??;
+    if own.limits_trust { Ok(()) } else { Err(RollingError::TrustsWholeChain(own.node).into()) }
+}
+
 /// Names the issuers that lose access, and then finishes the rotation on every server.
 fn drop_old(target: &ControlTarget, data: &DataDir, args: &RotateCaArgs) -> Result<AppExitCode, AppError> {
     let order = rolling::plan(target, RollingAction::DropOldCa)?;
     let plan = RevocationPlan::of(data)?;
-
-    // The local server has checked the other servers, unless it is too old itself.
-    if plan.has_imported_ca {
-        let own = block_on(target.get(endpoints::OWN_STATUS, STATUS_TIMEOUT))??;
-        if !own.limits_trust {
-            return Err(RollingError::TrustsWholeChain(own.node).into());
-        }
-    }
 
     for issuer in &plan.revoked {
         output::print_stderr(&format!("loses access: {issuer}\n"));

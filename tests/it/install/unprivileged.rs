@@ -19,22 +19,31 @@ fn existing_server_switches_to_an_ordinary_user() {
     machine.must("systemctl enable --now quorate-server && quorate etcdctl put key good");
 
     let blocks = documented_blocks();
-    let [drop_in, switch, restore] = blocks.as_slice() else { panic!("{blocks:?}") };
+    let [drop_in, switch, status] = blocks.as_slice() else { panic!("{blocks:?}") };
     machine.write("/etc/systemd/system/quorate-server.service.d/user.conf", drop_in);
     machine.must(&format!("set -e\n{switch}"));
 
     let process = machine.must(&format!("grep -E '^(Uid|CapEff)' /proc/{}/status", machine.main_pid()));
     assert!(!process.contains("Uid:\t0") && process.contains("CapEff:\t0000000000000000"), "{process}");
 
-    // Root can still use the commands that ask the server, and leaves no file that the server cannot use.
-    machine.must("quorate backup && quorate status && quorate doctor && systemctl reload quorate-server");
-    machine.must("quorate certificate rotate-ca && quorate certificate rotate-ca --drop-old");
-    machine.must("quorate certificate client app && quorate rolling-restart && quorate backup");
-    machine.must("apt-get install --reinstall -y /dist/quorate_*.deb && quorate etcdctl put key bad");
+    machine.must(status);
+    let as_user = |command: &str| machine.must(&status.replace("status", command));
+    machine.must("systemctl reload quorate-server");
+    for command in [
+        "doctor",
+        "certificate rotate-ca",
+        "certificate rotate-ca --drop-old",
+        "certificate client app",
+        "rolling-restart",
+        "backup --name good",
+        "etcdctl put key bad",
+    ] {
+        as_user(command);
+    }
+    machine.must("apt-get install --reinstall -y /dist/quorate_*.deb && systemctl stop quorate-server");
 
-    machine.must("systemctl stop quorate-server");
-    assert_ne!(machine.run("quorate restore latest --yes").code, Some(0));
-    machine.must(&format!("{} --yes", restore.trim()));
+    assert_ne!(machine.run("quorate restore good --yes").code, Some(0));
+    as_user("restore good --yes");
     machine.must("systemctl start quorate-server");
     assert_eq!(machine.get("key"), "good");
     assert_eq!(machine.must("find /var/lib/quorate ! -user quorate"), "");

@@ -201,7 +201,7 @@ fn intermediate_ca_of_0_6_locks_nobody_out_and_is_then_replaced() {
     }
 
     let writer = Writer::start(cluster.all(Node::access), 2);
-    rotate(&cluster[1], &["--ca-dir", &organization.ca_dir("two", "peers")]);
+    rotate(&cluster[1], &["--ca-dir", &organization.ca_dir("two", "peers"), "--sign"]);
     of_vpn.wait_for_more(20);
     of_vpn.stop().verify(&cluster[0].access());
 
@@ -224,9 +224,11 @@ fn rotation_that_0_6_has_begun_is_finished() {
     let writer = Writer::start(cluster.all(Node::access), 3);
 
     upgrade(&mut cluster, 0);
-    rotate(&cluster[0], &["--sign"]);
+    cluster[0].quorate(&["certificate", "rotate-ca", "--sign"]).fails(ErrorCode::RestartRequired, &["0.6.0"]);
     upgrade(&mut cluster, 1);
+    cluster[2].quorate(&["certificate", "rotate-ca", "--sign"]).fails(ErrorCode::RestartRequired, &[]);
     upgrade(&mut cluster, 2);
+    rotate(&cluster[1], &["--sign"]);
     rotate(&cluster[2], &["--drop-old"]);
 
     writer.wait_for_more(20);
@@ -236,5 +238,19 @@ fn rotation_that_0_6_has_begun_is_finished() {
         assert_eq!(access, ["client token", "", ""]);
     }
     assert!(cluster.all(|node| node.quorate(&["token", "show"]).out).windows(2).all(|pair| pair[0] == pair[1]));
+    cluster.stop();
+}
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn generated_cas_are_rotated_in_a_mixed_cluster() {
+    let Some((mut cluster, _)) = servers_of_0_6() else { return };
+    upgrade(&mut cluster, 0);
+
+    for args in [&[][..], &["--drop-old"]] {
+        rotate(&cluster[0], args);
+        let tokens = cluster.all(|node| node.quorate(&["token", "show"]).out);
+        assert!(tokens.iter().all(|token| *token == tokens[0]), "{args:?}");
+    }
     cluster.stop();
 }

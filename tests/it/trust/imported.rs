@@ -81,9 +81,9 @@ fn cluster_starts_again_after_its_imported_ca_has_expired() {
         cluster.start_ready();
         cluster.all(|node| wait_for_voters(node, 2));
         assert_eq!(cluster[1].etcdctl(&["get", "key", "--print-value-only"]), "kept\n");
+        rotate(&cluster[0], &["--drop-old"]);
     }
 
-    rotate(&cluster[0], &["--drop-old"]);
     assert_eq!(organization.access(&cluster[1], "three"), "client token");
     assert_eq!(organization.access(&cluster[1], "two"), "");
     cluster.stop();
@@ -107,12 +107,11 @@ fn trust_travels_to_joining_servers_and_to_restores() {
     let narrow = save(&cluster[0]);
     cluster.stop();
 
-    for (snapshot, expected) in [(wide, "client peer"), (narrow, "")] {
+    for (snapshot, expected) in [(wide, ["client peer", "client peer token"]), (narrow, ["", "client token"])] {
         let mut restored = Node::new(&Etcd::usual()).listening().arg(&format!("--token={TOKEN}"));
         restore(&restored, &snapshot);
         restored.start_ready();
-        assert_eq!(organization.access(&restored, "vpn"), expected);
-        assert_eq!(organization.access(&restored, "one"), "client token");
+        assert_eq!(["vpn", "one"].map(|issuer| organization.access(&restored, issuer)), expected);
         restored.stop();
     }
 }

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use quorate_base::error::ErrorCode;
 use quorate_base::shell::quote;
 
-use crate::archive::bucket::wait_uploaded;
 use crate::kit::client_urls::ClientUrl;
 use crate::kit::plain::{Layout, PlainCluster};
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
@@ -55,7 +54,8 @@ fn live_with_secrets(node: Node) {
     node.etcdctl(&[&as_root, "put", "kept", VALUE]);
     node.etcdctl(&[&as_root, "put", "key", VALUE]);
     node.etcdctl(&[&as_root, "del", "key"]);
-    wait_uploaded(&node);
+    let revision = node.status_revision();
+    eventually("the upload", || (node.status_json()["archive"]["s3"]["revision"].as_i64()? >= revision).then_some(()));
 
     let mut written = String::new();
     for command in [

@@ -139,7 +139,9 @@ impl UnitSettings {
         let flag = |names: &[&str]| {
             let (words, origin) = self.command.as_ref()?;
             let arguments = expand_command(words, |name| variable(name).map(|named| named.path));
-            Some(NamedPath { path: flag_value(&arguments, names)?.to_owned(), origin: origin.clone() })
+            // The words before quorate's name belong to a wrapper, such as `ionice -c2`.
+            let start = arguments.iter().position(|word| Path::new(word).ends_with("quorate")).unwrap_or(0);
+            Some(NamedPath { path: flag_value(&arguments[start..], names)?.to_owned(), origin: origin.clone() })
         };
 
         let is_set = |named: &NamedPath| !named.path.is_empty();
@@ -194,6 +196,8 @@ mod tests {
             ("StateDirectory=etcd\nExecStart=quorate server -d $STATE_DIRECTORY", Some("/var/lib/etcd")),
             ("ExecStart=/bin/sh -c 'exec quorate server $IN_FILE'", Some("/srv/file")),
             ("Environment=QUORATE_DATA_DIR=/srv/x\nEnvironment=", None),
+            ("ExecStart=/usr/bin/env bash -l -c 'cd /; exec quorate server -d /srv/x'", Some("/srv/x")),
+            ("ExecStart=/usr/bin/wrapper -d /tmp /usr/bin/quorate server", None),
             ("# Environment=QUORATE_DATA_DIR=/srv/x", None),
             ("ExecStartPre=/usr/bin/install -d /srv/x", None),
             ("RequiresMountsFor=/srv/x", None),

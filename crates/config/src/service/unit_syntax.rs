@@ -54,14 +54,12 @@ pub(super) fn expand_specifiers(text: &str) -> String {
     expanded + rest
 }
 
-/// Returns the arguments that a command line gives to quorate. If it runs a shell's script, they are the words of that
-/// script.
+/// Returns the words of a command line, with its variables expanded. If it runs a shell's script, they are the words of
+/// that script.
 pub(super) fn expand_command(words: &[String], variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    if let [shell, option, script, ..] = words
-        && shell.ends_with("sh")
-        && option.starts_with('-')
-        && option.ends_with('c')
-    {
+    let from_shell = words.iter().skip_while(|word| !word.ends_with("sh"));
+    let script = from_shell.skip_while(|word| !word.starts_with('-') || !word.ends_with('c')).nth(1);
+    if let Some(script) = script.filter(|script| script.contains(' ')) {
         return split_words(&expand_variables(&script.replace("$$", "$"), &variable));
     }
 

@@ -77,9 +77,13 @@ impl ExternalEtcd {
     #[must_use]
     pub fn as_launcher(data: &DataDir, login: Option<EtcdLogin>) -> Self {
         let launcher = data.certificate(quorate_pki::LAUNCHER_LEAF);
+
+        // The file for etcd is missing until the first start, but the CA file then has no certificates that it omits.
+        let trusted = quorate_pki::ca_file::etcd_trust_file(data, quorate_pki::SERVER_CA).certificate;
+        let ca_file = if trusted.exists() { trusted } else { data.certificate(quorate_pki::SERVER_CA).certificate };
         Self::new(ExternalEtcdConfig {
             endpoints: Vec::new(),
-            ca_file: Some(data.certificate(quorate_pki::SERVER_CA).certificate),
+            ca_file: Some(ca_file),
             cert_file: Some(launcher.certificate),
             key_file: Some(launcher.key),
             login,

@@ -16,7 +16,6 @@ use quorate_base::job::blocking;
 use quorate_base::{clock, faults};
 use quorate_etcd::child::handle::{ChildState, RaftRole};
 use quorate_pki::seal::SealedCaBundle;
-use quorate_pki::trust_report::RevocationPlan;
 use quorate_pki::{CaBundle, CaSource, EtcdState, PkiError, rotation};
 use quorate_plan::timeout;
 use quorate_sql::datastore;
@@ -84,6 +83,31 @@ pub(super) async fn ca_fingerprint(service: &RollingService, act: RollingAction)
     Ok(found.await??.map(hex::encode))
 }
 
+/// Returns the hexadecimal SHA-256 of the server CA's public key, unless new CAs are staged.
+pub(super) async fn settled_ca_key(service: &RollingService) -> Result<Option<String>, AppError> {
+    let data = service.cluster.context.data.clone();
+    let key = blocking(move || if rotation::next(&data)?.is_some() { Ok(None) } else { rotation::signing_key(&data) });
+    Ok(key.await??.map(hex::encode))
+}
+
+/// Rejects other new CAs than those that this server already signs with, because the other servers would stop trusting
+/// it.
+async fn check_not_signing_yet(service: &RollingService, operation: &RollingOperation) -> Result<(), AppError> {
+    let data = service.cluster.context.data.clone();
+    let signing_with_new = blocking(move || {
+        let signing = rotation::signing(&data)?;
+        let is_new = rotation::waiting(&data).is_ok_and(|staged| staged == signing);
+        Ok::<_, PkiError>(is_new.then(|| hex::encode(signing)))
+    });
+
+    match signing_with_new.await?? {
+        Some(own) if operation.authority.as_ref() != Some(&own) => {
+            Err(RollingStepError::SignsWithOtherCa(service.node().to_owned()).into())
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Rejects a step of a CA rotation that would invalidate certificates that are still in use.
 ///
 /// # Errors
@@ -92,9 +116,17 @@ pub(super) async fn check_rotation_step(
     service: &RollingService,
     operation: &RollingOperation,
 ) -> Result<(), AppError> {
-    if !matches!(operation.act, RollingAction::SignWithCa | RollingAction::DropOldCa) {
+    match operation.act {
+        RollingAction::TrustCa => return check_not_signing_yet(service, operation).await,
+        RollingAction::SignWithCa | RollingAction::DropOldCa => {}
+        _ => return Ok(()),
+    }
+
+    // Servers that have renewed their CA separately have different certificates for the same key.
+    if operation.authority_key.is_some() && operation.authority_key == settled_ca_key(service).await? {
         return Ok(());
     }
+
     let data = service.cluster.context.data.clone();
     let is_last = operation.act == RollingAction::DropOldCa;
     let own = blocking(move || {
@@ -110,11 +142,11 @@ pub(super) async fn check_rotation_step(
     }
 }
 
-/// Rejects the last step of a rotation if another server would keep trusting the issuers of an imported CA.
+/// Rejects a change to or from an imported CA while another server runs a version that trusts the whole chain.
 pub(super) async fn check_versions(service: &RollingService, operation: &RollingOperation) -> Result<(), AppError> {
     let data = service.cluster.context.data.clone();
-    if operation.act != RollingAction::DropOldCa || !blocking(move || RevocationPlan::of(&data)).await??.has_imported_ca
-    {
+    let changes_trust = matches!(operation.act, RollingAction::TrustCa | RollingAction::DropOldCa);
+    if !changes_trust || !blocking(move || rotation::has_imported_ca(&data)).await?? {
         return Ok(());
     }
 
@@ -141,6 +173,7 @@ pub(super) async fn trust_new_cas(
         let names = service.cluster.context.config.certificate_names();
         // A CA's name constraints may allow the names of the first server, but not the names of this server.
         blocking(move || bundle.check(&names).and_then(|()| rotation::keep(&data, &bundle))).await??;
+        check_versions(service, operation).await?;
     }
     faults::point("rotation::trust").map_err(system_error("trust the new CAs"))?;
     permit.hand_over_leadership().await?;

@@ -56,6 +56,7 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
         ordered_on: service.node().to_owned(),
         started: clock::rfc3339(clock::now()),
         authority: certificates::ca_fingerprint(service, request.act).await?,
+        authority_key: certificates::settled_ca_key(service).await?,
         servers,
         stopped,
     };

@@ -18,7 +18,8 @@ pub enum RollingError {
     #[error("nothing was started, because {node} did not accept the operation: {why}")]
     NotAccepted { node: String, why: String, code: ErrorCode },
     #[error(
-        "nothing was revoked, because {0} runs quorate 0.6.0 or earlier, which trusts every issuer in a CA's chain"
+        "the trusted CAs were not changed, because {0} runs quorate 0.6.0 or earlier, which trusts every issuer in the \
+     chain of an imported CA"
     )]
     TrustsWholeChain(String),
 }
@@ -37,6 +38,12 @@ diagnostic! { RollingError {
         "install this version of quorate on every server, and restart them: quorate rolling-restart. Then run the \
          command again"
     ),
+    Self::NotAccepted { code: ErrorCode::CaForeign, .. } => CaForeign(
+        "distribute the new CAs again, on the server where the rotation began: quorate certificate rotate-ca"
+    ),
+    Self::NotAccepted { code: ErrorCode::CaRotationUnfinished, .. } => CaRotationUnfinished(
+        "run this on that server, and then drop the old CAs: quorate certificate rotate-ca --sign"
+    ),
     Self::NotAccepted { code, .. } => {*code}(
         "check the cluster: quorate status. Run the command again when all members are serving"
     ),
@@ -47,6 +54,8 @@ diagnostic! { RollingError {
 pub enum RollingStepError {
     #[error("{0} does not have the same new CA")]
     OtherCa(String),
+    #[error("{0} already signs with the CAs of an unfinished rotation. Finish that rotation on {0} first")]
+    SignsWithOtherCa(String),
     /// The installed executable, which may differ from the running one, failed its check before a restart.
     #[error("{} would not start: {why}", path.display())]
     Successor { path: PathBuf, why: String, code: ErrorCode, next: String },
@@ -62,6 +71,7 @@ pub enum RollingStepError {
 
 diagnostic! { RollingStepError {
     Self::OtherCa(_) => CaForeign("run the rotation again to distribute the new CA: quorate certificate rotate-ca"),
+    Self::SignsWithOtherCa(_) => CaRotationUnfinished("on that server: quorate certificate rotate-ca --sign"),
     Self::Successor { code, next, .. } => {*code}("{next}"),
     Self::OtherDirectory(_) => InvalidConfiguration(
         "set `data-dir` back to its previous value. To move the data instead, stop that server, move the directory, \
