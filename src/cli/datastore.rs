@@ -129,7 +129,7 @@ pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCo
         (None, None) => None,
     };
     if let Some(source) = source {
-        return reset::run_and_report(&config, &warnings, &import_options(&config, args, source)?);
+        return reset::recover_and_report(&config, &warnings, &import_options(&config, args, source)?);
     }
     let target = args.to.map_or(config.datastore, Datastore::from);
     let data = config.data();
@@ -145,7 +145,7 @@ pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCo
         keep_leases: true,
         ..RecoveryOptions::default()
     };
-    reset::run_and_report(&config, &warnings, &options)
+    reset::recover_and_report(&config, &warnings, &options)
 }
 
 /// Returns the options for importing `source` into the datastore that this server uses.

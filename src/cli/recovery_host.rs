@@ -99,8 +99,14 @@ impl RecoveryHost {
         let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::with_steps("preparing")));
         interrupt::cancel_on_first_signal(&job);
         let progress = Arc::new(move |what: &'static str, done, all| progress.lock().set_step(what, done, all));
-        let done =
-            run_here(Box::pin(offline::run_request(config, request, RecoveryProcess::Command, staged, &job, progress)));
+        let done = run_here(Box::pin(offline::recover_as_requested(
+            config,
+            request,
+            RecoveryProcess::Command,
+            staged,
+            &job,
+            progress,
+        )));
         if let Some(dir) = staged.dir() {
             interrupt::remove_on_interrupt(&dir);
         }

@@ -49,14 +49,14 @@ diagnostic!(RollbackInterrupted => Cancelled(
 ));
 
 /// Runs the operation that `options` describes, and prints its report.
-pub(super) fn run_and_report(
+pub(super) fn recover_and_report(
     config: &Config,
     warnings: &[ConfigProblem],
     options: &RecoveryOptions,
 ) -> Result<AppExitCode, AppError> {
     let (_logging, last_lines) = start_log(config, warnings)?;
     let runtime = runtime()?;
-    let done = runtime.block_on(run_until_interrupted(config, options));
+    let done = runtime.block_on(recover_until_interrupted(config, options));
     // Do not wait for threads that are still running.
     runtime.shutdown_background();
     drop(last_lines);
@@ -99,10 +99,10 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
 
 /// Runs the operation, and cancels it at the first signal. After a second signal, the rollback is left to the next
 /// start.
-async fn run_until_interrupted(config: &Config, options: &RecoveryOptions) -> Result<RecoveryReport, AppError> {
+async fn recover_until_interrupted(config: &Config, options: &RecoveryOptions) -> Result<RecoveryReport, AppError> {
     let mut signals = SignalListener::listen().map_err(system_error("listen for signals"))?;
     let control = JobControl::default();
-    let mut running = std::pin::pin!(offline::run(config, options, &control, progress_reporter()));
+    let mut running = std::pin::pin!(offline::recover(config, options, &control, progress_reporter()));
     let mut is_cancelled = false;
     loop {
         tokio::select! {

@@ -10,6 +10,7 @@ use quorate_base::datadir::lock;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::host::HostFacts;
 use quorate_base::{clock, environment, systemd};
+use quorate_config::ConfigProblem;
 use quorate_config::options::{CLUSTER_RESET, CLUSTER_RESET_RESTORE_PATH};
 use quorate_config::{Config, LoadedConfig, OptionOrigin, ProblemKind, RawOptions, ResolvedOptions, parse_switch};
 use quorate_etcd::rehearsal;
@@ -115,6 +116,41 @@ impl ServerArgs {
         let reset = given.options.get(CLUSTER_RESET.name).and_then(|(texts, _)| parse_switch(texts.first()?));
         !(self.print_config || self.rejoin || self.undo_reset.is_some() || reset == Some(true))
     }
+
+    /// Checks for a flag that only applies to a reset or restore.
+    const fn has_reset_flags(&self) -> bool {
+        self.skip_hash_check
+            || self.allow_empty
+            || self.keep_leases
+            || self.no_pre_restore_snapshot
+            || self.new_identity
+            || self.force
+    }
+
+    /// Returns the recovery that the flags ask for. Unless `is_reset` is set, that is only `--new-cluster`.
+    fn recovery_request(&self, config: &Config, is_reset: bool) -> RecoverRequest {
+        RecoverRequest {
+            action: match (&self.undo_reset, &config.cluster_reset_restore_path) {
+                _ if !is_reset => RequestedRecovery::NewCluster,
+                _ if self.rejoin => RequestedRecovery::Rejoin,
+                (Some(name), _) => RequestedRecovery::Undo((name != LAST_RESET).then(|| name.clone())),
+                (None, Some(backup)) => RequestedRecovery::Restore(backup.clone()),
+                (None, None) => RequestedRecovery::Reset,
+            },
+            dry_run: self.dry_run,
+            skip_hash_check: self.skip_hash_check,
+            allow_empty: self.allow_empty,
+            keep_leases: self.keep_leases,
+            no_pre_restore_snapshot: self.no_pre_restore_snapshot,
+            new_identity: self.new_identity,
+            intent: backup_plan::intent(
+                RestoreEntrance::ServerFlag,
+                config.cluster_reset_restore_path.as_deref().unwrap_or_default(),
+                RestoreOverride::Force.given(self.force),
+            ),
+            ..RecoverRequest::default()
+        }
+    }
 }
 
 /// Checks `etcd-arg` by running etcd, because only etcd can validate its flags. If etcd cannot be run, this only prints
@@ -195,96 +231,92 @@ fn check_reloadable(config: &Config) -> Result<(), AppError> {
     if is_paused { Ok(()) } else { Err(WouldPauseBackups(list.to_string()).into()) }
 }
 
+/// Runs `quorate server`, which checks the configuration, recovers the server's data, or serves.
 pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode, AppError> {
     let mut given = args.options.merged_over(global);
     if let Some((flag, name)) = args.moment.flag().zip(args.moment.name_or(None)?) {
         given.options.insert(CLUSTER_RESET_RESTORE_PATH.name, (vec![name], OptionOrigin::CommandLine(flag.to_owned())));
     }
+
     let is_start = !(args.print_config || args.dry_run || args.rejoin || args.undo_reset.is_some());
     let LoadedConfig { config, resolved, mut warnings, .. } = load_waiting_for_network(&given, is_start);
     let config = config?;
     configure_process(&config);
+
     let is_reset = config.cluster_reset || args.undo_reset.is_some() || args.rejoin;
-    let is_emergency = is_reset || config.new_cluster;
     if is_reset {
         keyring::configure(&config);
     } else {
         keyring::configure_server(&config);
     }
-    if args.print_config || (args.dry_run && !is_reset) {
-        for warning in &warnings {
-            output::print_stderr(&format!("quorate: warning: {warning}\n"));
-        }
-        if let Some(warning) = quorate_services::token::setting::check(&config, &config.data()) {
-            output::print_stderr(&format!("quorate: warning: {}\n", warning.message));
-        }
-    }
+
     if args.print_config {
+        print_warnings(&config, &warnings);
         return print_config(&resolved, &config);
     }
-    let needs_reset = [
-        args.skip_hash_check,
-        args.allow_empty,
-        args.keep_leases,
-        args.no_pre_restore_snapshot,
-        args.new_identity,
-        args.force,
-    ];
-    if !is_reset && needs_reset.contains(&true) {
+    if !is_reset && args.has_reset_flags() {
         return Err(reset::FlagsRequireReset.into());
     }
     if !is_reset && args.dry_run {
+        print_warnings(&config, &warnings);
         return check_start(&config);
     }
+
     if is_reset {
         check_service_settings(&given, &config)?;
         warnings.retain(|warning| warning.kind != ProblemKind::ServiceEnvironment);
     }
-    let request = RecoverRequest {
-        action: match (&args.undo_reset, &config.cluster_reset_restore_path) {
-            _ if !is_reset => RequestedRecovery::NewCluster,
-            _ if args.rejoin => RequestedRecovery::Rejoin,
-            (Some(name), _) => RequestedRecovery::Undo((name != LAST_RESET).then(|| name.clone())),
-            (None, Some(backup)) => RequestedRecovery::Restore(backup.clone()),
-            (None, None) => RequestedRecovery::Reset,
-        },
-        dry_run: args.dry_run,
-        skip_hash_check: args.skip_hash_check,
-        allow_empty: args.allow_empty,
-        keep_leases: args.keep_leases,
-        no_pre_restore_snapshot: args.no_pre_restore_snapshot,
-        new_identity: args.new_identity,
-        intent: backup_plan::intent(
-            RestoreEntrance::ServerFlag,
-            config.cluster_reset_restore_path.as_deref().unwrap_or_default(),
-            RestoreOverride::Force.given(args.force),
-        ),
-        ..RecoverRequest::default()
-    };
-    if is_emergency && recovery_host::accepts_requests(&config.data()) {
+
+    // A running server can carry out the recovery itself.
+    let request = args.recovery_request(&config, is_reset);
+    if (is_reset || config.new_cluster) && recovery_host::accepts_requests(&config.data()) {
         if args.yes {
-            let (access, bump_revision) = (recovery_host::backup_access(&config, &given), config.revision_bump());
+            let access = recovery_host::backup_access(&config, &given);
+            let bump_revision = config.revision_bump();
             return reset::hand_to_server(&config, RecoverRequest { access, bump_revision, ..request });
         }
-        // Only the dry run of a restore or an undo can do without the lock.
-        let is_possible =
-            args.dry_run && matches!(request.action, RequestedRecovery::Restore(_) | RequestedRecovery::Undo(_));
-        if !is_possible && let Err(in_use) = lock::take(&config.data()) {
-            let next = "to let the running server do this, add --yes. Alternatively, stop it first (systemctl stop \
-                        quorate-server), or use another --data-dir";
-            if config.log_format == quorate_config::LogFormat::Json {
-                output::print_failures_as_json();
-            }
-            return Err(ErrorReport::of(&in_use).with_next(next.to_owned()).into());
-        }
+        check_lock_is_free(&config, &request)?;
     }
+
     if is_reset {
-        return reset::run_and_report(
-            &config,
-            &warnings,
-            &RecoveryOptions::of_request(&request, RecoveryProcess::Command),
-        );
+        let options = RecoveryOptions::of_request(&request, RecoveryProcess::Command);
+        return reset::recover_and_report(&config, &warnings, &options);
     }
+    serve(config, given, resolved, warnings)
+}
+
+fn print_warnings(config: &Config, warnings: &[ConfigProblem]) {
+    for warning in warnings {
+        output::print_stderr(&format!("quorate: warning: {warning}\n"));
+    }
+    if let Some(warning) = quorate_services::token::setting::check(config, &config.data()) {
+        output::print_stderr(&format!("quorate: warning: {}\n", warning.message));
+    }
+}
+
+/// Fails with advice if `request` needs the data directory, but a running server has locked it.
+fn check_lock_is_free(config: &Config, request: &RecoverRequest) -> Result<(), AppError> {
+    // Only the dry run of a restore or an undo can do without the lock.
+    if request.dry_run && matches!(request.action, RequestedRecovery::Restore(_) | RequestedRecovery::Undo(_)) {
+        return Ok(());
+    }
+    let Err(in_use) = lock::take(&config.data()) else { return Ok(()) };
+
+    if config.log_format == quorate_config::LogFormat::Json {
+        output::print_failures_as_json();
+    }
+    let next = "to let the running server do this, add --yes. Alternatively, stop it first (systemctl stop \
+                quorate-server), or use another --data-dir";
+    Err(ErrorReport::of(&in_use).with_next(next.to_owned()).into())
+}
+
+/// Runs the launcher until it stops or restarts.
+fn serve(
+    config: Config,
+    given: RawOptions,
+    resolved: ResolvedOptions,
+    mut warnings: Vec<ConfigProblem>,
+) -> Result<AppExitCode, AppError> {
     warnings.extend(quorate_config::secrets_in_flags(&given, &resolved));
     let (logging, last_lines) = process::start_log(&config, &warnings)?;
     let runtime = process::runtime()?;

@@ -4,16 +4,17 @@
 //! The new data comes from a snapshot, from the server's own data, or from retired data. `quorate_plan::restore` makes
 //! the decisions.
 //!
-//! [`offline::run`] is the entry point for every operation on a server whose etcd is stopped. A restore of all servers
+//! [`offline::recover`] is the entry point for every operation on a server whose etcd is stopped. A restore of all servers
 //! is coordinated by `quorate-services`, and uses the same steps together with the [`vote`] record.
 //!
 //! `operation` runs these steps, and records each of them in the `journal`:
 //!
-//! 1. Prepare. `stage` uses `build` to create a new data directory next to the data in use. For a reset, `replay` first
+//! 1. Check. `check` decides whether the operation may go on, and which CAs it uses. A `dry_run` ends after this step.
+//! 2. Build. `stage` uses `build` to create a new data directory next to the data in use. For a reset, `replay` first
 //!    applies the WAL in a copy. `undo` selects retired data instead, and `identity` prepares the CAs and the token.
-//! 2. Swap. `swap` renames the new data into place, using the open directories from `workspace`.
-//! 3. Verify. `gate` runs an `isolated_etcd` on the new data and checks what it serves.
-//! 4. Commit or roll back. `swap` does this too, including at the next start if the operation was interrupted.
+//! 3. Swap. `swap` renames the new data into place, using the open directories from `workspace`.
+//! 4. Verify. `gate` runs an `isolated_etcd` on the new data and checks what it serves.
+//! 5. Commit or roll back. `swap` does this too, including at the next start if the operation was interrupted.
 //!
 //! `retired` manages the data that was replaced, and `export` reads a complete database from it. `drill` rehearses a
 //! restore without changing anything. `copy_back` writes single keys from a snapshot into the running etcd.
@@ -40,6 +41,7 @@ pub mod backup_plan;
 pub mod build;
 mod bump;
 pub mod ca_recovery;
+mod check;
 pub mod client_data;
 pub mod copy_back;
 pub mod data_lock;

@@ -1,5 +1,5 @@
-//! Runs a reset, restore, migration or undo as a sequence of steps: prepare, swap, verify, and then commit or roll
-//! back.
+//! Replaces a server's data in a sequence of steps: check, build, swap, verify, and then commit or roll back. Start at
+//! `RecoveryOperation::replace_data`.
 //!
 //! The data in use is not touched before the swap. Each step is recorded in the journal and can safely be repeated. If
 //! an operation is interrupted, `swap::resume` finishes it or rolls it back.
@@ -110,7 +110,7 @@ pub(crate) struct VerifiedData(PreparedData);
 
 impl RecoveryOperation<'_> {
     /// Runs all steps on this server alone. Any failure before the commit is rolled back.
-    pub(crate) async fn run(
+    pub(crate) async fn replace_data(
         &mut self,
         kind: OperationKind,
         snapshot: Option<PathBuf>,
@@ -147,32 +147,42 @@ impl RecoveryOperation<'_> {
         }
     }
 
-    /// Builds the new data next to the data in use, or finds the retired data for an undo, and writes the journal. The
-    /// data in use is never changed, even if this fails.
+    /// Checks the operation, builds the new data next to the data in use, and writes the journal. An undo finds the
+    /// retired data instead. The data in use is never changed, even if this fails.
     pub async fn prepare(
         &mut self,
         kind: OperationKind,
         snapshot: Option<PathBuf>,
         expected: &ExpectedCluster,
     ) -> Result<PreparedData, AppError> {
-        let prepared = match kind {
-            OperationKind::Undo => self.prepare_undo().await,
-            OperationKind::Reset | OperationKind::Restore | OperationKind::Migration => {
-                self.build_new_data(kind, snapshot, expected).await
-            }
+        let prepared = async {
+            let prepared = if kind == OperationKind::Undo {
+                self.prepare_undo().await?
+            } else {
+                let checked = self.check(kind, snapshot).await;
+                // Let the build close the snapshot, whose unpacked copy occupies the disk for as long as it is open.
+                self.input = SnapshotInput::default();
+                self.build_new_data(checked?, expected).await?
+            };
+            self.write_journal(prepared)
         };
-        let recorded = prepared.and_then(|mut prepared| {
-            self.replaced = self.data.open_member()?.map(|member| member.id()).transpose()?;
-            prepared.journal.operation.clone_from(&self.id);
-            self.note_origin(&prepared)?;
-            prepared.journal.write(self.data)?;
-            Ok(prepared)
-        });
-        if recorded.is_err() {
+
+        let prepared = Box::pin(prepared).await;
+        if prepared.is_err() {
             // Report the original error. If the cleanup fails too, the next start repeats it.
             let _ = swap::clean_up(self.data);
         }
-        recorded
+        prepared
+    }
+
+    /// Records the prepared operation, so that the next start can finish it or roll it back.
+    fn write_journal(&mut self, mut prepared: PreparedData) -> Result<PreparedData, AppError> {
+        self.replaced = self.data.open_member()?.map(|member| member.id()).transpose()?;
+        prepared.journal.operation.clone_from(&self.id);
+
+        self.note_origin(&prepared)?;
+        prepared.journal.write(self.data)?;
+        Ok(prepared)
     }
 
     /// Selects the etcd for restoring `snapshot`. A server keeps its cluster's version, and a bare machine takes the

@@ -1,7 +1,6 @@
-//! The prepare step of a reset, restore or migration. It builds the new data next to the data in use, either from a
-//! snapshot or from a copy with the WAL applied.
+//! The second half of a real reset, restore or migration, which follows the [checks](crate::check). It builds the new
+//! data next to the data in use, either from a snapshot or from a copy with the WAL applied.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_base::datadir::DataDir;
@@ -12,31 +11,27 @@ use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
 use quorate_boltdb::membership::InitialMember;
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
-use quorate_etcd::data_state::{data_state, has_data, log_end};
+use quorate_etcd::data_state::{has_data, log_end};
 use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
-use quorate_plan::etcd_version::DataVersionFacts;
 use quorate_plan::incarnation::{Incarnation, RestoredState, end_with_backup};
 use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::restore::intent::{BackupSelection, RestoreEntrance};
 use quorate_plan::revision::RevisionBump;
-use quorate_plan::start::DataState;
-use quorate_plan::{etcd_version, reset_check};
-use quorate_snapshot::browse;
-use quorate_snapshot::verify::{VerifyError, VerifyOptions};
 use quorate_sql::datastore;
 
 use crate::build::{BuiltDataDir, DataDirSpec, ExpectedCluster};
+use crate::check::{CheckedRecovery, NewDataSummary};
 use crate::error::ResetError;
 use crate::isolated_etcd::IsolatedEtcd;
-use crate::journal::{ExpectedData, OperationKind, RecoveryJournal, RecoveryPaths};
+use crate::journal::{ExpectedData, RecoveryJournal};
 use crate::offline_snapshot::DataChange;
 use crate::operation::{PreparedData, RecoveryOperation};
 use crate::report::RecoveryReport;
 use crate::revision::database_revision;
 use crate::source::SourceSnapshot;
 use crate::workspace::{RecoveryDirs, StageDir};
-use crate::{authentication, build, isolated_etcd, offline_snapshot, replay, retired, space, survivors};
+use crate::{build, isolated_etcd, offline_snapshot, replay, space, survivors};
 
 /// The subdirectory of the stage in which etcd applies the WAL.
 const REPLAY_DIR: &str = "replay";
@@ -56,6 +51,21 @@ async fn read_incarnations(snapshot: &Arc<SourceSnapshot>) -> Result<Vec<Incarna
     Ok(lives)
 }
 
+fn summary_of(built: &BuiltDataDir) -> NewDataSummary {
+    NewDataSummary {
+        size: built.size,
+        source_revision: built.revision_before,
+        revision: built.inspection.revision,
+        keys: built.inspection.keys,
+        source_members: built.members_before,
+        cleared_alarms: built.cleared_alarms.clone(),
+        dropped: built.dropped,
+        version_note: built.note.clone(),
+        is_auth_enabled: built.inspection.auth_enabled,
+        has_kubernetes_keys: built.inspection.has_kubernetes_keys,
+    }
+}
+
 impl RecoveryOperation<'_> {
     /// Takes a safety snapshot of the data in use. A failure only adds a note to the report, because the data itself is
     /// also kept.
@@ -73,99 +83,70 @@ impl RecoveryOperation<'_> {
 
     /// Builds the new data next to the data in use, and returns it with a journal that has not been written yet.
     pub(crate) async fn build_new_data(
-        &mut self,
-        kind: OperationKind,
-        snapshot: Option<PathBuf>,
+        &self,
+        mut checked: CheckedRecovery,
         expected: &ExpectedCluster,
     ) -> Result<PreparedData, AppError> {
         let data = self.data;
-        let before = quorate_etcd::cluster::record_file::load(data)?;
-        let found = data_state(data)?;
-        let paths = RecoveryPaths::of(data, clock::unix_seconds(clock::now()))?;
-        let opened = if let Some(path) = snapshot {
-            let opened = self.take_snapshot(path).await?;
-            self.select_etcd_for(&opened.file).await?;
-            Some(opened)
-        } else {
-            self.check_data(found, before.as_ref())?;
-            None
-        };
-        let mut report = RecoveryReport {
-            kind: Some(kind),
-            datastore: self.program.datastore(),
-            from: opened.as_ref().map(|snapshot| snapshot.file.path.clone()),
-            old: paths.old.clone().filter(|_| retired::is_in_use(self.data)),
-            members_before: before.as_ref().map_or(0, ClusterRecord::member_count).max(self.current_member_count()),
-            ..RecoveryReport::default()
-        };
-        report.space = Some(self.check_space(&paths, opened.as_deref())?);
-        let identity = self.decide_identity(opened.as_ref(), &mut report).await?;
-        // A corrupt snapshot is reported later, when the data is built.
-        let revision = opened.as_ref().and_then(|snapshot| build::last_revision(&snapshot.file.database).ok());
-        if let Some(snapshot) = &opened {
-            report.notes.extend(self.check_survivors(snapshot, revision.unwrap_or(0), &identity).await?);
-        }
         let dirs = RecoveryDirs::of(data)?.ok_or_else(|| DirError::Missing(data.db()))?;
         let work = dirs.clear(data)?;
-        let bump = self.revision_bump(kind, revision.unwrap_or(0), &mut report.notes)?;
-        let spec = self.data_dir_spec(expected, bump)?;
-        let mut lives = self.earlier_incarnations(before.as_ref(), opened.as_ref()).await?;
-        // A named backup may be from an unrelated cluster, whose servers would reject this server forever.
-        let is_related =
-            self.options.intent.wants_newest() || (identity.of_snapshot.is_some() && !self.options.new_identity);
-        let named = match &opened {
-            Some(snapshot) if is_related && self.options.intent.stops_at(RestoreObstacle::SecondCluster) => {
-                survivors::published_servers(snapshot).await?
-            }
-            _ => Vec::new(),
-        };
-        let built = match opened {
+
+        // Read these first, because the build may consume the snapshot's file.
+        let mut lives = self.earlier_incarnations(checked.before.as_ref(), checked.snapshot.as_ref()).await?;
+        let servers_in_backup = self.servers_in_backup(&checked).await?;
+
+        let spec = self.data_dir_spec(expected, checked.bump)?;
+        let built = match checked.snapshot.take() {
             Some(snapshot) => self.build_from_snapshot(snapshot, &work, &spec).await,
-            None => self.build_from_replayed_wal(&work, &spec, &mut report).await,
+            None => self.build_from_replayed_wal(&work, &spec, &mut checked.report).await,
         };
         let (held, shown) = work.names();
         let built = built.map_err(|failure| failure.to_report().renamed(&held, &shown))?;
+
+        checked.report_on(summary_of(&built), self.config);
+        let CheckedRecovery { kind, paths, before, has_data, identity, mut report, .. } = checked;
+
         // Take the safety snapshot only now, so that a failed build leaves no files behind.
-        if found == DataState::Present && !self.options.no_pre_restore_snapshot {
+        if has_data && !self.options.no_pre_restore_snapshot {
             self.save_safety_snapshot(before.as_ref(), &mut report).await;
         }
         report.notes.extend(space::low_space_note(&paths));
+
         // Identify the directory before etcd's user owns it, so that the swap can check that it has not been replaced.
         let member = work.enter(&[StageDir::BUILT, DataDir::MEMBER_NAME])?.id()?;
         faults::point("restore::give").on("change the owner of", &work.path(StageDir::BUILT))?;
         data.chown_to_etcd_user(&work.enter(&[StageDir::BUILT])?)?;
-        report.size = built.size;
-        report.revision = Some((built.revision_before, built.inspection.revision));
-        report.keys = Some(built.inspection.keys);
-        report.members_before = report.members_before.max(built.members_before);
-        report.cleared_alarms.clone_from(&built.cleared_alarms);
-        report.notes.extend(built.note.clone().into_iter().chain(built.dropped.note()));
-        report.dropped = built.dropped;
-        report.is_auth_enabled = built.inspection.auth_enabled;
-        // In a restore of all servers, etcd is still running, and the coordinator adds this note.
-        if kind == OperationKind::Restore && !self.options.keeps_identity {
-            let data = data.clone();
-            let before = blocking(move || authentication::is_enabled_in_use(&data, false)).await?;
-            report.notes.extend(authentication::change(self.config, before, report.is_auth_enabled).note());
-        }
-        report.has_kubernetes_keys = kind == OperationKind::Restore && built.inspection.has_kubernetes_keys;
+
         self.end_with_newest_backup(&mut lives, before.as_ref(), &built);
-        let mut journal = RecoveryJournal::begin(
-            kind,
-            clock::rfc3339(clock::now()),
-            paths,
-            self.new_cluster_record(before.as_ref(), expected, &spec, lives),
-        );
-        journal.after.expects_others = expected.members.len() == 1 && report.members_before > 1;
-        // These servers may only have been cut off, so the server has to look for a second cluster there.
-        let named = named.iter().map(|server| &server.control_url).filter(|url| !self.config.is_own(url));
-        journal.after.former_servers.extend(named.map(ToString::to_string));
-        journal.after.former_servers.sort();
-        journal.after.former_servers.dedup();
+        let mut after = self.new_cluster_record(before.as_ref(), expected, &spec, lives);
+        after.expects_others = expected.members.len() == 1 && report.members_before > 1;
+        after.former_servers.extend(servers_in_backup);
+        after.former_servers.sort();
+        after.former_servers.dedup();
+
+        let mut journal = RecoveryJournal::begin(kind, clock::rfc3339(clock::now()), paths, after);
         journal.before = before;
         journal.expected = Some(ExpectedData::of(&built.inspection, built.size));
+
         self.stage_identity(identity, &mut report).await?;
         Ok(PreparedData { journal, report, member, pending_bump: RevisionBump::NONE })
+    }
+
+    /// Returns the control URLs of the other servers that the backup lists. They may only have been cut off, so the
+    /// restored server has to look for a second cluster there.
+    async fn servers_in_backup(&self, checked: &CheckedRecovery) -> Result<Vec<String>, AppError> {
+        let Some(snapshot) = &checked.snapshot else { return Ok(Vec::new()) };
+
+        // A named backup may be from an unrelated cluster, whose servers would reject this server forever.
+        let has_its_cas = checked.identity.of_snapshot.is_some() && !self.options.new_identity;
+        let is_related = self.options.intent.wants_newest() || has_its_cas;
+        if !is_related || !self.options.intent.stops_at(RestoreObstacle::SecondCluster) {
+            return Ok(Vec::new());
+        }
+
+        let servers = survivors::published_servers(snapshot).await?;
+        let urls = servers.iter().map(|server| &server.control_url);
+        Ok(urls.filter(|url| !self.config.is_own(url)).map(ToString::to_string).collect())
     }
 
     /// Returns the incarnations that precede the new data.
@@ -211,48 +192,6 @@ impl RecoveryOperation<'_> {
         if let Some(last) = lives.last_mut().filter(|last| before.is_none_or(|own| own.cluster_id != last.cluster_id)) {
             last.end_now();
         }
-    }
-
-    /// Returns the number of members in the current etcd database, or 0 if it cannot be read.
-    fn current_member_count(&self) -> usize {
-        let members = self.data.bolt().ok().flatten().and_then(|file| browse::members(&file).ok());
-        members.map_or(0, |members| members.len())
-    }
-
-    /// Checks that there is data to reset, and that this version of etcd can read it.
-    pub(crate) fn check_data(&self, found: DataState, before: Option<&ClusterRecord>) -> Result<(), AppError> {
-        match found {
-            DataState::Present => {}
-            DataState::Absent | DataState::NeverInitialized => {
-                let (etcd, invocation) = (self.data.etcd(), Box::new(self.config.invocation.clone()));
-                let newest = self.newest.clone().map(Box::new);
-                let others = before.map(reset_check::other_nodes).unwrap_or_default();
-                return Err(ResetError::NoData { etcd, invocation, newest, others }.into());
-            }
-            DataState::MissingWal => return Err(ResetError::MissingWal(self.data.etcd()).into()),
-        }
-        if let Some(last) = before.and_then(|cluster| cluster.etcd_version) {
-            let program = self.source.as_ref().unwrap_or(&self.program);
-            etcd_version::check(last, program.version, &DataVersionFacts::default())?;
-        }
-        Ok(())
-    }
-
-    /// Opens the snapshot at `path` for its last use. Unless it has been verified, it needs a trailer or
-    /// `--skip-hash-check`.
-    async fn take_snapshot(&mut self, path: PathBuf) -> Result<Arc<SourceSnapshot>, AppError> {
-        let opened = std::mem::take(&mut self.input).open(path).await?;
-        if opened.file.trailer.is_none() && opened.verified().is_none() && !self.options.skip_hash {
-            return Err(VerifyError::NoHash(opened.file.path.clone()).into());
-        }
-        if opened.is_movable() && opened.verified().is_none() {
-            // Only a verified file is moved into place, and a plan whose own download has expired counts on that. If
-            // the verification fails, the build works on a copy and reports the damage.
-            let (source, mut checking) = (opened.clone(), self.start_check("verifying the snapshot"));
-            let demands = VerifyOptions { skip_hash: self.options.skip_hash };
-            blocking(move || drop(source.verify(demands, &mut checking))).await?;
-        }
-        Ok(opened)
     }
 
     fn data_dir_spec(&self, expected: &ExpectedCluster, bump: RevisionBump) -> Result<DataDirSpec, AppError> {

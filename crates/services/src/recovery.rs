@@ -107,14 +107,16 @@ impl RecoveryService {
         let staged = self.staged.clone();
         if request.dry_run {
             let planned =
-                offline::run_request(&config, &request, RecoveryProcess::Server, &staged, &job.0, progress).await;
+                offline::recover_as_requested(&config, &request, RecoveryProcess::Server, &staged, &job.0, progress)
+                    .await;
             staged.expire();
             return planned;
         }
         if request.action == RequestedRecovery::Rejoin {
             // Do not stop etcd for a rejoin that has no cluster to join.
             let trial = RecoverRequest { dry_run: true, ..request.clone() };
-            offline::run_request(&config, &trial, RecoveryProcess::Server, &staged, &job.0, progress.clone()).await?;
+            offline::recover_as_requested(&config, &trial, RecoveryProcess::Server, &staged, &job.0, progress.clone())
+                .await?;
         }
         let (reply, replied) = oneshot::channel();
         let pending = PendingRecovery { request, job: job.0.clone(), progress, staged, reply, _permit: permit };

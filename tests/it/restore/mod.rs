@@ -3,6 +3,7 @@
 mod bad_input;
 mod cancel;
 pub mod coordinated;
+mod dry_run;
 mod formats;
 mod identity;
 mod inside;

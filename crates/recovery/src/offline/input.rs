@@ -8,6 +8,7 @@ use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::restore::intent::RestoreEntrance;
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::catalog::served;
@@ -96,43 +97,77 @@ impl RestoredBackup {
         self.provenance.notes.iter().chain(&self.resolved.notes).cloned().chain(unencrypted).collect()
     }
 
-    /// Fetches the data, and restores it as the cluster `expected`. Without that, this is a dry run.
-    pub(super) async fn restore(
+    /// Fetches the data, and reports what restoring it would do.
+    pub(super) async fn dry_run(self, operation: &mut RecoveryOperation<'_>) -> Result<RecoveryReport, AppError> {
+        let location = self.resolved.location();
+        let input = self.fetch(operation).await?;
+
+        let planned = Box::pin(operation.dry_run(OperationKind::Restore, Some(input.fetched.path.clone()))).await;
+        let mut report = input.complete(planned).await?;
+
+        let intent = operation.options.intent;
+        if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
+            let locator = known_backups::locator(operation.config, operation.data);
+            report.discards = backup_plan::discarded_changes(locator, &input.origin).await;
+        }
+
+        // The real run that follows a confirmation needs neither a second download nor a second verification.
+        operation.options.staged.keep(location, input.fetched, std::mem::take(&mut operation.input));
+        Ok(report)
+    }
+
+    /// Fetches the data, and restores it as the cluster `expected`.
+    pub(super) async fn replace_data(
         self,
         operation: &mut RecoveryOperation<'_>,
-        expected: Option<&ExpectedCluster>,
+        expected: &ExpectedCluster,
     ) -> Result<RecoveryReport, AppError> {
-        let (data, kind) = (operation.data, OperationKind::Restore);
-        let scratch = |step| match (step, expected) {
+        let kind = OperationKind::Restore;
+        let input = self.fetch(operation).await;
+        let input = input.map_err(|why| ResetError::Untouched { act: kind.word(), why: why.to_report() })?;
+
+        let done = Box::pin(operation.replace_data(kind, Some(input.fetched.path.clone()), expected)).await;
+        let report = input.complete(done).await?;
+
+        if matches!(input.fetched.source, SnapshotSource::Download { .. }) {
+            let _ = durable::remove_dir_all(&operation.data.downloads());
+        }
+        Ok(report)
+    }
+
+    /// Downloads or replays the backup unless a plan has kept it, and tells `operation` what is known about it.
+    async fn fetch(self, operation: &mut RecoveryOperation<'_>) -> Result<FetchedInput, AppError> {
+        let data = operation.data;
+        let is_dry_run = operation.options.dry_run;
+        let scratch = |step| match step {
+            FetchStep::Download if is_dry_run => scratch_near(data, DRY_RUN_DIR_LABEL),
             // The download is kept after a failure, so that the next attempt can resume it.
-            (FetchStep::Download, Some(_)) => Ok(ScratchDir { path: data.downloads(), pending: None }),
-            (FetchStep::Download, None) => scratch_near(data, DRY_RUN_DIR_LABEL),
-            (FetchStep::Replay, _) => scratch_near(data, REPLAY_DIR_LABEL),
+            FetchStep::Download => Ok(ScratchDir { path: data.downloads(), pending: None }),
+            FetchStep::Replay => scratch_near(data, REPLAY_DIR_LABEL),
         };
-        let (exact_name, location) = (self.resolved.exact_name(), self.resolved.location());
         let options = FetchOptions {
             history: ReplayHistory::Optional,
             usage: SnapshotUsage::Private,
             job: operation.control.clone(),
             ..FetchOptions::default()
         };
-        let fetched = match operation.options.staged.take(&location) {
-            Some(staged) => Ok(staged),
-            None => Box::pin(self.resolved.fetch(&options, scratch)).await.map(|mut fetched| {
-                // A dry run must make the same choice as the real run, because it affects the space that is needed.
-                let input = SnapshotInput::of(&mut fetched, !operation.options.intent.is_planned());
-                (fetched, input)
-            }),
+
+        let exact_name = self.resolved.exact_name();
+        let (fetched, input) = if let Some(staged) = operation.options.staged.take(&self.resolved.location()) {
+            staged
+        } else {
+            let mut fetched = Box::pin(self.resolved.fetch(&options, scratch)).await?;
+            // A dry run must make the same choice as the real run, because it affects the space that is needed.
+            let input = SnapshotInput::of(&mut fetched, !operation.options.intent.is_planned());
+            (fetched, input)
         };
-        let (fetched, input) = match fetched {
-            Err(why) if expected.is_some() => Err(ResetError::Untouched { act: kind.word(), why: why.to_report() })?,
-            fetched => fetched?,
-        };
-        operation.input = input;
-        let FetchedBackup { path, manifest, shown, summary, notes, source, .. } = &fetched;
+
+        let FetchedBackup { manifest, shown, summary, .. } = &fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
         let backed_up = self.provenance.history_end.as_ref().map_or(0, |end| end.revision);
-        let loss = Some(revision::loss_by(data, &origin, operation.options.keep_leases).reaching(backed_up));
+        let loss = revision::loss_by(data, &origin, operation.options.keep_leases).reaching(backed_up);
+
+        operation.input = input;
         operation.provenance = self.provenance;
         if let Some(manifest) = manifest {
             operation.seal = BackupKeys::load().seal_of(manifest);
@@ -140,26 +175,28 @@ impl RestoredBackup {
             operation.lineage =
                 if manifest.node == operation.config.node_name { manifest.write_lineage() } else { Vec::new() };
         }
-        let done = match expected {
-            Some(expected) => Box::pin(operation.run(kind, Some(path.clone()), expected)).await,
-            None => Box::pin(operation.dry_run(kind, Some(path))).await,
-        };
-        let done = source.checked(done).await;
-        let mut report = done.map_err(|failure| failure.to_report().renamed(&path.display().to_string(), shown))?;
-        if expected.is_some() && matches!(source, SnapshotSource::Download { .. }) {
-            let _ = durable::remove_dir_all(&data.downloads());
-        }
-        report.notes.splice(0..0, origin.moment_note().into_iter().chain(notes.clone()));
-        let is_file = matches!(source, SnapshotSource::File { .. });
-        let from = Some(if is_file { path.clone() } else { shown.into() });
-        if expected.is_none() {
-            let intent = operation.options.intent;
-            if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
-                let locator = known_backups::locator(operation.config, data);
-                report.discards = backup_plan::discarded_changes(locator, &origin).await;
-            }
-            operation.options.staged.keep(location, fetched, std::mem::take(&mut operation.input));
-        }
-        Ok(RecoveryReport { from, origin: Some(origin), loss, ..report })
+        Ok(FetchedInput { fetched, origin, loss })
+    }
+}
+
+/// A backup that is available as a local file.
+struct FetchedInput {
+    fetched: FetchedBackup,
+    origin: BackupOrigin,
+    /// What the backup lacks of the data in use.
+    loss: RestoreLoss,
+}
+
+impl FetchedInput {
+    /// Adds where the data came from to the `outcome` of a dry run or a real run. Errors name the backup instead of its
+    /// temporary file.
+    async fn complete(&self, outcome: Result<RecoveryReport, AppError>) -> Result<RecoveryReport, AppError> {
+        let FetchedBackup { path, shown, notes, source, .. } = &self.fetched;
+        let outcome = source.checked(outcome).await;
+        let mut report = outcome.map_err(|failure| failure.to_report().renamed(&path.display().to_string(), shown))?;
+
+        report.notes.splice(0..0, self.origin.moment_note().into_iter().chain(notes.clone()));
+        let from = if matches!(source, SnapshotSource::File { .. }) { path.clone() } else { shown.into() };
+        Ok(RecoveryReport { from: Some(from), origin: Some(self.origin.clone()), loss: Some(self.loss), ..report })
     }
 }

@@ -93,7 +93,7 @@ impl KineImport {
     }
 
     /// Replaces this server's data with the source's keys. The data directory must be locked.
-    pub(super) async fn run(
+    pub(super) async fn replace_data(
         mut self,
         operation: &mut RecoveryOperation<'_>,
         expected: &ExpectedCluster,
@@ -128,7 +128,7 @@ impl KineImport {
         }
         let held_open = self.check_held_open(operation).await;
         let converted = self.convert(operation, &quorate_base::host::temp_dir()).await?;
-        let mut report = operation.dry_run(OperationKind::Restore, Some(&converted.path)).await?;
+        let mut report = operation.dry_run(OperationKind::Restore, Some(converted.path.clone())).await?;
         let unused = if held_open.is_ok() { self.check_unchanged(operation).await } else { held_open };
         match unused {
             Err(in_use @ (KineError::HeldOpen { .. } | KineError::Changed(_))) => {

@@ -1,10 +1,10 @@
 //! Runs the recovery commands of `quorate server`: `--cluster-reset` with or without a snapshot, `--undo-reset`,
 //! `--rejoin`, datastore migration, and the import from kine.
 //!
-//! Start with [`run`]. It locks the data directory, so the caller must not hold that lock. It neither prints nor
-//! handles signals, which lets both the command line and a server call it. `input` finds the snapshot, `peers`
-//! coordinates with the other servers, and `crate::operation` changes the data. [`assess`] collects the facts from
-//! which `quorate restore` chooses one of these operations.
+//! Callers use [`recover`], and `recover_stopped_server` lists the steps in order. They lock the data directory, so the
+//! caller must not hold that lock. They neither print nor handle signals, which lets both the command line and a server
+//! call them. `input` finds the snapshot, `peers` coordinates with the other servers, and `crate::operation` changes
+//! the data. [`assess`] collects the facts from which `quorate restore` chooses one of these operations.
 
 mod access;
 mod assess;
@@ -35,7 +35,7 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::restore::LocalCas;
 use quorate_plan::restore_vote::AcceptorState;
 use quorate_plan::revision::RESTART_WATCHERS_WARNING;
-use quorate_plan::start::DataState;
+use quorate_plan::start::{DataState, KnownSnapshot};
 use quorate_snapshot::fetch::Provenance;
 
 use crate::build::ExpectedCluster;
@@ -62,17 +62,65 @@ use crate::{
 pub const UNRECORDED_WARNING: &str = "the bucket has no record of this operation until the server is serving. If all \
     servers are lost before then, a recovery from the bucket brings back the replaced data";
 
-/// The data that a restore brings in.
-enum RestoreInput {
+/// Where the new data comes from.
+enum DataSource {
+    /// The data in use or, for an undo, retired data.
+    ThisServer,
     Backup(Box<RestoredBackup>),
     Kine(Box<KineImport>),
+}
+
+impl DataSource {
+    async fn find(config: &Config, options: &RecoveryOptions, control: &JobControl) -> Result<Self, AppError> {
+        Ok(match &options.action {
+            RecoveryAction::Restore { backup } => {
+                Self::Backup(Box::new(RestoredBackup::find(config, options, backup, control).await?))
+            }
+            RecoveryAction::Import { source, .. } => {
+                Self::Kine(Box::new(KineImport::open(config, source, control).await?))
+            }
+            _ => Self::ThisServer,
+        })
+    }
+
+    /// Returns where a backup comes from, and the warnings about its choice.
+    fn notes(&self, config: &Config) -> Vec<String> {
+        if let Self::Backup(backup) = self { backup.notes(config) } else { Vec::new() }
+    }
+
+    /// Checks the operation, and reports what it would do.
+    async fn dry_run(
+        self,
+        operation: &mut RecoveryOperation<'_>,
+        kind: OperationKind,
+    ) -> Result<RecoveryReport, AppError> {
+        match self {
+            Self::ThisServer => Box::pin(operation.dry_run(kind, None)).await,
+            Self::Backup(backup) => Box::pin(backup.dry_run(operation)).await,
+            Self::Kine(import) => Box::pin(import.dry_run(operation)).await,
+        }
+    }
+
+    /// Checks the operation, and makes this server the only member of a new cluster with the source's data.
+    async fn replace_data(
+        self,
+        operation: &mut RecoveryOperation<'_>,
+        kind: OperationKind,
+    ) -> Result<RecoveryReport, AppError> {
+        let expected = expected_single_member_cluster(operation.config, operation.data)?;
+        match self {
+            Self::ThisServer => Box::pin(operation.replace_data(kind, None, &expected)).await,
+            Self::Backup(backup) => Box::pin(backup.replace_data(operation, &expected)).await,
+            Self::Kine(import) => Box::pin(import.replace_data(operation, &expected)).await,
+        }
+    }
 }
 
 /// Runs the operation that `options` selects, or a dry run of it. Cancelling `control` rolls the operation back.
 ///
 /// # Errors
 /// If the operation fails, the data is either unchanged or has been rolled back.
-pub fn run<'a>(
+pub fn recover<'a>(
     config: &'a Config,
     options: &'a RecoveryOptions,
     control: &'a JobControl,
@@ -92,14 +140,14 @@ pub fn run<'a>(
                 options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
                 options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
             }
-            tokio::runtime::Handle::current().block_on(run_operation(&config, &options, &control))
+            tokio::runtime::Handle::current().block_on(recover_stopped_server(&config, &options, &control))
         });
         done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
     })
 }
 
-/// Like [`run`], for a request that a command has built.
-pub async fn run_request(
+/// Like [`recover`], for a request that a command has built.
+pub async fn recover_as_requested(
     config: &Config,
     request: &RecoverRequest,
     caller: RecoveryProcess,
@@ -120,67 +168,65 @@ pub async fn run_request(
     }
     let staged = if request.stages_backup { staged.clone() } else { StagedBackup::default() };
     let options = RecoveryOptions { staged, ..RecoveryOptions::of_request(request, caller) };
-    let report = run(&access.config, &options, control, progress.clone()).await?;
+    let report = recover(&access.config, &options, control, progress.clone()).await?;
     if !request.resets_after_undo || request.dry_run || !report.serving.is_empty() {
         return Ok(report);
     }
     let warning = unrecorded_warning(&access.config, &options);
     let reset = RecoveryOptions { action: RecoveryAction::Reset, no_pre_restore_snapshot: true, ..options };
-    let mut after = run(&access.config, &reset, control, progress).await?;
+    let mut after = recover(&access.config, &reset, control, progress).await?;
     after.notes.extend(warning);
     Ok(RecoveryReport { from: report.from, old: report.old, ..after })
 }
 
-async fn run_operation(
+/// Takes all steps of an operation, or of its dry run.
+async fn recover_stopped_server(
     config: &Config,
     options: &RecoveryOptions,
     control: &JobControl,
 ) -> Result<RecoveryReport, AppError> {
     let data = &config.data();
-    let (kind, found) = match &options.action {
-        RecoveryAction::Rejoin => return Box::pin(run_rejoin(config, data, options)).await,
-        RecoveryAction::Reset => (OperationKind::Reset, None),
-        RecoveryAction::Undo { .. } => (OperationKind::Undo, None),
-        RecoveryAction::Migrate { .. } => (OperationKind::Migration, None),
-        RecoveryAction::Restore { backup } => {
-            let backup = RestoredBackup::find(config, options, backup, control).await?;
-            (OperationKind::Restore, Some(RestoreInput::Backup(Box::new(backup))))
-        }
-        RecoveryAction::Import { source, .. } => {
-            let import = KineImport::open(config, source, control).await?;
-            (OperationKind::Restore, Some(RestoreInput::Kine(Box::new(import))))
-        }
+    let kind = match &options.action {
+        RecoveryAction::Rejoin => return Box::pin(retire_to_rejoin(config, data, options)).await,
+        RecoveryAction::Reset => OperationKind::Reset,
+        RecoveryAction::Undo { .. } => OperationKind::Undo,
+        RecoveryAction::Migrate { .. } => OperationKind::Migration,
+        RecoveryAction::Restore { .. } | RecoveryAction::Import { .. } => OperationKind::Restore,
     };
-    let mut notes = if let Some(RestoreInput::Backup(backup)) = &found { backup.notes(config) } else { Vec::new() };
-    notes.extend(crate::adopt::left_behind_note(&config.data()));
-    let (source_datastore, target_datastore) =
-        (binary::datastore(config, data), target_datastore_after(config, data, options)?);
+
+    // Find the new data, and the etcd that will run on it.
+    let source = DataSource::find(config, options, control).await?;
+    let mut first_notes = source.notes(config);
+    first_notes.extend(crate::adopt::left_behind_note(data));
+    let target_datastore = target_datastore_after(config, data, options)?;
     let (program, binary) = IsolatedProgram::find_for(config, data, target_datastore).await?;
-    let last = quorate_etcd::cluster::record_file::load(data).ok().flatten().and_then(|record| record.etcd_version);
-    let is_of_other = last.is_none_or(|last| last.minor_text() != program.version.minor_text());
-    let needed_etcd = config.invocation.etcd.split_once('=').filter(|_| is_of_other).map(|(_, path)| path.to_owned());
-    let source = if kind == OperationKind::Migration { Some(IsolatedProgram::find(config, data).await?) } else { None };
-    let (source, _source_binary) = source.unzip();
+
+    // A migration also needs the program of the datastore that it leaves.
+    let previous =
+        if kind == OperationKind::Migration { Some(IsolatedProgram::find(config, data).await?) } else { None };
+    let (previous_program, _previous_binary) = previous.unzip();
+
     if !config.servers.is_empty() && kind != OperationKind::Undo {
         tracing::info!(
             event = "server-ignored",
             "`server` is ignored, because a reset or restore creates a separate cluster"
         );
     }
-    let is_without_data =
-        matches!(kind, OperationKind::Reset | OperationKind::Migration) && data_state(data)? != DataState::Present;
-    let newest = if is_without_data { known_backups::newest(config, data).await.only() } else { None };
+
+    // The report needs these facts as they are before the data is replaced.
+    let source_datastore = binary::datastore(config, data);
+    let needed_etcd = needed_etcd(config, data, &program);
     let own_backups = known_backups::locator(config, data);
     let mut operation = RecoveryOperation {
         input: SnapshotInput::default(),
         config,
         data,
         program,
-        source,
+        source: previous_program,
         control,
         options,
         id: None,
-        newest,
+        newest: snapshot_to_suggest(config, data, kind).await?,
         lineage: Vec::new(),
         seal: None,
         provenance: Provenance::default(),
@@ -190,43 +236,84 @@ async fn run_operation(
         above: None,
         installed: Some(binary),
     };
-    let (peers, report) = if options.dry_run {
+
+    // A real run needs the data directory for itself.
+    let lock = if options.dry_run {
         check_no_undecided_restore(data, options.intent.is_forced() || options.leaves_stalled_restore)?;
-        let peers = Box::pin(preflight(&mut operation, kind)).await?;
-        (peers, Box::pin(execute(&mut operation, kind, found)).await?)
+        None
     } else {
-        let done = Box::pin(run_locked(&mut operation, kind, found)).await?;
-        last_refusal::clear(data)?;
-        done
+        Some(Box::pin(lock_and_settle(config, data, options)).await?)
     };
-    let etcd_version = operation.program.version;
+
+    let peers = Box::pin(check_other_servers(&mut operation, kind)).await?;
+
+    // Each of these branches starts with `RecoveryOperation::check`.
+    let mut report = if options.dry_run {
+        Box::pin(source.dry_run(&mut operation, kind)).await?
+    } else if target_datastore_after(config, data, options)?.is_shared() {
+        Box::pin(replace_shared_database(&mut operation, kind, source)).await?
+    } else {
+        Box::pin(announce_and_replace_data(&mut operation, kind, source, &peers)).await?
+    };
+
+    drop(lock);
+    if !options.dry_run {
+        last_refusal::clear(data)?;
+    }
+
+    // Add what the operation means for the other servers and for the clients.
+    report.notes.append(&mut operation.warnings);
     let serving = report.returns_to.as_deref().map(|cluster| peers.nodes_with_quorum(cluster)).unwrap_or_default();
     let mut report = adjust_for_shared_database(report, source_datastore, target_datastore);
+
     // A shared database may have writes that the local copy lacks.
     let is_partial = !peers.silent.is_empty() || peers.fresher_node().is_some() || source_datastore.is_shared();
     report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
-    report.notes.splice(0..0, notes);
-    if let Some((kept, _)) = report.revision
-        && kind == OperationKind::Reset
-    {
-        let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;
-        report.notes.splice(0..0, note);
-    }
-    // The other members may have applied writes that this member never received.
-    if kind == OperationKind::Reset && report.members_before > 1 {
-        report.notes.push(RESTART_WATCHERS_WARNING.into());
+
+    report.notes.splice(0..0, first_notes);
+    if kind == OperationKind::Reset {
+        if let Some((kept, _)) = report.revision {
+            let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;
+            report.notes.splice(0..0, note);
+        }
+        // The other members may have applied writes that this member never received.
+        if report.members_before > 1 {
+            report.notes.push(RESTART_WATCHERS_WARNING.into());
+        }
     }
     report.notes.extend(unrecorded_warning(config, options));
-    let invocation = config.invocation.clone();
+
     Ok(RecoveryReport {
         silent: peers.silent,
         serving,
         needed_etcd,
-        invocation,
+        invocation: config.invocation.clone(),
         datastore: target_datastore,
-        etcd_version: target_datastore.is_etcd().then_some(etcd_version),
+        etcd_version: target_datastore.is_etcd().then_some(operation.program.version),
         ..report
     })
+}
+
+/// Returns the `--etcd-binary` that was given, if the data in use has another minor version than `program`.
+fn needed_etcd(config: &Config, data: &DataDir, program: &IsolatedProgram) -> Option<String> {
+    let last = quorate_etcd::cluster::record_file::load(data).ok().flatten().and_then(|record| record.etcd_version);
+    if last.is_some_and(|last| last.minor_text() == program.version.minor_text()) {
+        return None;
+    }
+    config.invocation.etcd.split_once('=').map(|(_, path)| path.to_owned())
+}
+
+/// Returns the newest backup if the operation needs data that this server does not have.
+async fn snapshot_to_suggest(
+    config: &Config,
+    data: &DataDir,
+    kind: OperationKind,
+) -> Result<Option<KnownSnapshot>, AppError> {
+    let needs_data = matches!(kind, OperationKind::Reset | OperationKind::Migration);
+    if !needs_data || data_state(data)? == DataState::Present {
+        return Ok(None);
+    }
+    Ok(known_backups::newest(config, data).await.only())
 }
 
 /// Returns [`UNRECORDED_WARNING`] if the operation discards data that the bucket may have, and its command ends before
@@ -242,7 +329,11 @@ fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<Stri
 }
 
 /// Retires this server's data, so that it takes the cluster's data at its next start.
-async fn run_rejoin(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<RecoveryReport, AppError> {
+async fn retire_to_rejoin(
+    config: &Config,
+    data: &DataDir,
+    options: &RecoveryOptions,
+) -> Result<RecoveryReport, AppError> {
     // A server already holds the lock during a dry run, and has its CAs if they can be recovered.
     let needs_lock = !options.dry_run || options.caller == RecoveryProcess::Command;
     let _lock = if needs_lock { Some(lock_data(config, data, binary::stop_timeout()).await?) } else { None };
@@ -283,8 +374,12 @@ async fn check_shared_database(
     shared_database::check_intact(data, options).await
 }
 
-/// Makes the checks that a dry run and a real run share, and returns the other servers' responses.
-async fn preflight(operation: &mut RecoveryOperation<'_>, kind: OperationKind) -> Result<PeerCheck, AppError> {
+/// Checks that the operation would not discard what the other servers are serving, and returns their responses. It
+/// first checks the reset flag, which needs no request.
+async fn check_other_servers(
+    operation: &mut RecoveryOperation<'_>,
+    kind: OperationKind,
+) -> Result<PeerCheck, AppError> {
     let (config, data, options) = (operation.config, operation.data, operation.options);
     if kind != OperationKind::Undo {
         operation.check_reset_flag()?;
@@ -378,33 +473,40 @@ fn check_no_undecided_restore(data: &DataDir, is_forced: bool) -> Result<(), App
     })
 }
 
-/// Locks the data directory, cleans up after any interrupted start or operation, and runs the operation. Returns the
-/// other servers' responses together with the report.
-async fn run_locked(
-    operation: &mut RecoveryOperation<'_>,
-    kind: OperationKind,
-    found: Option<RestoreInput>,
-) -> Result<(PeerCheck, RecoveryReport), AppError> {
-    let (config, data) = (operation.config, operation.data);
-    let _lock = lock_data(config, data, binary::stop_timeout()).await?;
-    if operation.options.replaces_unused && !first_start::is_unused(data, true) {
+/// Locks the data directory, and finishes or rolls back any interrupted operation.
+async fn lock_and_settle(
+    config: &Config,
+    data: &DataDir,
+    options: &RecoveryOptions,
+) -> Result<lock::DataDirLock, AppError> {
+    let lock = lock_data(config, data, binary::stop_timeout()).await?;
+
+    // The server may have been used, or the missing servers may have returned, while the operator was reading the plan.
+    if options.replaces_unused && !first_start::is_unused(data, true) {
         return Err(PlanOutdated("this server's cluster has been used in the meantime").into());
     }
-    // The missing servers may have returned while the operator was reading the plan.
-    let is_stalled = operation.options.leaves_stalled_restore && stalled::find(config, data).await?.is_some();
-    if operation.options.leaves_stalled_restore && !is_stalled {
+    let is_stalled = options.leaves_stalled_restore && stalled::find(config, data).await?.is_some();
+    if options.leaves_stalled_restore && !is_stalled {
         return Err(PlanOutdated("the unfinished restore is no longer stalled").into());
     }
-    vote::clear_for_reset(data, operation.options.intent.is_forced() || is_stalled)?;
+
+    vote::clear_for_reset(data, options.intent.is_forced() || is_stalled)?;
     swap::resume(data)?;
+
     // Without the CAs, this server could not ask the other servers whether they are still serving the cluster.
     if let Err(failure) = ca_recovery::recover(config, data).await {
         log_failure!(warn, failure.to_report(), "cannot recover the CAs, so the reset will create new CAs");
     }
-    let peers = Box::pin(preflight(operation, kind)).await?;
-    if target_datastore_after(config, data, operation.options)?.is_shared() {
-        return Ok((peers, Box::pin(run_on_shared_database(operation, kind, found)).await?));
-    }
+    Ok(lock)
+}
+
+/// Tells the other servers about the operation, so that they do not go on without this server, and replaces the data.
+async fn announce_and_replace_data(
+    operation: &mut RecoveryOperation<'_>,
+    kind: OperationKind,
+    source: DataSource,
+    peers: &PeerCheck,
+) -> Result<RecoveryReport, AppError> {
     if !peers.silent.is_empty() {
         tracing::warn!(
             silent = peers.silent.join(", "),
@@ -412,21 +514,23 @@ async fn run_locked(
              without this server"
         );
     }
-    let others = NotifiedPeers::announce(config, data, &peers, operation.options).await?;
-    let done = Box::pin(execute(operation, kind, found)).await;
+
+    let others = NotifiedPeers::announce(operation.config, operation.data, peers, operation.options).await?;
+    let done = Box::pin(source.replace_data(operation, kind)).await;
+
     // Keep the announcement if only the cluster record could not be written, because the next start finishes the
     // operation.
     if done.as_ref().is_err_and(|failure| failure.code() != ErrorCode::ResetNotRecorded) {
         others.withdraw().await;
     }
-    Ok((peers, done?))
+    done
 }
 
 /// Runs the operation on the local data, and replaces the contents of the shared database with the result.
-async fn run_on_shared_database(
+async fn replace_shared_database(
     operation: &mut RecoveryOperation<'_>,
     kind: OperationKind,
-    found: Option<RestoreInput>,
+    source: DataSource,
 ) -> Result<RecoveryReport, AppError> {
     let (config, data, options) = (operation.config, operation.data, operation.options);
     let replacement = match kind {
@@ -438,7 +542,7 @@ async fn run_on_shared_database(
     };
     let had_data = !matches!(data_state(data), Ok(DataState::Absent | DataState::NeverInitialized));
     let done = match shared_database::begin_replacing(config, data, replacement).await {
-        Ok(()) => Box::pin(execute(operation, kind, found)).await,
+        Ok(()) => Box::pin(source.replace_data(operation, kind)).await,
         Err(failure) => Err(failure),
     };
     if done.is_err()
@@ -449,25 +553,6 @@ async fn run_on_shared_database(
     // If anything fails after the local data has been replaced, the next start finishes the operation.
     let report = done?;
     shared_database::finish_replacing(config, data).await?;
-    Ok(report)
-}
-
-/// Runs the operation itself, or its dry run.
-async fn execute(
-    operation: &mut RecoveryOperation<'_>,
-    kind: OperationKind,
-    found: Option<RestoreInput>,
-) -> Result<RecoveryReport, AppError> {
-    let is_real = !operation.options.dry_run;
-    let expected = is_real.then(|| expected_single_member_cluster(operation.config, operation.data)).transpose()?;
-    let mut report = match (found, &expected) {
-        (Some(RestoreInput::Backup(backup)), _) => Box::pin(backup.restore(operation, expected.as_ref())).await,
-        (Some(RestoreInput::Kine(import)), Some(expected)) => Box::pin(import.run(operation, expected)).await,
-        (Some(RestoreInput::Kine(import)), None) => Box::pin(import.dry_run(operation)).await,
-        (None, Some(expected)) => Box::pin(operation.run(kind, None, expected)).await,
-        (None, None) => operation.dry_run(kind, None).await,
-    }?;
-    report.notes.append(&mut operation.warnings);
     Ok(report)
 }
 

@@ -263,7 +263,8 @@ async fn run_until_stopped(
     progress: ProgressReporter,
     signals: &mut SignalListener,
 ) -> Option<(Result<RecoveryReport, AppError>, NextStep)> {
-    let mut work = Box::pin(offline::run_request(config, request, RecoveryProcess::Server, staged, job, progress));
+    let mut work =
+        Box::pin(offline::recover_as_requested(config, request, RecoveryProcess::Server, staged, job, progress));
     if let Some(done) = stay_alive(config, signals, &mut work).await {
         return Some((done, NextStep::Start));
     }
