@@ -62,6 +62,30 @@ const IRRELEVANT: [&str; 15] = [
     "etcd-snapshot-recipients-file",
 ];
 
+/// The options that lead to the bucket. Whoever reads the saved settings has already supplied them.
+const CONNECTION: [&OptionSpec; 15] = [
+    &options::ETCD_S3,
+    &options::ETCD_S3_ENDPOINT,
+    &options::ETCD_S3_ENDPOINT_CA,
+    &options::ETCD_S3_SKIP_SSL_VERIFY,
+    &options::ETCD_S3_ACCESS_KEY,
+    &options::ETCD_S3_SECRET_KEY,
+    &options::ETCD_S3_SESSION_TOKEN,
+    &options::ETCD_S3_BUCKET,
+    &options::ETCD_S3_BUCKET_LOOKUP_TYPE,
+    &options::ETCD_S3_REGION,
+    &options::ETCD_S3_FOLDER,
+    &options::ETCD_S3_INSECURE,
+    &options::ETCD_S3_PROXY,
+    &options::ETCD_S3_TIMEOUT,
+    &options::ETCD_S3_CONFIG_FILE,
+];
+
+/// Checks whether a restore on a new machine must name an option that was set but not saved. That is the default.
+fn is_reported_if_omitted(name: &str) -> bool {
+    !IRRELEVANT.contains(&name) && CONNECTION.iter().all(|spec| spec.name != name)
+}
+
 /// Checks whether a value may be saved, and may be applied on a new machine.
 #[must_use]
 pub fn is_saved(name: &str, values: &[String]) -> bool {
@@ -75,10 +99,9 @@ pub(super) fn collect(resolved: &ResolvedOptions, config: &Config) -> SavedSetti
     let mut saved = SavedSettings::default();
     for spec in OPTIONS.iter().filter(|spec| resolved.is_set(spec)) {
         let values: Vec<String> = resolved.all(spec).iter().map(|(text, _)| text.clone()).collect();
-        let is_connection = s3::is_ours(spec.name) && *spec != options::ETCD_S3_SSE;
         if is_saved(spec.name, &values) {
             saved.options.insert(spec.name.to_owned(), values);
-        } else if !IRRELEVANT.contains(&spec.name) && !is_connection {
+        } else if is_reported_if_omitted(spec.name) {
             saved.omitted.push(spec.name.to_owned());
         }
     }
@@ -126,6 +149,15 @@ mod tests {
             ("etcd-s3-sse", "sse-c:/etc/key", false),
         ] {
             assert_eq!(is_saved(name, &[value.to_owned()]), expected, "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn option_that_no_list_has_is_reported_as_omitted() {
+        for (name, expected) in
+            [("etcd-s3-new-option", true), ("etcd-s3-sse", true), ("etcd-s3-bucket", false), ("node-name", false)]
+        {
+            assert_eq!(is_reported_if_omitted(name), expected, "{name}");
         }
     }
 }

@@ -57,10 +57,10 @@ pub enum BackupImpact {
     Failing,
 }
 
-impl HealthProblem {
-    #[must_use]
-    pub const fn backup_impact(&self) -> BackupImpact {
-        match self.code {
+impl BackupImpact {
+    /// Returns the impact of a health problem, or `None` for a code that the manual does not list as a problem.
+    const fn of(code: ErrorCode) -> Option<Self> {
+        let impact = match code {
             ErrorCode::SnapshotsFailing
             | ErrorCode::SnapshotOverdue
             | ErrorCode::SnapshotsUnlisted
@@ -74,13 +74,74 @@ impl HealthProblem {
             | ErrorCode::ArchiveGap
             | ErrorCode::ArchiveNotPruned
             | ErrorCode::BackupsAtRisk
-            | ErrorCode::DrillFailed => BackupImpact::Failing,
+            | ErrorCode::DrillFailed => Self::Failing,
             ErrorCode::ArchiveDiskLow
             | ErrorCode::SnapshotDiskLow
             | ErrorCode::SnapshotDiskInodesLow
             | ErrorCode::EtcdWentBack
-            | ErrorCode::SnapshotAmbiguous => BackupImpact::Threatened,
-            _ => BackupImpact::None,
+            | ErrorCode::SnapshotAmbiguous => Self::Threatened,
+            ErrorCode::DataMissing
+            | ErrorCode::DataMoved
+            | ErrorCode::DataReplaced
+            | ErrorCode::DatabaseMissing
+            | ErrorCode::DatabaseMoved
+            | ErrorCode::DatabaseReplaced
+            | ErrorCode::LogMissing
+            | ErrorCode::LogMoved
+            | ErrorCode::LogReplaced
+            | ErrorCode::DiskFull
+            | ErrorCode::DiskInodesFull
+            | ErrorCode::DiskReadOnly
+            | ErrorCode::DiskNotAnswering
+            | ErrorCode::EtcdNotServing
+            | ErrorCode::NoQuorum
+            | ErrorCode::OperationUndecided
+            | ErrorCode::CertificateLost
+            | ErrorCode::AddressUnavailable
+            | ErrorCode::AlarmNoSpace
+            | ErrorCode::AlarmCorrupt
+            | ErrorCode::AlarmOther
+            | ErrorCode::DiskLow
+            | ErrorCode::DiskInodesLow
+            | ErrorCode::QuotaNear
+            | ErrorCode::QuotaFilling
+            | ErrorCode::EtcdRestarting
+            | ErrorCode::CopiesDiffer
+            | ErrorCode::WritesNotInCluster
+            | ErrorCode::DiskSlow
+            | ErrorCode::FrequentElections
+            | ErrorCode::BackupKeyOnlyHere
+            | ErrorCode::EncryptionDiffers
+            | ErrorCode::CertificateExpiring
+            | ErrorCode::ClientCertificateFailing
+            | ErrorCode::ClientsRefused
+            | ErrorCode::ClientUrlsNotServed
+            | ErrorCode::RootNotSetUp
+            | ErrorCode::HostNotSwitched
+            | ErrorCode::NoFailureTolerated
+            | ErrorCode::MemberUnreachable
+            | ErrorCode::MemberStalled
+            | ErrorCode::PeerLinkBlocked
+            | ErrorCode::LauncherUnreachable
+            | ErrorCode::LearnerPresent
+            | ErrorCode::MemberCloned
+            | ErrorCode::ClusterConflict
+            | ErrorCode::NodeNameTaken
+            | ErrorCode::ClockOffset
+            | ErrorCode::EtcdMinorsDiffer
+            | ErrorCode::PeerRoundTrip => Self::None,
+            _ => return None,
+        };
+        Some(impact)
+    }
+}
+
+impl HealthProblem {
+    #[must_use]
+    pub const fn backup_impact(&self) -> BackupImpact {
+        match BackupImpact::of(self.code) {
+            Some(impact) => impact,
+            None => BackupImpact::None,
         }
     }
 
@@ -114,4 +175,21 @@ pub(super) fn problem(
 ) -> HealthProblem {
     let Advice { text, actions } = next.into();
     HealthProblem { code, condition, message, next: (!text.is_empty()).then_some(text), actions, about: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A problem without an impact would be missing from the backup pages, and would not stop the heartbeat.
+    #[test]
+    fn every_problem_in_the_manual_has_a_stated_impact_on_backups() {
+        let page = include_str!("../../../docs/operate/monitoring.md");
+        let (_, section) = page.split_once("\n## Problems\n").unwrap();
+
+        for code in ErrorCode::ALL {
+            let is_listed = section.contains(&format!("`{}`", code.name()));
+            assert_eq!(BackupImpact::of(*code).is_some(), is_listed, "{}", code.name());
+        }
+    }
 }
