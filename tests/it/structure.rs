@@ -53,19 +53,6 @@ fn no_crate_is_too_large() {
 }
 
 /// rustfmt does not wrap comments. Tables and code blocks cannot be wrapped, so they are exempt.
-/// Regression test. A borrow in a field lasts until the whole struct is built. If a later field borrows the settings
-/// again while they are being changed, the server deadlocks.
-#[test]
-fn settings_are_not_borrowed_in_a_field() {
-    let is_field = |line: &str| {
-        let name = line.trim().split_once(": ").map(|(name, _)| name);
-        name.is_some_and(|name| !name.contains(' ')) && line.contains("settings.borrow()") && !line.contains("||")
-    };
-    for (module, text) in source_dirs().iter().flat_map(|dir| sources(dir)) {
-        assert_eq!(text.lines().find(|line| is_field(line)), None, "{module}");
-    }
-}
-
 #[test]
 fn comments_are_wrapped_at_120_columns() {
     let mut too_long = Vec::new();

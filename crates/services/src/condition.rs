@@ -103,12 +103,23 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     }
     let contents = state.disk_sampler.cached_breakdown(&storage, &state.context.data, &state.snapshots);
     let (data_contents, snapshot_contents) = contents.map(|found| (found.data, found.snapshots)).unzip();
-    let (uploads, s3) = (&state.snapshots.uploads, state.snapshots.settings.borrow().s3.clone());
+    let (uploads, s3) = (&state.snapshots.uploads, state.snapshots.settings().s3);
     let wanted = uploads.active().into_iter().filter(|upload| upload.is_enabled(&s3));
     let upload = wanted.max_by_key(|upload| upload.failures);
     let is_external = state.context.external.is_some();
-    let archive = state.snapshots.archive.facts(&state.snapshots.settings.borrow());
+    let archive = state.snapshots.archive.facts(&state.snapshots.settings());
     let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
+
+    // A guard in a field would be held until the whole struct is built.
+    let recent_exits = state.recent_exits.lock().count_unexplained(&child, &storage);
+    let key_file_failure = state.snapshots.key_file_failure.lock().clone();
+    let rotation_snapshot_failure = state.snapshots.rotation_snapshot_failure.lock().clone();
+    let rescued = state.rescued.borrow().clone();
+    let separate_cluster = state.context.separate_cluster.lock().clone();
+    let copied = state.context.copied.lock().clone();
+    let root_setup_failure = state.context.root_setup.borrow().failure();
+    let other_life = state.incarnation.borrow().competing_cluster().cloned();
+
     ServerFacts {
         external: state.context.external.as_ref().map(|service| service.facts()),
         archive,
@@ -127,7 +138,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         reclaim_obstacle: state.space.outlook().postponed.map(|postponed| postponed.obstacle),
         db_full_in: state.space.full_in_seconds(),
         db_quota: state.context.quota(),
-        recent_exits: state.recent_exits.lock().count_unexplained(&child, &storage),
+        recent_exits,
         last_words,
         last_exit: child.last_exit,
         snapshot_failures: history.failures,
@@ -139,8 +150,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         failed_s3_check: uploads.failed_check(&s3),
         s3_unusable: state.disk_sampler.s3_unusable(),
         snapshots_unusable: history.unusable,
-        key_file_failure: state.snapshots.key_file_failure.lock().clone(),
-        rotation_snapshot_failure: state.snapshots.rotation_snapshot_failure.lock().clone(),
+        key_file_failure,
+        rotation_snapshot_failure,
         unread_recipients: unread_recipients(state),
         is_backup_key_only_here: is_backup_key_only_here(state),
         encryption_mismatch: encryption_mismatch(state),
@@ -157,15 +168,15 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         storage,
         kept: state.disk_sampler.retired_with_missing_writes(),
         lost_certificate: state.disk_sampler.lost_certificate().filter(|_| !is_external),
-        rescued: state.rescued.borrow().clone(),
+        rescued,
         undecided_without: state.restore.unreachable_nodes(),
-        separate_cluster: state.context.separate_cluster.lock().clone(),
-        copied: state.context.copied.lock().clone(),
+        separate_cluster,
+        copied,
         unapplied_change: state.context.unapplied_change.clone(),
         lost_address: Some(state.context.config.node_ip()).filter(|own| !is_external && !host::can_listen_on(*own)),
         awaited_address: state.context.config.awaited_address(),
-        root_setup_failure: state.context.root_setup.borrow().failure(),
-        other_life: state.incarnation.borrow().competing_cluster().cloned(),
+        root_setup_failure,
+        other_life,
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),
         absent_servers: None,
@@ -178,11 +189,11 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
 }
 
 fn unread_recipients(state: &ServerState) -> Option<String> {
-    state.snapshots.settings.borrow().encryption.unread_recipients().map(ToString::to_string)
+    state.snapshots.settings().encryption.unread_recipients().map(ToString::to_string)
 }
 
 fn is_backup_key_only_here(state: &ServerState) -> bool {
-    let (settings, context) = (state.snapshots.settings.borrow(), &state.context);
+    let (settings, context) = (state.snapshots.settings(), &state.context);
     settings.encryption.mode == EncryptionMode::Token
         && settings.encryption.recipients.is_empty()
         && settings.encryption.unread_recipients().is_none()
@@ -190,7 +201,7 @@ fn is_backup_key_only_here(state: &ServerState) -> bool {
 }
 
 fn encryption_mismatch(state: &ServerState) -> Option<EncryptionMismatch> {
-    let (own_mode, view) = (state.snapshots.settings.borrow().encryption.mode.word(), state.view.latest()?);
+    let (own_mode, view) = (state.snapshots.settings().encryption.mode.word(), state.view.latest()?);
     view.statuses.values().find_map(|status| {
         // Earlier versions of quorate report nothing, and never encrypt.
         let mode = status.encryption.as_ref().map_or(EncryptionMode::Off.word(), |theirs| &theirs.mode);
@@ -208,7 +219,7 @@ fn snapshot_age(state: &ServerState, last_good: Option<&Manifest>) -> u64 {
 }
 
 fn snapshot_interval(state: &ServerState) -> Option<u64> {
-    let settings = state.snapshots.settings.borrow();
+    let settings = state.snapshots.settings();
     settings.schedule.as_ref()?.interval(&DateTime::<Local>::from(clock::now()))
 }
 

@@ -44,6 +44,7 @@ pub mod heartbeat;
 pub mod history;
 pub mod incidents;
 pub mod keys;
+pub mod live_settings;
 pub mod maintenance;
 pub mod maintenance_mode;
 pub mod members;

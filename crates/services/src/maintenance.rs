@@ -27,6 +27,7 @@ use crate::context::ServerContext;
 use crate::database_lock::{DatabaseGuard, DatabaseLock};
 use crate::disruption::{DisruptionPermit, DisruptionService};
 use crate::etcd_health::{EtcdHealth, MonitorSignals};
+use crate::live_settings::LiveSettings;
 use crate::maintenance_mode::MaintenanceModeService;
 use crate::reclaim_readiness;
 use crate::snapshots::save::ServerSnapshotError;
@@ -85,7 +86,7 @@ pub struct MaintenanceService {
     lock: Arc<DatabaseLock>,
     disruption: Arc<DisruptionService>,
     /// The maintenance settings, which a reload can change.
-    pub settings: watch::Receiver<MaintenanceConfig>,
+    settings: LiveSettings<MaintenanceConfig>,
     /// Shared with the health monitor.
     pub defragmentation: Arc<MonitorSignals>,
     /// True if the NOSPACE alarm must stay active, because it stops clients from writing to files that have been
@@ -106,7 +107,7 @@ impl MaintenanceService {
     ) -> Self {
         let context = maintenance_mode.context.clone();
         Self {
-            settings,
+            settings: LiveSettings::new(settings),
             defragmentation,
             context,
             maintenance_mode,
@@ -115,6 +116,12 @@ impl MaintenanceService {
             last: Mutex::default(),
             keeps_alarm: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the current maintenance settings.
+    #[must_use]
+    pub fn settings(&self) -> MaintenanceConfig {
+        self.settings.get()
     }
 
     pub(crate) fn since_last_attempt(&self) -> Option<Duration> {

@@ -72,7 +72,7 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
     };
     // `save_and_queue` already logs failures, with the next step.
     let mut saved = save::save_and_queue(&state.snapshots, command.clone(), None).await;
-    if saved.is_err() && state.snapshots.settings.borrow().dir.is_some() {
+    if saved.is_err() && state.snapshots.settings().dir.is_some() {
         // This may be the only copy of the data, so it must not depend on a share.
         let dir = state.context.data.snapshots();
         let command = SaveCommand { dir: Some(dir.clone()), ..command };
@@ -81,7 +81,7 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
     }
     let SavedSnapshotFile { manifest, path } = saved.ok()?;
     let is_moved = {
-        let settings = state.snapshots.settings.borrow();
+        let settings = state.snapshots.settings();
         settings.s3.is_on && settings.s3.only
     };
     // Without a local copy, report only the name, which a restore looks up both locally and in S3.

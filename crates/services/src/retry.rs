@@ -6,6 +6,7 @@ use quorate_base::backoff::Backoff;
 use tokio::sync::watch;
 
 use crate::etcd_health::EtcdHealth;
+use crate::live_settings::LiveSettings;
 
 /// The pauses after a snapshot, or another read of the whole database, has failed.
 pub(crate) const SNAPSHOT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3600));
@@ -22,9 +23,9 @@ pub(crate) enum AttemptOutcome {
 
 /// Calls `attempt` until it returns [`AttemptOutcome::Done`], or until the health monitor has ended. A
 /// reload of `settings` ends the pause after a failure.
-pub(crate) async fn retry_while_serving<S, F: Future<Output = AttemptOutcome>>(
+pub(crate) async fn retry_while_serving<S: Clone, F: Future<Output = AttemptOutcome>>(
     mut health: watch::Receiver<EtcdHealth>,
-    mut settings: Option<watch::Receiver<S>>,
+    mut settings: Option<LiveSettings<S>>,
     mut backoff: Backoff,
     mut attempt: impl FnMut() -> F,
 ) {
@@ -85,7 +86,12 @@ mod tests {
             settings.send_replace(());
         };
         tokio::join!(
-            retry_while_serving(health.subscribe(), Some(settings.subscribe()), SNAPSHOT_BACKOFF, attempt),
+            retry_while_serving(
+                health.subscribe(),
+                Some(LiveSettings::new(settings.subscribe())),
+                SNAPSHOT_BACKOFF,
+                attempt
+            ),
             reload
         );
         assert_eq!(begun.elapsed().as_secs(), 100);

@@ -21,9 +21,10 @@ use quorate_config::options::OptionSpec;
 use quorate_config::{
     ConfigErrors, ConfigProblem, OptionOrigin, RawOptions, ResolvedOptions, SnapshotConfig, dashboard_file,
 };
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc};
 
 use crate::context::LauncherCommand;
+use crate::live_settings::LiveSettings;
 use crate::rolling::LauncherControls;
 
 /// How long a reload may take. It may have to start an etcd to validate the etcd arguments.
@@ -65,14 +66,14 @@ pub struct SettingsService {
     pub(crate) given: RawOptions,
     commands: mpsc::Sender<LauncherCommand>,
     /// Signals each completed reload.
-    applied: watch::Receiver<SnapshotConfig>,
+    applied: LiveSettings<SnapshotConfig>,
     /// The values in the drop-in file before the last change, for an undo. The lock also serializes changes.
     before: Mutex<Option<DashboardValues>>,
 }
 
 impl SettingsService {
     #[must_use]
-    pub fn new(controls: &LauncherControls, applied: watch::Receiver<SnapshotConfig>) -> Self {
+    pub fn new(controls: &LauncherControls, applied: LiveSettings<SnapshotConfig>) -> Self {
         let (given, commands) = (controls.given.clone(), controls.commands.clone());
         Self { given, commands, applied, before: Mutex::default() }
     }
@@ -145,7 +146,7 @@ impl SettingsService {
 
     async fn reload(&self) -> Result<(), AppError> {
         let mut applied = self.applied.clone();
-        applied.mark_unchanged();
+        applied.get_and_update();
         let reloaded = async {
             self.commands.send(LauncherCommand::Reload).await.ok()?;
             applied.changed().await.ok()

@@ -426,7 +426,7 @@ impl ServiceInputs<'_> {
         let uploads = UploadQueue::load(&context.data);
         let snapshots = SnapshotService::new(context.clone(), lock.clone(), self.snapshot_settings, uploads);
         let snapshots = Arc::new(snapshots);
-        let settings = SettingsService::new(&self.controls, snapshots.settings.clone());
+        let settings = SettingsService::new(&self.controls, snapshots.watch_settings());
         let cluster = Arc::new(ClusterService::new(context.clone(), self.is_listening));
         let members = Arc::new(MembersService::new(context.clone(), snapshots.clone()));
         let disruption = Arc::new(DisruptionService::new(cluster.clone(), members.clone()));

@@ -92,7 +92,7 @@ async fn retry<F: Future<Output = AttemptOutcome>>(
     backoff: Backoff,
     attempt: impl FnMut() -> F,
 ) {
-    retry_while_serving(service.context.health.clone(), Some(service.settings.clone()), backoff, attempt).await;
+    retry_while_serving(service.context.health.clone(), Some(service.watch_settings()), backoff, attempt).await;
 }
 
 /// Tries once to take the snapshot for `event`, and logs a failure.
@@ -136,7 +136,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
         SnapshotEvent::EmptyBucket => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
         SnapshotEvent::FailedDrill => (NamePrefix::after_drill(), DRILL_REASON),
     };
-    let config = service.settings.borrow().clone();
+    let config = service.settings();
     let is_for_scheduled_drill = event == SnapshotEvent::FailedDrill && config.drill.is_some();
     if config.archive.is_on {
         service.archive.wait_until_recording(RECORDING_TIMEOUT).await;

@@ -87,13 +87,13 @@ pub async fn run(service: Arc<SnapshotService>) {
     if health.wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await.is_err() {
         return;
     }
-    let mut settings = service.settings.clone();
+    let mut settings = service.watch_settings();
     // Each scheduled drill is attempted only once, even if its result cannot be recorded.
     let mut attempted: Option<DateTime<Local>> = None;
     let mut replacement = Replacement::default();
     loop {
         replacement.take_if_needed(&service).await;
-        let config = settings.borrow_and_update().clone();
+        let config = settings.get_and_update();
         let now = DateTime::<Local>::from(clock::now());
         let known = DrillRecord::read(&service.context.data)
             .last
@@ -219,7 +219,7 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let passed = fetched.source.checked(passed.map_err(AppError::from)).await;
     drop(fetched);
     let passed = passed?;
-    if service.settings.borrow().archive.is_on {
+    if service.settings().archive.is_on {
         Box::pin(drill_archive(service, &places, &drill, job, name)).await?;
     }
     if let Some((damaged, finding)) =
@@ -256,7 +256,7 @@ async fn drill_archive(
 ) -> Result<(), AppError> {
     const LATEST_MOMENT: &str = "@latest";
     // The status already reports an archive that cannot restore anything yet.
-    if service.archive.status(&service.settings.borrow()).is_none_or(|archive| archive.local.revision == 0) {
+    if service.archive.status(&service.settings()).is_none_or(|archive| archive.local.revision == 0) {
         return Ok(());
     }
     let snapshot = std::mem::replace(name, LATEST_MOMENT.to_owned());

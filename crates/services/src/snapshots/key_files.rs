@@ -31,10 +31,10 @@ pub async fn run(service: Arc<SnapshotService>) {
     }
     // Deriving keys would only delay etcd's start.
     let _ = service.context.health.clone().wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await;
-    let (mut settings, mut token) = (service.settings.clone(), service.context.token.subscribe());
+    let (mut settings, mut token) = (service.watch_settings(), service.context.token.subscribe());
     let mut announced = quorate_config::encryption::EncryptionConfig::default();
     loop {
-        let encryption = settings.borrow_and_update().encryption.clone();
+        let encryption = settings.get_and_update().encryption;
         token.mark_unchanged();
         let has_changed = (encryption.mode, &encryption.recipients) != (announced.mode, &announced.recipients);
         if has_changed && encryption.unread_recipients().is_none() {
@@ -117,7 +117,7 @@ pub async fn publish(service: &SnapshotService) -> Result<(), ErrorReport> {
 /// Reads and stores the former keys from the key files, while the current token still opens them. A server that joined
 /// after an earlier rotation has no other source for those keys.
 async fn learn(service: &SnapshotService) -> Result<(), AppError> {
-    let (place, s3) = (dir(service), service.settings.borrow().s3.clone());
+    let (place, s3) = (dir(service), service.settings().s3);
     blocking(move || key_files::learn_from_dir(&place)).await?;
     if s3.is_on {
         key_files::learn_from_bucket(&Bucket::connect(s3.target()?, None).await?).await?;
@@ -138,7 +138,7 @@ async fn publish_everywhere(service: &SnapshotService) -> Result<(), AppError> {
     if keys.former.is_empty() {
         return Ok(());
     }
-    let s3 = service.settings.borrow().s3.clone();
+    let s3 = service.settings().s3;
     let in_bucket = async {
         if s3.is_on {
             key_files::publish_in_bucket(&Bucket::connect(s3.target()?, None).await?).await?;

@@ -16,10 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tells the launcher through `commands` whenever such a file has changed.
 pub async fn run(service: Arc<SnapshotService>, commands: mpsc::Sender<LauncherCommand>) {
-    let mut settings = service.settings.clone();
+    let mut settings = service.watch_settings();
     loop {
         let waiting = settings.wait_for(|config| config.encryption.awaits_keys()).await;
-        let Ok(before) = waiting.map(|config| config.encryption.clone()) else { return };
+        let Ok(before) = waiting.map(|config| config.encryption) else { return };
         tokio::time::sleep(POLL_INTERVAL).await;
 
         let known = before.clone();

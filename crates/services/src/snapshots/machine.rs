@@ -42,7 +42,7 @@ pub(super) fn configured_record(
     machine: MachineStart,
     time_ms: u64,
 ) -> TimelineRecord {
-    let settings = service.settings.borrow().settings_to_save().cloned();
+    let settings = service.settings().settings_to_save().cloned();
     let node = &service.context.config.node_name;
     let record = TimelineRecord::new(timeline.clone(), RecordReason::Configured, node, time_ms);
     TimelineRecord { settings, machine: Some(machine), ..record }

@@ -24,7 +24,7 @@ use crate::snapshots::service::{SnapshotService, dir, owner, refresh_history};
 /// # Errors
 /// Fails if those options are invalid.
 pub fn stores(service: &SnapshotService, overrides: BTreeMap<String, String>) -> Result<SnapshotStores, AppError> {
-    let s3 = service.settings.borrow().s3.with(&overrides)?;
+    let s3 = service.settings().s3.with(&overrides)?;
     Ok(SnapshotStores {
         dir: dir(service),
         owner: owner(service),

@@ -54,7 +54,7 @@ pub async fn save_and_upload(
     progress: ProgressReporter,
 ) -> Result<SaveSnapshotResponse, AppError> {
     let options = command.s3.clone();
-    let s3 = service.settings.borrow().s3.with(&options)?;
+    let s3 = service.settings().s3.with(&options)?;
     if s3.is_on && !options.is_empty() {
         // Invalid S3 options in the request fail immediately. An invalid S3 configuration, however, must not prevent a
         // local snapshot.
@@ -93,7 +93,7 @@ pub async fn save_and_queue(
     progress: Option<ProgressReporter>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let SavedSnapshotFile { manifest, path } = save_snapshot(service, command, progress).await?;
-    if service.settings.borrow().s3.is_on {
+    if service.settings().s3.is_on {
         let dir = path.parent().unwrap_or(&path);
         let queued = service.uploads.submit(&service.context.data, dir, &manifest.name, BTreeMap::new());
         if let Err(error) = queued {
@@ -173,7 +173,7 @@ async fn save_exclusive(
     job: JobControl,
 ) -> Result<SavedSnapshotFile, AppError> {
     let begun = clock::monotonic();
-    let limit = service.settings.borrow().timeout;
+    let limit = service.settings().timeout;
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
     let is_background = [DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
@@ -296,7 +296,7 @@ async fn write_snapshot(
         dir: command.dir.unwrap_or_else(|| dir(service)),
         base: command.base,
         node: service.context.config.node_name.clone(),
-        packing: command.packing.unwrap_or_else(|| service.settings.borrow().packing),
+        packing: command.packing.unwrap_or_else(|| service.settings().packing),
         reason: command.reason,
         slot: command.slot,
         labels: command.labels,
@@ -325,7 +325,7 @@ async fn write_snapshot(
         tracing::warn!(name = manifest.name, "no member has a quorum, so this snapshot may lack the latest writes");
     }
     let path = request.dir.join(&manifest.name);
-    if is_own_dir && request.reason == ON_DEMAND && service.settings.borrow().links_plain_names {
+    if is_own_dir && request.reason == ON_DEMAND && service.settings().links_plain_names {
         let is_standard = service.context.data.root() == Path::new(DEFAULT_DATA_DIR);
         tokio::task::block_in_place(|| link_for_rke1(&request.dir, &manifest, is_standard));
     }
@@ -402,7 +402,7 @@ fn link_for_rke1(dir: &Path, manifest: &Manifest, is_standard: bool) {
 /// Returns true if the snapshot should be a direct copy of the database file. This only works with etcd, whose file has
 /// the same format as a snapshot.
 fn uses_direct_copy(service: &SnapshotService) -> bool {
-    service.settings.borrow().copy && service.context.data.datastore().is_none_or(Datastore::is_etcd)
+    service.settings().copy && service.context.data.datastore().is_none_or(Datastore::is_etcd)
 }
 
 /// Describes the running etcd's database file as the source of a direct copy.

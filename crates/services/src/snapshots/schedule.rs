@@ -46,7 +46,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     in_directory(log_renamed_snapshots).await;
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
-    let mut settings = service.settings.clone();
+    let mut settings = service.watch_settings();
     let (mut announced, mut pruned) = (None, clock::monotonic());
     let mut announce_next = false;
     // Each slot is attempted only once, even if the attempt fails.
@@ -54,7 +54,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     let since = DateTime::<Local>::from(clock::now());
     let mut known_voters = VoterRanking::default();
     loop {
-        let config = settings.borrow_and_update().clone();
+        let config = settings.get_and_update();
         in_directory(refresh_history_if_changed).await;
         if service.history().local_prune_failure.is_none() {
             pruned = clock::monotonic();
@@ -166,7 +166,7 @@ fn recognize_copies(service: &SnapshotService) {
 /// with the same name.
 fn log_renamed_snapshots(service: &SnapshotService) {
     let (dir, node) = (dir(service), &service.context.config.node_name);
-    let base = service.settings.borrow().base.clone();
+    let base = service.settings().base;
     let renamed = prune::renamed(&list::list(&dir).unwrap_or_default(), &base, &owner(service));
     if !renamed.earlier.is_empty() {
         let count: usize = renamed.earlier.values().sum();

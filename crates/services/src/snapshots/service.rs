@@ -36,6 +36,7 @@ use tokio::sync::watch;
 
 use crate::context::ServerContext;
 use crate::database_lock::DatabaseLock;
+use crate::live_settings::LiveSettings;
 use crate::on_event;
 use crate::snapshots::archive::state::ArchiveService;
 use crate::snapshots::bucket_watch::state::BucketWatch;
@@ -88,7 +89,7 @@ pub struct SnapshotService {
     /// Limits the concurrent searches of the archive, because each search holds several segments in memory.
     pub(crate) search_permits: tokio::sync::Semaphore,
     /// The snapshot settings, which a reload can change.
-    pub settings: watch::Receiver<SnapshotConfig>,
+    settings: LiveSettings<SnapshotConfig>,
     /// The metric for the duration of saves, labelled by result.
     pub save_seconds: Family<SaveLabels, Histogram>,
     history: Mutex<SnapshotHistory>,
@@ -129,7 +130,7 @@ impl SnapshotService {
             drilling: tokio::sync::Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             search_permits: tokio::sync::Semaphore::new(MAX_ARCHIVE_SEARCHES),
-            settings,
+            settings: LiveSettings::new(settings),
             save_seconds: Family::new_with_constructor(duration_histogram),
             history: Mutex::default(),
             listed: Mutex::default(),
@@ -145,6 +146,18 @@ impl SnapshotService {
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
         }
+    }
+
+    /// Returns the current snapshot settings.
+    #[must_use]
+    pub fn settings(&self) -> SnapshotConfig {
+        self.settings.get()
+    }
+
+    /// Returns a handle with which a task can wait for a reload.
+    #[must_use]
+    pub fn watch_settings(&self) -> LiveSettings<SnapshotConfig> {
+        self.settings.clone()
     }
 
     /// Returns a copy of the snapshot history.
@@ -167,7 +180,7 @@ impl SnapshotService {
 /// Returns the snapshot directory according to the current settings.
 #[must_use]
 pub fn dir(service: &SnapshotService) -> PathBuf {
-    service.settings.borrow().place(&service.context.data)
+    service.settings().place(&service.context.data)
 }
 
 /// Returns the identity that distinguishes this server's snapshots from other servers' snapshots. This also works right
@@ -204,7 +217,7 @@ struct ListingInputs {
 }
 
 fn bucket_cache_path(service: &SnapshotService) -> Option<PathBuf> {
-    let s3 = service.settings.borrow().s3.clone();
+    let s3 = service.settings().s3;
     Some(cache_path(&s3.target().ok()?, &service.context.data))
 }
 
@@ -212,7 +225,7 @@ fn bucket_cache_path(service: &SnapshotService) -> Option<PathBuf> {
 /// or mark them as corrupt, without involving the server.
 pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
     let dir = dir(service);
-    let base = service.settings.borrow().base.clone();
+    let base = service.settings().base;
     let drills = service.context.data.drills();
     let paths = [Some(dir.clone()), Some(dir.join(manifest::METADATA_DIR)), bucket_cache_path(service), Some(drills)];
     if let Err(error) = share::check(&dir) {
@@ -223,7 +236,7 @@ pub(crate) fn refresh_history_if_changed(service: &SnapshotService) {
     }
     service.uploads.note_deleted();
     let modified = paths.map(|path| std::fs::metadata(path?).ok().map(|found| manifest::modified(&found)));
-    let encryption = service.settings.borrow().encryption.clone();
+    let encryption = service.settings().encryption;
     let inputs = Some(ListingInputs { dir, base, encryption, modified });
     if *service.listed.lock() != inputs {
         refresh_history(service);
@@ -291,7 +304,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     }
     let place = dir(service);
     // List the directory even if it is unusable for new snapshots, because it may still contain older ones.
-    let is_own = service.settings.borrow().dir.is_none();
+    let is_own = service.settings().dir.is_none();
     let unusable = if is_own { None } else { save::prepare_own_dir(&place).err().map(|error| ErrorReport::of(&error)) };
     let all = match list::list(&place) {
         Ok(all) => all,
@@ -305,7 +318,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     let plain = all.iter().filter(|listed| !appears_encrypted(&listed.name, listed.is_encrypted())).count();
     let trust = ListingTrust::of(&all);
     let listed = credible(trust.filter(all));
-    let base = service.settings.borrow().base.to_string();
+    let base = service.settings().base.to_string();
     let owner = owner(service);
     let is_scheduled = |manifest: &Manifest| manifest.reason == SCHEDULED_REASON && manifest.base == base;
     let last_scheduled = listed
@@ -351,7 +364,7 @@ pub(crate) fn note_pruning(
 
 /// Runs the operator's `etcd-snapshot-on-failure` command in the background, with the error in its environment.
 pub(crate) fn run_on_failure(service: &SnapshotService, report: ErrorReport) {
-    let Some(command) = service.settings.borrow().on_failure.clone() else { return };
+    let Some(command) = service.settings().on_failure else { return };
     let node = service.context.config.node_name.clone();
     tokio::spawn(async move {
         let variables = [("QUORATE_SNAPSHOT_ERROR", &*report.to_string()), ("QUORATE_SNAPSHOT_NODE", &*node)];

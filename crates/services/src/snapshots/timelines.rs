@@ -65,7 +65,7 @@ pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
 
 /// Checks whether this module chooses the timeline, because there is no archive to do that.
 fn chooses_timeline(service: &SnapshotService) -> bool {
-    !service.settings.borrow().archive.is_on && service.context.external.is_none()
+    !service.settings().archive.is_on && service.context.external.is_none()
 }
 
 /// Returns the timeline for the status of a server whose archive is off.
@@ -96,7 +96,7 @@ pub fn record_upload(service: &SnapshotService) -> Option<RecordUpload> {
     let serving = service.context.facts().ok().map(|facts| facts.cluster_id);
     let last = service.record_upload.lock().clone();
     let last = last.filter(|(timeline, _)| Some(&timeline.cluster_id) == serving.as_ref());
-    service.settings.borrow().s3.is_on.then(|| last.map(|(_, upload)| upload).unwrap_or_default())
+    service.settings().s3.is_on.then(|| last.map(|(_, upload)| upload).unwrap_or_default())
 }
 
 /// What the loop remembers between its rounds.
@@ -148,7 +148,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     decided.await;
     let mut keeper = TimelineKeeper::default();
     let mut schedule = SurveySchedule::new(poll_interval());
-    let (mut settings, mut health) = (service.settings.clone(), service.context.health.clone());
+    let (mut settings, mut health) = (service.watch_settings(), service.context.health.clone());
     let (mut token, mut views) = (service.context.token.subscribe(), view.subscribe());
     loop {
         let archive_changed = service.archive.next_change();
@@ -209,7 +209,7 @@ impl TimelineKeeper {
     async fn current_timeline(&self, service: &SnapshotService, view: &ViewService) -> Option<Timeline> {
         let cluster_id = service.context.facts().ok()?.cluster_id;
         let is_current = |timeline: &Timeline| timeline.cluster_id == cluster_id;
-        if service.settings.borrow().archive.is_on && !service.archive.is_failing() {
+        if service.settings().archive.is_on && !service.archive.is_failing() {
             return service.archive.timeline().filter(is_current);
         }
         let mut own = self.surveyed.as_ref().map(|(timeline, _)| timeline.clone()).filter(is_current);
@@ -231,10 +231,10 @@ impl TimelineKeeper {
     ) {
         let seen = (timeline.clone(), service.archive.has_base(timeline));
         let mut needs_survey = self.surveyed.replace(seen.clone()) != Some(seen) || schedule.is_survey_due();
-        let configured = Some((service.settings.borrow().saved.clone(), service.context.token.password()));
+        let configured = Some((service.settings().saved, service.context.token.password()));
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
-        needs_survey |= service.archive.is_timeline_confirmed(&service.settings.borrow())
-            && std::mem::take(&mut self.awaits_comparison);
+        needs_survey |=
+            service.archive.is_timeline_confirmed(&service.settings()) && std::mem::take(&mut self.awaits_comparison);
         if !needs_survey && polls(service, view) && schedule.take_poll() {
             needs_survey = self.have_records_changed(service).await.unwrap_or(true);
         }
@@ -261,7 +261,7 @@ impl TimelineKeeper {
     async fn have_records_changed(&self, service: &SnapshotService) -> Result<bool, AppError> {
         let dir = dir(service);
         let mut all = blocking(move || records::read_local(&dir)).await??;
-        let s3 = service.settings.borrow().s3.clone();
+        let s3 = service.settings().s3;
         if s3.is_on {
             let target = blocking(move || s3.target()).await??;
             let Some(store) = self.bucket.as_ref().filter(|store| *store.bucket.target() == target) else {
@@ -316,7 +316,7 @@ impl TimelineKeeper {
         let mut missing: Vec<TimelineRecord> = missing.collect();
         // A server that returns to a timeline voids the claim on it at once, whether or not it is the leader.
         let has_returned = pending.last().is_some_and(|change| change.from.is_some());
-        let is_deferred = !service.archive.is_timeline_confirmed(&service.settings.borrow());
+        let is_deferred = !service.archive.is_timeline_confirmed(&service.settings());
         if (is_leader(service) || has_returned)
             && !is_deferred
             && let Some(record) = catalog.graph.outliving_record(timeline, node, clock::unix_millis(clock::now()))
@@ -433,7 +433,7 @@ fn settings_record(
     timeline: &Timeline,
     machine: MachineStart,
 ) -> Option<TimelineRecord> {
-    let (config, node) = (service.settings.borrow().clone(), &service.context.config.node_name);
+    let (config, node) = (service.settings(), &service.context.config.node_name);
     let own = catalog
         .settings_records
         .iter()

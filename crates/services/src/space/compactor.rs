@@ -113,7 +113,7 @@ impl EarlyCompactor {
 
 /// Returns the newest revision that any server is known to have archived, or `None` if no server has an archive.
 fn archived_revision(service: &SpaceService, member: &MemberHealth) -> Option<i64> {
-    let (own, view) = (service.snapshots.archive.status(&service.snapshots.settings.borrow()), service.view.latest());
+    let (own, view) = (service.snapshots.archive.status(&service.snapshots.settings()), service.view.latest());
     let others = view.iter().flat_map(|view| view.statuses.values()).filter_map(|status| status.archive.as_ref());
     let archives = || others.clone().chain(&own);
     let timelines = archives().filter_map(|archive| archive.timeline.as_ref());

@@ -51,7 +51,7 @@ impl AutoDefragmenter {
             return Ok(());
         };
         self.obstacle = None;
-        let threshold = service.maintenance.settings.borrow().defrag_threshold;
+        let threshold = service.maintenance.settings().defrag_threshold;
         let mut seen = DatabaseStats {
             size: member.db_size.unsigned_abs(),
             in_use: member.db_in_use.unsigned_abs(),

@@ -140,7 +140,7 @@ impl SpaceService {
     pub(super) fn may_repair(&self) -> bool {
         self.context.external.is_none()
             && self.context.unmanaged_members().is_empty()
-            && self.maintenance.settings.borrow().auto_defrag
+            && self.maintenance.settings().auto_defrag
             && !self.maintenance.keeps_alarm.load(Ordering::Relaxed)
     }
 

@@ -25,7 +25,7 @@ const EXTERNAL_TTL: Duration = Duration::from_secs(86_400);
 pub(super) async fn run(service: &SpaceService) {
     let mut series = service.series.subscribe();
     let (mut last, mut is_failing, mut backoff) = (None, false, SNAPSHOT_BACKOFF);
-    let mut settings = service.snapshots.settings.clone();
+    let mut settings = service.snapshots.watch_settings();
     while series.changed().await.is_ok() {
         let Some(now) = series.borrow().latest() else { continue };
         let is_current = |(then, expiry): (SizeReading, Instant)| {

@@ -118,7 +118,7 @@ pub async fn prune(
     run_detached(state, reject_remote_paths(client.as_ref(), None, &request.s3), move |state| async move {
         let PruneSnapshotsRequest { name, node, rules, local, dry_run, s3 } = request;
         let stores = manage::stores(&state.snapshots, s3)?;
-        let configured = state.snapshots.settings.borrow().policy();
+        let configured = state.snapshots.settings().policy();
         // Snapshots that are waiting for upload are not spared if the request has its own rules, because the operator
         // may need the space.
         let pending = state.snapshots.uploads.names_to_keep(stores.s3.is_on && rules == RetentionPolicy::default());

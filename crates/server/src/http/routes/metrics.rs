@@ -41,7 +41,7 @@ pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply>
     server.view.refresh_if_stale();
     let wal_fsync = server.context.metrics.fsync_histogram(etcd_metrics::MAX_SAMPLE_AGE).await.quantile_99();
     users::observe(&server.snapshots, false).await;
-    let s3 = server.snapshots.settings.borrow().s3.clone();
+    let s3 = server.snapshots.settings().s3;
     let sample = server.disk_sampler.sample(&server.context, None, s3).await;
     let status = status::build_status(&server, &sample, condition::assess_now(&server));
     match render_metrics(&status, |registry| register_measurements(registry, &server, wal_fsync, &sample.drills)) {

@@ -215,7 +215,7 @@ fn json_line_response<T: serde::Serialize>(value: &T) -> JsonResponse<T> {
 
 /// Returns the server's S3 settings, merged with the options in the request.
 fn merged_s3_config(state: &ServerState, more: Option<S3Options>) -> Result<S3Config, S3ConfigError> {
-    state.snapshots.settings.borrow().s3.with(&more.unwrap_or_default())
+    state.snapshots.settings().s3.with(&more.unwrap_or_default())
 }
 
 /// `POST /v1/s3`: returns the merged S3 options by name. Unless a proxy is configured, the proxy from this server's

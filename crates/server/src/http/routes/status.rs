@@ -115,7 +115,7 @@ async fn sample_disk(state: &ServerState) -> Arc<DiskSample> {
     // The snapshot service only lists the directory once etcd has served. Until then, read the snapshots from disk.
     let is_listed = state.snapshots.history().last_good.is_some();
     let snapshots = (!is_listed).then(|| quorate_services::snapshots::service::dir(&state.snapshots));
-    let s3 = state.snapshots.settings.borrow().s3.clone();
+    let s3 = state.snapshots.settings().s3;
     state.disk_sampler.sample(&state.context, snapshots, s3).await
 }
 
@@ -145,7 +145,7 @@ pub(super) fn build_status(
         }),
         _ => None,
     };
-    let mut archive = state.snapshots.archive.status(&state.snapshots.settings.borrow());
+    let mut archive = state.snapshots.archive.status(&state.snapshots.settings());
     if let Some(archive) = &mut archive {
         archive.earlier_timelines.extend(state.snapshots.timelines.borrow().prunable.iter().cloned());
         archive.earlier_timelines.retain(|timeline| Some(timeline) != archive.timeline.as_ref());
@@ -239,7 +239,7 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
 }
 
 fn unread_identities_warning(state: &ServerState) -> Option<SecurityWarning> {
-    let list = state.snapshots.settings.borrow().encryption.unread_identities()?.to_string();
+    let list = state.snapshots.settings().encryption.unread_identities()?.to_string();
     Some(SecurityWarning {
         code: ErrorCode::SnapshotKeyMissing,
         message: format!("this server cannot read the backups that need its private key: {list}"),
@@ -283,7 +283,7 @@ fn given_binary(config: &Config) -> Option<String> {
 
 fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus {
     let history = state.snapshots.history();
-    let is_scheduled = Some(state.snapshots.settings.borrow().schedule.is_some());
+    let is_scheduled = Some(state.snapshots.settings().schedule.is_some());
     let other_timelines = state.snapshots.timelines.borrow().rivals.iter().map(ToString::to_string).collect();
     SnapshotsStatus {
         timeline_record: timelines::record_upload(&state.snapshots),
@@ -307,7 +307,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
 }
 
 async fn encryption_status(state: &ServerState) -> EncryptionStatus {
-    let configured = EncryptionStatus::of_config(&state.snapshots.settings.borrow().encryption);
+    let configured = EncryptionStatus::of_config(&state.snapshots.settings().encryption);
     let (history, password) = (state.snapshots.history(), state.context.token.password());
     EncryptionStatus {
         is_token_copied: state.context.copied_tokens.contains(&password),
@@ -328,7 +328,7 @@ fn drills_status(done: &DrillRecord, next: Option<SystemTime>) -> Option<DrillsS
 
 fn uploads_status(state: &ServerState, sample: &DiskSample) -> Option<UploadsStatus> {
     let uploads = &state.snapshots.uploads;
-    let (pending, config) = (uploads.active(), state.snapshots.settings.borrow().s3.clone());
+    let (pending, config) = (uploads.active(), state.snapshots.settings().s3);
     if !config.is_on && pending.is_empty() {
         return None;
     }

@@ -65,7 +65,7 @@ pub(super) async fn compare(
     {
         return Ok(TimelineAgreement::Different);
     }
-    let (config, local) = (service.settings.borrow().clone(), service.archive.state.borrow().index.clone());
+    let (config, local) = (service.settings(), service.archive.state.borrow().index.clone());
     let oldest = local.segments_of(timeline).map(|segment| segment.name.last).min().unwrap_or(i64::MAX);
     let context = &service.context;
     let is_alone = !context.binary.datastore.is_shared() && context.facts().is_ok_and(|facts| facts.members == 1);

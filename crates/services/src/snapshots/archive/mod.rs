@@ -60,7 +60,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     drop(running);
 
     let _ = exiting.wait_for(|is_exiting| *is_exiting).await;
-    if !service.settings.borrow().uploads_archive() {
+    if !service.settings().uploads_archive() {
         return;
     }
     let upload = async {

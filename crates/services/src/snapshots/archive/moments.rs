@@ -45,7 +45,7 @@ pub async fn flush(service: &SnapshotService) -> ArchiveFreshness {
         (Some(_), None) => false,
         (None, _) => !state.is_recording || state.local.behind_since_ms.is_none(),
     };
-    let is_on = service.settings.borrow().archive.is_on;
+    let is_on = service.settings().archive.is_on;
     let is_settled = |state: &ArchiveState| !is_on || is_stored(state) || state.local.failure.is_some();
     let _ = tokio::time::timeout(FLUSH_TIMEOUT, state.wait_for(is_settled)).await;
     match head {

@@ -57,12 +57,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// the recording if it has lasted until then.
 pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> Option<EndedRecording> {
     let (context, archive) = (&service.context, &service.archive);
-    let (mut settings, mut health) = (service.settings.clone(), context.health.clone());
+    let (mut settings, mut health) = (service.watch_settings(), context.health.clone());
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
     let (mut pause, mut logged) = (backoff.next_delay(), ReportDeduplicator::default());
     loop {
         let is_serving = health.borrow_and_update().facts().is_ok() && is_running(service, &context.child.borrow());
-        let config = settings.borrow_and_update().clone();
+        let config = settings.get_and_update();
         let is_wanted = config.archive.is_on && is_serving;
         if is_wanted {
             let before = archive.state.borrow().position.clone();
@@ -295,7 +295,7 @@ impl<'a> Recorder<'a> {
     /// stored. The inner error is the reason why the watch has ended.
     async fn follow(&mut self, config: &SnapshotConfig) -> Result<Result<(), AppError>, AppError> {
         let (service, context) = (self.service, &self.service.context);
-        let (mut settings, mut child) = (service.settings.clone(), context.child.clone());
+        let (mut settings, mut child) = (service.watch_settings(), context.child.clone());
         // The encryption settings decide which files count, so the directory has to be listed again.
         let is_changed = |now: &SnapshotConfig| {
             (&now.archive, &now.dir, &now.encryption) != (&config.archive, &config.dir, &config.encryption)

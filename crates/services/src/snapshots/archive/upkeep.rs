@@ -73,11 +73,11 @@ struct Upkeep {
 /// Checks the archive after each change to it, until the server stops.
 pub(super) async fn run(service: &Arc<SnapshotService>) {
     let (mut upkeep, mut changes) = (Upkeep::default(), service.archive.state.subscribe());
-    let (mut timelines, mut settings) = (service.timelines.subscribe(), service.settings.clone());
+    let (mut timelines, mut settings) = (service.timelines.subscribe(), service.watch_settings());
     let mut expired: Option<Instant> = None;
     let mut expiry_failure: Option<ErrorReport> = None;
     loop {
-        let config = service.settings.borrow().clone();
+        let config = service.settings();
         let is_listed = changes.borrow_and_update().dir == config.place(&service.context.data);
         if config.archive.is_on && is_listed {
             match upkeep.round(service, &config).await.map_err(|failure| failure.to_report()) {
@@ -233,7 +233,7 @@ impl Upkeep {
         disk: ArchiveDisk,
     ) -> Result<(), AppError> {
         let (archive, now_ms) = (&service.archive, clock::unix_millis(clock::now()));
-        let is_encrypted = service.settings.borrow().encryption.is_on();
+        let is_encrypted = service.settings().encryption.is_on();
         let (timeline, reason) = {
             let state = archive.state.borrow();
             let Some(position) = state.position.as_ref().filter(|_| state.is_recording) else { return Ok(()) };

@@ -63,7 +63,7 @@ pub(super) async fn run(
     }
     // The leader takes over sooner if no server claims to be uploading.
     service.archive.note(|state| state.is_uploading = false);
-    let config = service.settings.borrow().clone();
+    let config = service.settings();
     let is_failing = service.archive.state.borrow().bucket.failure.is_some();
     // A failure is reported after the second attempt, which follows etcd's exit.
     if config.uploads_archive() && service.archive.state.borrow().position.is_some() {
@@ -84,7 +84,7 @@ pub(super) async fn upload_everything(
     service: &Arc<SnapshotService>,
     slot: &mut Option<Uploader>,
 ) -> Result<Option<i64>, AppError> {
-    let config = service.settings.borrow().clone();
+    let config = service.settings();
     let has_position = service.archive.state.borrow().position.is_some();
     if has_position && !is_compared(service) {
         return Err(NotCompared.into());
@@ -98,15 +98,15 @@ pub(super) async fn upload_everything(
 
 async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uploader: &mut Option<Uploader>) {
     let archive = &service.archive;
-    let (mut changes, mut settings) = (archive.state.subscribe(), service.settings.clone());
+    let (mut changes, mut settings) = (archive.state.subscribe(), service.watch_settings());
     let mut views = view.subscribe();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, list_interval() / 2);
     let mut logged = ReportDeduplicator::default();
     loop {
-        if settings.has_changed().unwrap_or(false) {
+        if settings.has_changed() {
             service.uploads.retry_base_now();
         }
-        let config = settings.borrow_and_update().clone();
+        let config = settings.get_and_update();
         let has_position = changes.borrow_and_update().position.is_some();
         let (mut pause, checked) = (PRUNE_INTERVAL, service.bucket.next_check());
         if archive.timeline().is_some_and(|own| timeline_of_members(view, &own.cluster_id) > Some(own)) {

@@ -232,7 +232,7 @@ impl Uploader {
 
     /// Returns what the bucket lacks of the current timeline or, if `is_current` is false, of all other timelines.
     fn missing(&self, service: &SnapshotService, is_current: bool) -> MissingFiles {
-        let max_age_ms = max_base_age_ms(service.settings.borrow().archive.retention_ms());
+        let max_age_ms = max_base_age_ms(service.settings().archive.retention_ms());
         let state = service.archive.state.borrow();
         let current = state.position.as_ref().map(|position| &position.timeline);
         let mut all = MissingFiles::default();
@@ -378,7 +378,7 @@ impl Uploader {
 
     /// Returns the time until the oldest missing segment is overdue, or `None` if no segment is missing.
     fn until_overdue(&self, service: &SnapshotService, missing: &MissingFiles, is_successor: bool) -> Option<Duration> {
-        let delay = takeover_delay(service.settings.borrow().archive.interval, upload_grace(), is_successor);
+        let delay = takeover_delay(service.settings().archive.interval, upload_grace(), is_successor);
         Some(delay.saturating_sub(self.waited(missing.first_write_ms(&self.index)?)))
     }
 
@@ -566,7 +566,7 @@ impl Uploader {
     fn start_survey(&mut self, service: &Arc<SnapshotService>, timeline: Timeline, prunes: bool) {
         self.outlined = Instant::now();
         self.before_survey = (self.index.segments.len(), self.index.bases.clone());
-        let retention_ms = service.settings.borrow().archive.retention_ms();
+        let retention_ms = service.settings().archive.retention_ms();
         let retention_ms = (prunes && self.sending_base.is_empty() && !has_conflict(service)).then_some(retention_ms);
         self.surveying.spawn(bucket_upkeep::survey(service.clone(), self.bucket.clone(), timeline, retention_ms));
     }

@@ -102,14 +102,14 @@ pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers>
         () = service.context.wait_for_shutdown() => {}
         () = polls => {}
     }
-    let uploads = service.settings.borrow().uploads_archive();
+    let uploads = service.settings().uploads_archive();
     // A server that has only just started may not be recording yet.
     if uploads && service.context.facts().is_ok() && !service.archive.is_failing() {
         service.archive.wait_until_recording(RECORDING_TIMEOUT).await;
     }
     let timeline = service.archive.state.borrow().position.clone()?.timeline;
     let version = timeout(LAST_READ_TIMEOUT, read_version(service, service.archive.users())).await.ok()??;
-    let seen = ObservedUsers { timeline, version, config: service.settings.borrow().clone() };
+    let seen = ObservedUsers { timeline, version, config: service.settings() };
     // A snapshot only becomes a base while the archive is being recorded.
     if (uploads || !version.is_initial())
         && service.archive.timeline().is_some()
@@ -165,7 +165,7 @@ async fn newest_local_users(
 pub async fn observe(service: &SnapshotService, must_be_fresh: bool) {
     let max_age = if must_be_fresh { Duration::ZERO } else { poll_interval() };
     let known = service.archive.state.borrow().users;
-    let is_needed = service.settings.borrow().s3.is_on && service.context.facts().is_ok();
+    let is_needed = service.settings().s3.is_on && service.context.facts().is_ok();
     if is_needed && known.is_none_or(|(_, at)| at.elapsed() >= max_age) {
         let read = timeout(STATUS_READ_TIMEOUT, read_version(service, known.map(|(version, _)| version))).await;
         if !matches!(read, Ok(Some(_))) {
@@ -236,7 +236,7 @@ async fn query_version(service: &SnapshotService, previous: Option<AuthVersion>)
 
 impl UsersWatcher {
     async fn poll(&mut self, service: &SnapshotService) -> Result<(), AppError> {
-        let (archive, config) = (&service.archive, service.settings.borrow().clone());
+        let (archive, config) = (&service.archive, service.settings());
         if !config.uploads_archive() {
             archive.note(|state| state.users_upload = None);
         }

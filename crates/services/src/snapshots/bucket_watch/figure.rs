@@ -41,7 +41,7 @@ fn why_unchecked(service: &SnapshotService) -> String {
 /// Returns what would be lost if all servers died now, according to the cached results of the other services.
 #[must_use]
 pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
-    let config = service.settings.borrow().clone();
+    let config = service.settings();
     if !config.s3.is_on {
         *service.bucket.excess.lock() = RiskExcess::default();
         return DataAtRisk::without_bucket();

@@ -50,11 +50,11 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
 
 async fn keep_checking(service: &SnapshotService, view: &ViewService) {
     let (mut settings, mut served, mut views) =
-        (service.settings.clone(), service.served.subscribe(), view.subscribe());
+        (service.watch_settings(), service.served.subscribe(), view.subscribe());
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL.min(check_interval()));
     let (mut checker, mut is_requested, mut not_before) = (BucketChecker::default(), false, Instant::now());
     loop {
-        let s3 = settings.borrow_and_update().s3.clone();
+        let s3 = settings.get_and_update().s3;
         let timeline = served_timeline(service).filter(|_| s3.is_on);
         if let Some(timeline) = timeline.as_ref().filter(|_| Instant::now() >= not_before)
             && (is_requested || is_due(service, view).await)
@@ -216,7 +216,7 @@ impl BucketChecker {
         let catalog = open_catalog(service, bucket, timeline).await?;
         let is_confirmed = confirm_timeline(service, bucket, &catalog.facts, timeline).await.unwrap_or(false);
         let check = catalog.bucket_check(place, timeline);
-        let files = catalog.newest_files(timeline, service.settings.borrow().uploads_archive());
+        let files = catalog.newest_files(timeline, service.settings().uploads_archive());
         (self.last_full, self.short_checks) =
             (Some(check.clone()).filter(|check| is_confirmed && !check.is_replaced).zip(files), 0);
         Ok(check)

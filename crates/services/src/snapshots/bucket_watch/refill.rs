@@ -40,7 +40,7 @@ pub(super) async fn refill(
     check: &BucketCheck,
     missing: &mut Option<MissingCopy>,
 ) -> Option<Instant> {
-    let config = service.settings.borrow().clone();
+    let config = service.settings();
     if check.current_copy().is_some() || check.is_replaced || config.uploads_archive() || config.schedule.is_none() {
         *missing = None;
         return None;
@@ -73,7 +73,7 @@ async fn is_snapshot_on_its_way(service: &SnapshotService) -> bool {
     let marker = service.context.data.snapshot_due();
     let is_default_pending = match *service.context.uploads_by_default.borrow() {
         None => true,
-        Some(is_on) => service.settings.borrow().with_cluster_default(is_on).uploads_archive(),
+        Some(is_on) => service.settings().with_cluster_default(is_on).uploads_archive(),
     };
     is_default_pending
         || service.uploads.active().iter().any(|upload| upload.options.is_empty() && upload.failures == 0)

@@ -49,22 +49,22 @@ const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(900);
 
 /// Processes the upload queue until the server stops.
 pub async fn run(service: Arc<SnapshotService>) {
-    let mut settings = service.settings.clone();
+    let mut settings = service.watch_settings();
     let mut connected: Option<CachedBucket> = None;
     let tidy_every = faults::tunable("QUORATE_TEST_UPLOAD_MS", CLEAN_UP_INTERVAL);
     let mut tidied: Option<Instant> = None;
     // The last upload with each base name, if the bucket has not been pruned since.
     let mut unpruned = BTreeMap::new();
-    let mut previous = settings.borrow().s3.clone();
+    let mut previous = settings.get().s3;
     loop {
         service.uploads.retry_load(&service.context.data);
         let uploads = &service.uploads;
         // An operator may have corrected the bucket's policy or a file, so even unchanged settings end the backoff.
-        if settings.has_changed().unwrap_or(false) {
+        if settings.has_changed() {
             uploads.retry_now();
             tidied = None;
         }
-        let config = settings.borrow_and_update().s3.clone();
+        let config = settings.get_and_update().s3;
         let now = clock::monotonic();
         if config != previous {
             uploads.forget_outdated_check(&service.context.data, &config);
@@ -325,7 +325,7 @@ async fn prune_bucket(
         return None;
     }
     let remote = S3Store::new(bucket.clone(), &service.context.data);
-    let policy = service.settings.borrow().s3_policy(config);
+    let policy = service.settings().s3_policy(config);
     let listing = async {
         let stores =
             SnapshotStores { s3: config.clone(), asked: Some(true), ..manage::stores(service, BTreeMap::new())? };
