@@ -36,7 +36,6 @@ use crate::{
 };
 
 /// Builds the typed configuration, and adds any problems to `problems`. Returns `None` only if `data-dir` is unusable.
-#[allow(clippy::too_many_lines, reason = "a field after the other")]
 pub(super) fn build(
     resolved: &ResolvedOptions,
     host: &HostFacts,
