@@ -92,6 +92,7 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
     let planned = adopt::plan(request).await?;
     let plan = &planned.plan;
     launcher::check_ports_beside(&planned.config, plan.pid)?;
+
     let mut snapshot = None;
     if args.dry_run && planned.obstacle.is_some() {
         let caveat = "This is a dry run, so no files were written. Repeat it without --dry-run before you change etcd.";
@@ -99,14 +100,18 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
     } else if !args.dry_run {
         output::print_stderr(&format!("{}\n", format_plan(plan)));
         confirm("Continue? etcd keeps running.", args.yes)?;
-        let (job, mut bar) = (JobControl::default(), None);
+
+        let job = JobControl::default();
+        let mut bar = None;
         interrupt::cancel_on_first_signal(&job);
         let progress = |done, all| bar.get_or_insert_with(|| ProgressDisplay::new("saving")).set(done, all);
         snapshot = planned.prepare(&job, progress).await?;
     }
+
     if let Some(obstacle) = &planned.obstacle {
         return Err(obstacle.clone().into());
     }
+
     let stop = plan.service.disable_command();
     let text = match &snapshot {
         None => format!("{}\nThis is a dry run, so nothing was changed.\n", format_plan(plan)),
@@ -127,7 +132,8 @@ async fn give_back(
     login: Option<quorate_config::external::EtcdLogin>,
 ) -> Result<(), AppError> {
     let planned = adopt::plan_undo(config, login, args.dry_run).await?;
-    let (plan, start) = (&planned.plan, planned.plan.service.enable_command());
+    let plan = &planned.plan;
+    let start = planned.plan.service.enable_command();
     let text = if args.dry_run {
         format!("{}\nThis is a dry run, so nothing was changed.\n", format_undo(plan))
     } else {
@@ -146,7 +152,8 @@ async fn give_back(
 
 fn print(args: &AdoptArgs, text: &str, result: &AdoptOutput<'_, impl Serialize>) -> Result<(), AppError> {
     if !output::print_structured(result, args.output)? {
-        let commands: String = result.next.iter().filter(|_| !args.dry_run).map(|line| format!("  {line}\n")).collect();
+        let commands: String =
+            if args.dry_run { String::new() } else { result.next.iter().map(|line| format!("  {line}\n")).collect() };
         output::print_result(&format!("{text}{commands}"))?;
     }
     Ok(())
@@ -155,6 +162,7 @@ fn print(args: &AdoptArgs, text: &str, result: &AdoptOutput<'_, impl Serialize>)
 fn format_plan(plan: &AdoptionPlan) -> String {
     let row = |label, value: String| labelled_row(label, &escape_control(&value));
     let names = |names: &[String]| listed(&names.iter().map(String::as_str).collect::<Vec<_>>());
+
     let member = format!("member {} (pid {})", escape_control(&plan.member), plan.pid);
     let cas = match plan.cas {
         CaOrigin::Cluster => "read from etcd with the token",
@@ -164,6 +172,7 @@ fn format_plan(plan: &AdoptionPlan) -> String {
         CaOrigin::Created => "created, and stored in etcd and in backups, encrypted with the token",
     };
     let warnings = format_warnings(plan.warnings.iter().map(|warning| &warning.message));
+
     if plan.state == AdoptionState::AwaitingPeers {
         let certificate = format!("quorate keeps a peer certificate for this etcd in {}", plan.data_dir.display());
         return format!(
@@ -172,6 +181,7 @@ fn format_plan(plan: &AdoptionPlan) -> String {
             row("files", certificate)
         );
     }
+
     let mut text = format!("Take over {member} when quorate next starts:\n");
     text += &row("data", format!("moves from {} to {}", plan.data_dir.display(), plan.new_data_dir.display()));
     text += &row("etcd", format!("{} now, and {} afterwards", plan.etcd_version, plan.new_etcd_version));
@@ -182,17 +192,20 @@ fn format_plan(plan: &AdoptionPlan) -> String {
     }
     text += &row("CAs", cas.into());
     text += &row("snapshot", format!("saved in {} first", plan.snapshot_dir.display()));
+
     if !plan.config_lines.is_empty() {
         text += &row("options", format!("written to {}:", plan.config_file.display()));
         for line in &plan.config_lines {
             let _ = writeln!(text, "{:14}{}", "", escape_control(line));
         }
     }
+
     text + &warnings
 }
 
 fn format_undo(plan: &UndoPlan) -> String {
-    let (member, dir) = (escape_control(&plan.member), plan.data_dir.display());
+    let member = escape_control(&plan.member);
+    let dir = plan.data_dir.display();
     let action = if plan.moves_data {
         format!("Give member {member} back, and move its data to {dir}.\n")
     } else {

@@ -116,17 +116,23 @@ fn reject_secrets(command: &Command, matches: &ArgMatches) -> Result<(), clap::E
     {
         reject_secrets(command, matches)?;
     }
+
     for argument in command.get_arguments() {
         let takes_file = argument
             .get_value_names()
             .is_some_and(|names| names.iter().any(|name| ["FILE", "PATH"].contains(&name.as_str())));
-        let Some(long) = argument.get_long().filter(|_| takes_file) else { continue };
+        if !takes_file {
+            continue;
+        }
+
+        let Some(long) = argument.get_long() else { continue };
         let Ok(Some(values)) = matches.try_get_raw(argument.get_id().as_str()) else { continue };
         if values.filter_map(OsStr::to_str).any(|value| secret::is_secret_instead_of_file(long, value)) {
             let message = format!("--{long} {}\n", secret::NOT_A_FILE_MESSAGE);
             return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
         }
     }
+
     Ok(())
 }
 
@@ -165,16 +171,19 @@ fn with_guidance<T: CommandFactory>(mut error: clap::Error, argv: &[OsString]) -
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand | ErrorKind::MissingRequiredArgument => {}
         _ => return error,
     }
+
     let rejected = guess::rejected_argument(&error).map(plain).unwrap_or_default();
     remove_unfair_suggestions(&mut error, &rejected);
+
     let is_long_flag = error.kind() == ErrorKind::UnknownArgument
         && guess::rejected_argument(&error).is_some_and(|argument| argument.starts_with("--"));
-    if let Some(tip) = of_etcdctl(&rejected).filter(|_| is_long_flag) {
+    if is_long_flag && let Some(tip) = of_etcdctl(&rejected) {
         error.remove(ContextKind::SuggestedArg);
         error.remove(ContextKind::Usage);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         return error;
     }
+
     // A misspelled flag is a better explanation than any guess.
     let is_misspelled = error.get(ContextKind::SuggestedArg).is_some();
     let guessed = if is_misspelled { Vec::new() } else { guess::tips(&help::arrange(T::command()), argv, &error) };
@@ -182,9 +191,10 @@ fn with_guidance<T: CommandFactory>(mut error: clap::Error, argv: &[OsString]) -
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::Usage);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(guessed.iter().map(format_tip).collect()));
-    } else if let Some(tip) = of_kubernetes(&rejected).filter(|_| is_long_flag) {
+    } else if is_long_flag && let Some(tip) = of_kubernetes(&rejected) {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
     }
+
     error
 }
 

@@ -32,19 +32,27 @@ pub(super) fn load_config(given: &RawOptions, intent: CommandAccess) -> Result<C
 pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) -> Result<Config, AppError> {
     let LoadedConfig { config, tentative, resolved, warnings } = loaded;
     warn_about_misread_files(&warnings);
+
     let known = config.as_ref().ok().or(tentative.as_ref());
     if let Some(config) = known {
         configure_process(config);
         keyring::configure(config);
     }
+
     let errors = match config {
         Ok(config) => return Ok(config),
         Err(errors) => errors,
     };
+
     let is_typed = errors.problems.iter().any(is_from_command_line);
-    let Some(config) = tentative.filter(|_| intent == CommandAccess::Read && !is_typed) else {
+    let tolerates_errors = intent == CommandAccess::Read && !is_typed;
+    if !tolerates_errors {
+        return Err(errors.into());
+    }
+    let Some(config) = tentative else {
         return Err(errors.into());
     };
+
     let problems: String = errors.problems.iter().map(|problem| format!("  {problem}\n")).collect();
     let guess = if resolved.is_set(&options::DATA_DIR) {
         ""
@@ -55,6 +63,7 @@ pub(super) fn config_from_loaded(loaded: LoadedConfig, intent: CommandAccess) ->
         "quorate: warning: the configuration has errors; reading {}{guess}\n{problems}",
         config.data_dir.display()
     ));
+
     Ok(config)
 }
 
@@ -104,7 +113,9 @@ pub(super) fn check_service_settings(given: &RawOptions, config: &Config) -> Res
 /// that was given to this command takes precedence.
 pub(super) fn with_running_etcd(mut config: Config, running: Option<&ServerStatus>) -> Config {
     let given = running.and_then(|status| status.etcd.given_binary.as_ref());
-    if let Some(path) = given.filter(|_| config.invocation.etcd.is_empty()) {
+    if let Some(path) = given
+        && config.invocation.etcd.is_empty()
+    {
         config.etcd.binary = Some(path.into());
     }
     config

@@ -51,22 +51,26 @@ pub(super) fn run(given: &RawOptions, args: &DashboardArgs) -> Result<AppExitCod
     let target = target(&load_config(&args.client.merged_over(given), CommandAccess::Write)?)?;
     // Fail early if the server is unreachable, because the error is more useful in the terminal than in a browser.
     let status: ServerStatus = get_json(&target, endpoints::STATUS, REQUEST_TIMEOUT)?;
+
     let (sessions, query) = SessionManager::with_key().map_err(system_error("generate a sign-in key"))?;
     runtime()?.block_on(async {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port));
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener = listener.map_err(|source| NotListening { address, source })?;
         let port = listener.local_addr().map_err(system_error("determine the listening port"))?.port();
+
         let mut ended = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
         let [Ok(interrupted), Ok(terminated)] = &mut ended else {
             return Err(system_error("handle signals")(std::io::Error::last_os_error()).into());
         };
+
         output::print_stdout(&format!("http://localhost:{port}/{query}\n"))?;
         output::print_stderr(&format!(
             "quorate: open this link in a browser to view {}. The link works only once.\nFrom another machine, \
              forward the port first: ssh -L {port}:localhost:{port} HOST\nPress Ctrl-C to stop the dashboard.\n",
             escape_control(&status.node)
         ));
+
         let pages = router(&DashboardContext::new(target, sessions, ActionRunner::default()));
         tokio::select! {
             () = serve_pages(listener, pages) => {}

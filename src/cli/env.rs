@@ -81,6 +81,7 @@ impl EtcdctlSettings {
             }
             Err(error) => return Err(error.into()),
         };
+
         let client = data.certificate("client");
         Ok(Self {
             endpoints,
@@ -129,7 +130,8 @@ pub(super) fn run(given: &RawOptions) -> Result<AppExitCode, AppError> {
         output::print_stdout(&format!("export {}={}\n", etcdctl_variable(flag), quote(&value)))?;
     }
     if let Some(EtcdLogin { user, password: PasswordSource::File(path) }) = &access.login {
-        let (user, path) = (quote(user), quorate_base::shell::quote_path(path));
+        let user = quote(user);
+        let path = quorate_base::shell::quote_path(path);
         output::print_stdout(&format!("export ETCDCTL_USER={user}\nexport ETCDCTL_PASSWORD=\"$(cat {path})\"\n"))?;
     }
     Ok(AppExitCode::Done)

@@ -44,15 +44,18 @@ pub(super) fn run(given: &RawOptions, args: &EtcdctlArgs) -> Result<AppExitCode,
     // directory.
     let config = load_config(given, CommandAccess::Read)?;
     let data = DataDir::new(&config.data_dir);
+
     let mut access = EtcdctlSettings::find(&config)?;
     if is_for_one_member(&args.args) {
         access.endpoints.truncate(1);
     }
+
     // Prefer the running server's etcd, because its path may have been set on the server's command line.
     let etcd = access.etcd_binary.as_deref().or(config.etcd.binary.as_deref());
     let program = binary::find_etcdctl(etcd, &data)?;
     let mut command = Command::new(&program.path);
     quorate_base::environment::remove_file_variables(&mut command);
+
     let is_given = |flag: &str| option_arguments(&args.args).any(|arg| is_flag(arg, flag));
     let is_identity_given = is_given("cert") || is_given("key");
     for (flag, value) in access.flags() {
@@ -64,11 +67,15 @@ pub(super) fn run(given: &RawOptions, args: &EtcdctlArgs) -> Result<AppExitCode,
             command.arg(format!("--{flag}={value}"));
         }
     }
-    if let Some(login) = access.login.filter(|_| !is_given("user")) {
+
+    if let Some(login) = access.login
+        && !is_given("user")
+    {
         // Pass the password in the environment, which other users cannot read.
         let password = login.password.read().map_err(system_error("read datastore-password-file"))?;
         command.env("ETCDCTL_USER", login.user).env("ETCDCTL_PASSWORD", password.reveal());
     }
+
     command.env_remove("ETCDCTL_API").env_remove("QUORATE_TOKEN").args(&args.args);
     let source = command.exec();
     Err(CannotRun { path: program.path.display().to_string(), source }.into())

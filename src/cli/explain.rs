@@ -127,19 +127,24 @@ pub(super) fn run(args: &ExplainArgs) -> Result<AppExitCode, AppError> {
         }
         return Ok(AppExitCode::Done);
     };
+
     if let Some(explained) = ExplainedExitCode::find(given) {
         if !output::print_structured(&explained, args.output)? {
             output::print_stdout(&explained.render())?;
         }
         return Ok(AppExitCode::Done);
     }
+
     let event = EVENTS.iter().copied().find(|(name, _)| name == given);
-    if let Some((event, meaning)) = event.filter(|_| ErrorCode::named(given).is_none()) {
+    if let Some((event, meaning)) = event
+        && ErrorCode::named(given).is_none()
+    {
         if !output::print_structured(&ExplainedEvent { event, meaning }, args.output)? {
             output::print_stdout(&format!("{event} (a log event, not a failure)\n{}", section("Meaning", meaning)))?;
         }
         return Ok(AppExitCode::Done);
     }
+
     let code = ErrorCode::named(given)
         .ok_or_else(|| NoSuchCode { given: quorate_base::text::escape_control(given), similar: closest_name(given) })?;
     let event = event.map(|(event, meaning)| ExplainedEvent { event, meaning });
@@ -151,6 +156,7 @@ pub(super) fn run(args: &ExplainArgs) -> Result<AppExitCode, AppError> {
         text.extend(explained.event.map(|event| section("As a log event", event.meaning)));
         output::print_stdout(&text)?;
     }
+
     Ok(AppExitCode::Done)
 }
 

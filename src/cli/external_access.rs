@@ -170,6 +170,7 @@ impl EtcdctlFlags {
         if self.has_endpoints() || (variable("ENDPOINTS").is_some() && !has_server_or_config(config, given)) {
             flags.fill_from_environment(config)?;
         }
+
         if flags.has_endpoints() {
             let external = flags.into_config()?;
             if let Some(warning) = external.plaintext_warning() {
@@ -177,6 +178,7 @@ impl EtcdctlFlags {
             }
             return Ok(EtcdTarget::Named(external));
         }
+
         if self.has_credentials() {
             return Err(FlagError::Missing(
                 "a certificate or a user",
@@ -184,6 +186,7 @@ impl EtcdctlFlags {
             )
             .into());
         }
+
         if config.external.is_none() && !config.data().external().exists() {
             return Ok(EtcdTarget::Own);
         }
@@ -205,9 +208,11 @@ impl EtcdctlFlags {
     fn fill_from_environment(&mut self, config: &Config) -> Result<(), FlagError> {
         let mut used = Vec::new();
         let mut take = |name: &'static str| variable(name).inspect(|_| used.push(format!("ETCDCTL_{name}")));
+
         if !self.has_endpoints() {
             self.endpoints.extend(take("ENDPOINTS"));
         }
+
         for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
             // `quorate env` exports the local server's certificates, which are of no use for another etcd.
             if file.is_none()
@@ -216,19 +221,23 @@ impl EtcdctlFlags {
                 *file = take(name).map(|path| path.trim().into());
             }
         }
+
         let has_password = self.password_file.is_some() || self.user.as_ref().is_some_and(|user| user.contains(':'));
         self.user = self.user.take().or_else(|| take("USER"));
         if !has_password {
             self.password = self.password.take().or_else(|| take("PASSWORD"));
         }
+
         if switch("INSECURE_TRANSPORT")? == Some(false) {
             self.requires_tls = take("INSECURE_TRANSPORT").is_some();
         }
         // etcdctl uses TLS with this variable too. quorate then still verifies the certificate.
         self.requires_tls |= switch("INSECURE_SKIP_TLS_VERIFY")? == Some(true);
+
         if !used.is_empty() {
             output::print_note(&format!("quorate: using {} from the environment\n", used.join(", ")));
         }
+
         let ignored = UNSUPPORTED_VARIABLES.into_iter().filter(|name| variable(name).is_some());
         let ignored: Vec<String> = ignored.map(|name| format!("ETCDCTL_{name}")).collect();
         if !ignored.is_empty() {
@@ -237,6 +246,7 @@ impl EtcdctlFlags {
                 ignored.join(", ")
             ));
         }
+
         Ok(())
     }
 
@@ -262,11 +272,13 @@ impl EtcdctlFlags {
                 Some(EtcdLogin { user: user.into(), password: PasswordSource::Given(Secret::new(password.into())) })
             }
         };
+
         match (&self.cert, &self.key) {
             (Some(_), None) => return Err(FlagError::Missing("--cert", "--key")),
             (None, Some(_)) => return Err(FlagError::Missing("--key", "--cert")),
             _ => {}
         }
+
         let is_tls_default = self.requires_tls || self.cacert.is_some() || self.cert.is_some();
         let endpoints = if self.endpoints.is_empty() {
             Vec::new()

@@ -19,6 +19,7 @@ const COLUMNS: [TableColumn; 7] = [
 /// Formats a table of the members that fits `columns`, followed by the reason why each member is not serving.
 pub(super) fn render(members: &[ServerView], columns: usize) -> String {
     let name = |member: &ServerView| escape_control(if member.name.is_empty() { &member.id } else { &member.name });
+
     let row = |member: &ServerView| {
         let size = |bytes: Option<i64>| bytes.map(|bytes| format_bytes(bytes.unsigned_abs()));
         let role = match member.role {
@@ -37,6 +38,7 @@ pub(super) fn render(members: &[ServerView], columns: usize) -> String {
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
     };
+
     let rows: Vec<_> = members.iter().map(row).collect();
     let fitted = table(&COLUMNS, &rows, true, Some(columns)).or_else(|| table(&COLUMNS, &rows, true, None));
     let notes = members.iter().filter_map(|member| Some(format!("{}: {}\n", name(member), member.reason.as_ref()?)));

@@ -31,10 +31,12 @@ pub(super) fn arrange(command: Command) -> Command {
 /// of RKE2 and RKE1. The manual pages and the completion still have every option.
 pub(super) fn abridge(command: Command, path: &str) -> Command {
     const RKE2_COMMANDS: [&str; 4] = ["save", "ls", "delete", "prune"];
+
     let command = command.mut_subcommands(|subcommand| {
         let path = format!("{path} {}", subcommand.get_name());
         abridge(subcommand, path.trim_start())
     });
+
     let lists_all = match path.split_once(' ') {
         Some(("etcd-snapshot", name)) => RKE2_COMMANDS.contains(&name),
         Some((parent, _)) => parent == "etcd",
@@ -44,10 +46,12 @@ pub(super) fn abridge(command: Command, path: &str) -> Command {
     if lists_all || !command.get_arguments().any(|argument| is_s3(argument) && !argument.is_hide_set()) {
         return command;
     }
+
     let is_repair = ["undelete", "revert"].contains(&path);
     let shared = if is_repair { "S3 and encrypted backups" } else { "S3" };
     let after = command.get_after_help().map(|text| format!("{}\n\n", text.ansi())).unwrap_or_default();
     let after = format!("{after}The options for {shared} are listed in `quorate etcd-snapshot --help`.");
+
     let command = command.mut_args(|argument| {
         let is_shared = is_s3(&argument) || (is_repair && argument.get_help_heading() == Some(KEYS_HEADING));
         let is_hidden = is_shared || argument.is_hide_set();
@@ -56,6 +60,7 @@ pub(super) fn abridge(command: Command, path: &str) -> Command {
     if !is_repair {
         return command.after_long_help(after);
     }
+
     // These commands are used in a hurry, so their whole help has the compact layout of `-h`.
     let about = command.get_long_about().cloned().unwrap_or_default();
     command.about(about).after_help(after).mut_args(|argument| match argument.get_action() {
@@ -68,7 +73,8 @@ pub(super) fn abridge(command: Command, path: &str) -> Command {
 fn with_command_sections(command: Command) -> Command {
     const RECOVERY: [&str; 5] = ["backup", "backups", "undelete", "revert", "restore"];
     const TOOLS: [&str; 2] = ["etcd-snapshot", "etcd"];
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let section = |heading: &str, has: &dyn Fn(&str) -> bool| {
         let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set() && has(verb.get_name()));
         let line = |verb: &Command| {

@@ -215,7 +215,11 @@ pub(super) fn with_summary(argument: Arg) -> Arg {
 
 /// Copies the description of an option to its long help, unless it already has a long help.
 pub(super) fn with_long_help(argument: Arg) -> Arg {
-    match argument.get_help().filter(|_| argument.get_long_help().is_none()).cloned() {
+    if argument.get_long_help().is_some() {
+        return argument;
+    }
+
+    match argument.get_help().cloned() {
         Some(help) => argument.long_help(help),
         None => argument,
     }

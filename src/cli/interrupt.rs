@@ -88,12 +88,14 @@ pub(super) fn forget_job() {
 
 fn handle_signals(ready: &SyncSender<()>) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
+
     let received = runtime.block_on(async {
-        let (mut interrupt, mut terminate) =
-            (signal(SignalKind::interrupt()).ok()?, signal(SignalKind::terminate()).ok()?);
+        let mut interrupt = signal(SignalKind::interrupt()).ok()?;
+        let mut terminate = signal(SignalKind::terminate()).ok()?;
         let mut hangup = signal(SignalKind::hangup()).ok()?;
         // `listen` blocks until the handlers are installed.
         let _ = ready.send(());
+
         loop {
             let received = tokio::select! {
                 _ = interrupt.recv() => (SignalKind::interrupt(), "SIGINT"),
@@ -106,12 +108,14 @@ fn handle_signals(ready: &SyncSender<()>) {
         }
     });
     let Some((kind, name)) = received else { return };
+
     let ending = CLEANUP.lock();
     for dir in &ending.directories {
         // The directory may be gone already. If it cannot be removed, the next command removes it.
         let _ = durable::remove_dir_all(dir);
     }
     durable::remove_temporary_dirs();
+
     terminal::clear_progress();
     let explanation = if ending.explanation.is_empty() { "" } else { ": " };
     output::print_stderr(&format!("quorate: interrupted ({name}){explanation}{}\n", ending.explanation));

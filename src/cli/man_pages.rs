@@ -103,11 +103,13 @@ fn page_name(parent: &str, command: &Command) -> String {
 fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
     let Page { name, command, .. } = page;
     let mut text = Vec::new();
+
     // Write a custom page header below, with a short title, because the page names are long.
     let man = Man::new((*command).clone().name(name.clone()).display_name(name.clone()));
     let version = concat!("quorate ", env!("CARGO_PKG_VERSION"));
     Roff::new().control("TH", [name.as_str(), "1", "", version, "quorate"]).to_writer(&mut text)?;
     man.render_name_section(&mut text)?;
+
     let mut synopsis = Roff::new();
     synopsis.control("SH", ["SYNOPSIS"]);
     let usage = (*command).clone().render_usage().to_string();
@@ -115,10 +117,12 @@ fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
         synopsis.text([bold(line)]);
     }
     synopsis.to_writer(&mut text)?;
+
     man.render_description_section(&mut text)?;
     if command.get_arguments().any(|arg| !arg.is_hide_set()) {
         man.render_options_section(&mut text)?;
     }
+
     let mut rest = Roff::new();
     if visible_subcommands(command).next().is_some() {
         rest.control("SH", ["SUBCOMMANDS"]);
@@ -127,6 +131,7 @@ fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
         let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
         rest.control("TP", []).text([roman(format!("{}(1)", page_name(name, verb)))]).text([roman(about)]);
     }
+
     if let Some(examples) = command.get_after_long_help().or_else(|| command.get_after_help()).map(ToString::to_string)
     {
         rest.control("SH", ["EXAMPLES"]).control("nf", []);
@@ -135,12 +140,14 @@ fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
         }
         rest.control("fi", []);
     }
+
     for (title, rows) in [("EXIT STATUS", EXIT_STATUS.as_slice()), ("FILES", FILES.as_slice())] {
         rest.control("SH", [title]);
         for (word, meaning) in rows {
             rest.control("TP", []).text([bold(*word)]).text([roman(*meaning)]);
         }
     }
+
     rest.control("SH", ["SEE ALSO"]);
     rest.text([roman(see_also(page, pages).join(", "))]);
     rest.to_writer(&mut text)?;

@@ -22,12 +22,15 @@ pub(super) fn hide_secrets() {
         .unzip();
     variables.extend(THIRD_PARTY_SECRET_VARS.map(|name| format!("{name}=")));
     variables.extend(["ETCDCTL_USER=", "ETCDCTL_PASSWORD="].map(str::to_owned));
+
     move_to_heap(&["ETCDCTL_USER", "ETCDCTL_PASSWORD"]);
     move_to_heap(&THIRD_PARTY_SECRET_VARS);
+
     let short = OPTIONS.iter().filter(|spec| spec.secret).filter_map(|spec| short_name(spec));
     // The secret flags of the RKE1-compatible commands, the source of an import, and etcdctl's login flags.
     let others = ["--access-key", "--secret-key", "--from", "--user", "--password"].map(str::to_owned);
     let flags: Vec<String> = flags.into_iter().chain(short.map(|name| format!("--{name}"))).chain(others).collect();
+
     let arguments = fs::read("/proc/self/cmdline").unwrap_or_default();
     let environment = fs::read("/proc/self/environ").unwrap_or_default();
     let in_arguments = secret_ranges(&arguments, &flags);
@@ -37,6 +40,7 @@ pub(super) fn hide_secrets() {
             Some((start + name.len(), start + entry.len()))
         })
         .collect();
+
     if in_arguments.is_empty() && in_environment.is_empty() {
         return;
     }

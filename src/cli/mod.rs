@@ -175,8 +175,10 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
     environment::vars();
     faults::arm();
     quorate_snapshot::protection::keyring::require_configuration();
+
     completion::complete_if_requested(|| help::arrange(Cli::command()));
     let argv: Vec<OsString> = argv.collect();
+
     // The SQL datastore child takes etcd's flags, so it bypasses the normal parser.
     if argv.get(1).is_some_and(|verb| verb == SQL_SERVER_ARGS[0]) {
         let arguments: Vec<String> = argv.iter().skip(2).map(|one| one.to_string_lossy().into_owned()).collect();
@@ -184,15 +186,18 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::default());
         return child::run(&arguments);
     }
+
     environment::remember_command(&argv);
     let is_json = arguments::requests_json(&argv);
     if is_json {
         output::print_failures_as_json();
     }
+
     let cli: Cli = match arguments::parse(&argv) {
         Ok(cli) => cli,
         Err(error) => return ExitCode::from(unparsed(&error, is_json) as u8),
     };
+
     // Read the options from the environment before their secrets are masked.
     let mut global = RawOptions::from_environment().overridden_by(cli.global.to_raw());
     mask::hide_secrets();
@@ -202,6 +207,7 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
     if !matches!(cli.verb, Verb::Server(_)) {
         options::print_notes(&global);
     }
+
     let done = match cli.verb {
         Verb::Server(args) => server::run(&global, &args),
         Verb::EtcdSnapshot(args) => etcd_snapshot::run(&global, &args),
@@ -231,6 +237,7 @@ pub fn run(argv: impl Iterator<Item = OsString>) -> ExitCode {
         Verb::Completion(args) => completion::run(&args),
         Verb::Man(args) => man_pages::write(&args, &help::arrange(Cli::command())),
     };
+
     match done {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(failure) => {

@@ -212,7 +212,7 @@ impl OptionGroup for ClientGroup {
 /// Returns the name of an S3 option without its `etcd-` prefix, as in RKE2. For example, `etcd-s3-bucket` becomes
 /// `s3-bucket`.
 pub(super) fn short_name(spec: &'static OptionSpec) -> Option<&'static str> {
-    spec.name.strip_prefix("etcd-").filter(|_| spec.scope == OptionScope::Snapshots)
+    if spec.scope == OptionScope::Snapshots { spec.name.strip_prefix("etcd-") } else { None }
 }
 
 fn argument(spec: &'static OptionSpec) -> Arg {

@@ -373,6 +373,7 @@ pub(super) fn table(
 ) -> Option<String> {
     let names = head.iter().map(|column| column.name.to_owned()).collect();
     let mut rows: Vec<Vec<String>> = with_head.then_some(names).into_iter().chain(rows.iter().cloned()).collect();
+
     let mut widths = column_widths(head.len(), &rows);
     if let Some(room) = columns {
         for (index, column) in head.iter().enumerate().rev() {
@@ -385,6 +386,7 @@ pub(super) fn table(
             return None;
         }
     }
+
     let mut text = String::new();
     for row in &mut rows {
         let cells = row.iter().zip(head).zip(&widths).map(|((cell, column), width)| {

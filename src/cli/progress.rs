@@ -86,6 +86,7 @@ impl ProgressDisplay {
                     UNKNOWN_TOTAL_TEMPLATE
                 }));
             }
+
             if all > 0 {
                 bar.set_length(all);
                 bar.set_position(done.min(all));
@@ -97,6 +98,7 @@ impl ProgressDisplay {
                 step.clone_from(&self.what);
             }
             self.said = clock::monotonic();
+
             let amount =
                 if all == 0 { String::new() } else { format!(": {} of {}", format_bytes(done), format_bytes(all)) };
             output::print_note(&format!("quorate: {}{amount}\n", self.what));

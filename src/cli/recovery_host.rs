@@ -48,7 +48,9 @@ pub(super) fn accepts_requests(data: &DataDir) -> bool {
 /// Returns the S3 options and the keys on the command line, which a server would not otherwise know.
 pub(super) fn backup_access(config: &Config, given: &RawOptions) -> BackupAccess {
     let is_typed = |name| matches!(given.options.get(name), Some((_, OptionOrigin::CommandLine(_))));
-    let token = config.token.as_ref().filter(|_| is_typed(options::TOKEN.name) || is_typed(options::TOKEN_FILE.name));
+    let is_token_typed = is_typed(options::TOKEN.name) || is_typed(options::TOKEN_FILE.name);
+    let token = if is_token_typed { config.token.as_ref() } else { None };
+
     BackupAccess {
         s3: context::cli_overrides(given),
         is_bucket_only: config.snapshot.s3.is_asked,
@@ -96,9 +98,12 @@ impl RecoveryHost {
             }
             Self::Command(config, staged) => (config, staged),
         };
-        let (job, progress) = (JobControl::default(), Mutex::new(ProgressDisplay::with_steps("preparing")));
+
+        let job = JobControl::default();
+        let progress = Mutex::new(ProgressDisplay::with_steps("preparing"));
         interrupt::cancel_on_first_signal(&job);
         let progress = Arc::new(move |what: &'static str, done, all| progress.lock().set_step(what, done, all));
+
         let done = run_here(Box::pin(offline::recover_as_requested(
             config,
             request,
@@ -107,6 +112,7 @@ impl RecoveryHost {
             &job,
             progress,
         )));
+
         if let Some(dir) = staged.dir() {
             interrupt::remove_on_interrupt(&dir);
         }
@@ -129,7 +135,8 @@ fn ask_server<R: Serialize, T: DeserializeOwned + Send>(
     request: &R,
     label: &str,
 ) -> Result<T, AppError> {
-    let (target, mut progress) = (ControlTarget::Local(data.clone()), ProgressDisplay::with_steps(label));
+    let target = ControlTarget::Local(data.clone());
+    let mut progress = ProgressDisplay::with_steps(label);
     let done = call_server(&target, endpoint, request, "quorate status", |what, done, all| {
         progress.set_step(what, done, all);
     });
@@ -146,8 +153,10 @@ fn ask_server<R: Serialize, T: DeserializeOwned + Send>(
 /// Returns a warning if the bucket has no record of the operation.
 pub(super) fn wait_until_serving(data: &DataDir, size: u64) -> Result<Option<String>, AppError> {
     interrupt::set_message("the recovery is complete, and the server is starting; to check: quorate status");
-    let (target, mut progress) = (ControlTarget::Local(data.clone()), ProgressDisplay::new("starting the server"));
-    let (begun, limit) = (clock::monotonic(), timeout::scaled(START_TIMEOUT, size));
+    let target = ControlTarget::Local(data.clone());
+    let mut progress = ProgressDisplay::new("starting the server");
+    let begun = clock::monotonic();
+    let limit = timeout::scaled(START_TIMEOUT, size);
     loop {
         let why = match get_json(&target, endpoints::OWN_STATUS, STATUS_TIMEOUT) {
             Ok(status) if status.member.is_some() && status.etcd.state == ChildState::Running(RaftRole::Voter) => {

@@ -74,10 +74,12 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
     }
     interrupt::listen();
     interrupt::set_message("nothing was changed");
+
     if let RequestedRecovery::Restore(backup) = &mut request.action {
         let spelled_out = MomentFlags::default().name_or(Some(backup))?.unwrap_or_default();
         *backup = absolute_if_path(&spelled_out)?;
     }
+
     let host = RecoveryHost::Server(config.data());
     request.stages_backup = !request.dry_run;
     // Do not stop etcd for a request that is going to be refused.
@@ -85,11 +87,13 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
     if !request.dry_run {
         report = host.run(&request)?;
     }
+
     // After an undo or a rejoin, the server may have to wait for the other servers.
     let serves_alone = matches!(request.action, RequestedRecovery::Reset | RequestedRecovery::Restore(_));
     if !request.dry_run && serves_alone {
         report.notes.extend(recovery_host::wait_until_serving(&config.data(), report.size)?);
     }
+
     if request.action == RequestedRecovery::NewCluster {
         output::print_stderr("The server is starting a new, empty cluster.\n");
         return Ok(AppExitCode::Done);
@@ -143,6 +147,7 @@ fn print_report(report: &RecoveryReport, options: &RecoveryOptions, config: &Con
     } else {
         format_done(report, options.caller) + &format_missing_token(report, options, config).unwrap_or_default()
     };
+
     if options.dry_run {
         output::print_stdout(&text)?;
     } else if config.log_format == LogFormat::Json {
@@ -162,6 +167,7 @@ fn print_report(report: &RecoveryReport, options: &RecoveryOptions, config: &Con
         // Leave a blank line after the log output.
         output::print_stderr(&format!("\n{text}"));
     }
+
     Ok(AppExitCode::Done)
 }
 
@@ -253,6 +259,7 @@ fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
     let mut line = |words: String| {
         let _ = writeln!(text, "{}", output::wrap_text(&words, 0, output::DEFAULT_WIDTH));
     };
+
     let members = match report.members_before {
         0 | 1 => String::new(),
         n => format!(" of {n} members"),
@@ -288,6 +295,7 @@ fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
             report.datastore.endpoint()
         ),
     });
+
     let _ = write!(text, "\n{}", format_details(report, act, caller));
     for paragraph in closing_paragraphs(report, act, caller) {
         let _ = write!(text, "\n{}", output::format_advice(&paragraph, 0));
@@ -299,7 +307,10 @@ fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
 fn format_details(report: &RecoveryReport, act: OperationKind, caller: RecoveryProcess) -> String {
     let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, value));
-    if let Some(from) = report.from.as_deref().filter(|_| act != OperationKind::Reset) {
+
+    if let Some(from) = report.from.as_deref()
+        && act != OperationKind::Reset
+    {
         row("source", &display_path(from));
     }
     if report.is_verified {
@@ -318,6 +329,7 @@ fn format_details(report: &RecoveryReport, act: OperationKind, caller: RecoveryP
     if !report.cleared_alarms.is_empty() {
         row("alarms", &format!("{}, cleared", report.cleared_alarms.join(", ")));
     }
+
     if let Some(old) = &report.old {
         row("kept", &format!("the previous data, in {}", display_path(old)));
     }
@@ -329,6 +341,7 @@ fn format_details(report: &RecoveryReport, act: OperationKind, caller: RecoveryP
         let flags = if caller == RecoveryProcess::Server { "--undo-reset --yes" } else { "--undo-reset" };
         row("to undo", &CliInvocation { etcd, ..report.invocation.clone() }.server(flags));
     }
+
     let warning = report.has_kubernetes_keys.then_some(kubernetes::STOP_CONTROLLERS_BEFORE_START);
     for note in report.notes.iter().map(String::as_str).chain(warning) {
         row("note", note);
@@ -343,7 +356,12 @@ fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Recov
     let has_others = report.members_before > 1 && !report.has_new_cas && !report.datastore.is_shared();
     // In this case, the note on the other servers covers a partition, and the undo command was already printed.
     let is_partition_covered = is_alone && has_others && report.old.is_some();
-    let mut paragraphs: Vec<String> = partition_warning(report).filter(|_| !is_partition_covered).into_iter().collect();
+
+    let mut paragraphs: Vec<String> = Vec::new();
+    if !is_partition_covered {
+        paragraphs.extend(partition_warning(report));
+    }
+
     if caller == RecoveryProcess::Server {
         paragraphs.push(if is_alone {
             let reset = report.invocation.server("--cluster-reset --yes");
@@ -354,6 +372,7 @@ fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Recov
         });
         return paragraphs;
     }
+
     if !is_alone {
         let needs = report.needed_etcd.as_ref().map(|etcd| {
             format!("This data needs a different etcd version, so add `etcd-binary: {etcd}` to the configuration. ")
@@ -366,6 +385,7 @@ fn closing_paragraphs(report: &RecoveryReport, act: OperationKind, caller: Recov
         };
         paragraphs.push(format!("Done. {}{start}: systemctl start quorate-server", needs.unwrap_or_default()));
     }
+
     if has_others {
         paragraphs.push(other_servers_note(report, act));
     }
@@ -416,6 +436,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
     let mut text = format!("Dry run of the {}: nothing was changed. The plan is:\n", act.word());
     let mut row = |label: &str, value: String| text.push_str(&output::labelled_row(label, &value));
+
     if let Some(from) = &report.from {
         let name = match act {
             OperationKind::Undo => "return to",
@@ -430,6 +451,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
     if let Some(discards) = &report.discards {
         row("discards", discards.to_string());
     }
+
     row("database", format_bytes(report.size));
     if let Some(keys) = report.keys {
         row("keys", keys.to_string());
@@ -445,6 +467,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
     if !report.cleared_alarms.is_empty() {
         row("alarms", format!("{}, cleared", report.cleared_alarms.join(", ")));
     }
+
     match &report.old {
         Some(old) => row("kept", format!("the current data, in {}", display_path(old))),
         None => row("kept", "nothing, because this server has no data".into()),
@@ -452,6 +475,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
     if let Some((needed, free)) = report.space {
         row("disk", format!("{} needed, {} free", format_bytes(needed), format_bytes(free)));
     }
+
     let of_others = (act == OperationKind::Undo && report.members_before > 1).then(|| other_servers_note(report, act));
     let warning = report.has_kubernetes_keys.then(|| kubernetes::STOP_CONTROLLERS.to_owned());
     let silent = (!report.silent.is_empty()).then(|| {
@@ -462,6 +486,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
             revert_command(report)
         )
     });
+
     for note in report.notes.iter().cloned().chain(warning).chain(silent).chain(of_others) {
         row("note", note);
     }

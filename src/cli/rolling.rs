@@ -94,9 +94,11 @@ pub(super) fn run_without_report(target: &ControlTarget, act: RollingAction) -> 
 fn start_and_wait(target: &ControlTarget, act: RollingAction) -> Result<RollingStatus, AppError> {
     let own = block_on(target.get(endpoints::OWN_STATUS, REQUEST_TIMEOUT))?.ok().and_then(|status| status.member);
     let limit = timeout::for_silent_server(own.map_or(0, |member| member.db_size.unsigned_abs()));
+
     let mut status = send_request(target, &RollingRequest { act, is_dry_run: false })?;
     interrupt::listen();
     interrupt::set_message("the servers continue the operation, one at a time; to check its progress: quorate status");
+
     let mut shown = BTreeMap::new();
     let mut silence = SilenceTimer::start(limit);
     while !all_steps_ended(&status) {
@@ -107,6 +109,7 @@ fn start_and_wait(target: &ControlTarget, act: RollingAction) -> Result<RollingS
                 return Err(outcome_unknown_error(&status, "some servers"));
             }
             status = now;
+
             let silent = status.steps.iter().filter(|step| step.state.is_none());
             match silent.map(|step| step.node.as_str()).collect::<Vec<_>>().as_slice() {
                 [] => silence.reset(),
@@ -117,6 +120,7 @@ fn start_and_wait(target: &ControlTarget, act: RollingAction) -> Result<RollingS
         }
         print_state_changes(&status, &mut shown);
     }
+
     interrupt::set_message("");
     Ok(status)
 }

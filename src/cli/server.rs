@@ -173,10 +173,13 @@ fn load_waiting_for_network(given: &RawOptions, is_start: bool) -> LoadedConfig 
     loop {
         let loaded = quorate_config::load(given, &HostFacts::observe());
         let is_reset = loaded.tentative.as_ref().is_some_and(|config| config.cluster_reset);
-        let missing = Some(&loaded).filter(|_| is_start && !is_reset);
-        let Some(why) = missing.and_then(|loaded| launcher::missing_network(loaded, begun.elapsed())) else {
+        if !is_start || is_reset {
+            return loaded;
+        }
+        let Some(why) = launcher::missing_network(&loaded, begun.elapsed()) else {
             return loaded;
         };
+
         let why = format!("waiting for the network: {why}");
         systemd::extend_start_timeout(&why, None, START_EXTENSION);
         if !std::mem::replace(&mut is_said, true) {

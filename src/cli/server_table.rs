@@ -144,7 +144,9 @@ pub(super) fn size_summary(size: QuorumSummary, datastore: Datastore) -> String 
     if datastore == Datastore::Sqlite {
         return "1 server with a SQLite datastore".to_owned();
     }
-    let (counts, tolerance, quorum) = (format_member_counts(size), format_tolerance(size), size.quorum);
+    let counts = format_member_counts(size);
+    let tolerance = format_tolerance(size);
+    let quorum = size.quorum;
     if size.has_quorum {
         format!("{counts}; {tolerance} (quorum is {quorum})")
     } else {

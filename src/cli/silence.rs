@@ -33,7 +33,8 @@ impl SilenceTimer {
 
     /// Fails with `failure` once the limit has passed. Before that, it prints `failure` once as a note.
     pub(super) fn check(&mut self, failure: impl Into<AppError>) -> Result<(), AppError> {
-        let (failure, silence) = (failure.into(), self.heard.elapsed());
+        let failure = failure.into();
+        let silence = self.heard.elapsed();
         if silence >= self.limit {
             return Err(failure);
         }
@@ -47,7 +48,8 @@ impl SilenceTimer {
         if silence < NOTE_THRESHOLD || std::mem::replace(&mut self.is_noted, true) {
             return None;
         }
-        let (message, seconds) = (escape_control(&report.message), self.limit.saturating_sub(silence).as_secs());
+        let message = escape_control(&report.message);
+        let seconds = self.limit.saturating_sub(silence).as_secs();
         let next = report.next.as_ref().map(|next| format!("  next: {}\n", escape_control(next))).unwrap_or_default();
         Some(format!(
             "{message}\n{next}waiting up to {seconds} s more for a restart; the servers continue if you press Ctrl-C\n"

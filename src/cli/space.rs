@@ -188,6 +188,7 @@ fn render_report(report: &SpaceReport) -> String {
         let _ =
             writeln!(text, "{name:<SECOND_COLUMN_OFFSET$}{}", wrap_text(&value, SECOND_COLUMN_OFFSET, DEFAULT_WIDTH));
     };
+
     let quota = if report.quota == 0 { "none known".into() } else { format_bytes(report.quota) };
     let unused = report.size.saturating_sub(report.in_use);
     row(
@@ -198,6 +199,7 @@ fn render_report(report: &SpaceReport) -> String {
             format_bytes(unused)
         ),
     );
+
     row("keys", format!("{} ({}), at revision {}", report.keys, format_bytes(report.key_bytes), report.revision));
     let since = report.compact_revision.map_or_else(|| "never compacted".into(), |at| format!("since revision {at}"));
     row(
@@ -208,6 +210,7 @@ fn render_report(report: &SpaceReport) -> String {
             format_bytes(report.history_bytes())
         ),
     );
+
     if report.leases.count > 0 {
         row("leases", format!("{} ({})", report.leases.count, format_bytes(report.leases.bytes)));
     }
@@ -217,7 +220,9 @@ fn render_report(report: &SpaceReport) -> String {
     if !report.alarms.is_empty() {
         row("alarms", report.alarms.join(", "));
     }
-    let (forecast, largest) = (report.forecast.clone(), report.largest.clone());
+
+    let forecast = report.forecast.clone();
+    let largest = report.largest.clone();
     let findings = SpaceOutlook {
         forecast,
         largest,
@@ -229,17 +234,20 @@ fn render_report(report: &SpaceReport) -> String {
     if !findings.is_empty() {
         let _ = writeln!(text, "\n{}", wrap_text(&findings, 0, DEFAULT_WIDTH));
     }
+
     if !report.prefixes.is_empty() {
         let _ =
             writeln!(text, "\n{:<32} {:>10} {:>10} {:>10} {:>10}", "PREFIX", "BYTES", "RECORDS", "KEYS", "LIVE SIZE");
     }
     for prefix in &report.prefixes {
         let PrefixSpace { name, keys, key_bytes, records, bytes } = prefix;
-        let (bytes, key_bytes) = (format_bytes(*bytes), format_bytes(*key_bytes));
+        let bytes = format_bytes(*bytes);
+        let key_bytes = format_bytes(*key_bytes);
         // Keys without a separator have no prefix.
         let name = if name.is_empty() { "(other keys)" } else { name.as_str() };
         let _ = writeln!(text, "{:<32} {bytes:>10} {records:>10} {keys:>10} {key_bytes:>10}", truncate(name, 32));
     }
+
     text
 }
 
@@ -250,14 +258,17 @@ fn next_step(report: &SpaceReport, config: &Config, is_external: bool) -> Option
     if !is_alarmed && !is_near_quota(report.size, report.quota) && cause.is_none() {
         return None;
     }
+
     let reclaimable = report.history_bytes() + report.size.saturating_sub(report.in_use);
     let ends_alarm = is_alarmed && defrag::has_room(report.size.saturating_sub(reclaimable), report.quota);
     let is_leaking = matches!(cause, Some(GrowthCause::NewKeys | GrowthCause::Leases));
+
     let (text, commands) = if ends_alarm || (reclaimable > report.size / 10 && !is_leaking) {
         let etcdctl = config.invocation.command("etcdctl");
         let commands = if is_external {
             // The default timeout of five seconds is too short for a large database.
-            let (revision, patient) = (report.revision, "--command-timeout=10m");
+            let revision = report.revision;
+            let patient = "--command-timeout=10m";
             let compact = (report.compact_revision < Some(revision))
                 .then(|| format!("{etcdctl} compaction --physical {patient} {revision}"));
             let disarm = is_alarmed.then(|| format!("{etcdctl} alarm disarm"));
@@ -265,6 +276,7 @@ fn next_step(report: &SpaceReport, config: &Config, is_external: bool) -> Option
         } else {
             vec![config.invocation.command("space --free")]
         };
+
         let first = match report.postponed.as_ref().map(|postponed| postponed.obstacle.reason) {
             None => "",
             Some(ObstacleReason::OpenSnapshot) => {
@@ -281,5 +293,6 @@ fn next_step(report: &SpaceReport, config: &Config, is_external: bool) -> Option
         );
         (text, vec![config.invocation.command("space")])
     };
+
     Some(format!("\nnext: {}\n  {}\n", wrap_text(&text, "next: ".len(), DEFAULT_WIDTH), commands.join("\n  ")))
 }

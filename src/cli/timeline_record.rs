@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn wait_for_upload(target: &ControlTarget, status: &ServerStatus) -> Option<String> {
     let mut upload = status.snapshots.timeline_record?;
     interrupt::set_message("the operation is complete, but the bucket may have no record of it yet");
-    let (begun, mut progress) = (clock::monotonic(), ProgressDisplay::new("updating the bucket"));
+    let begun = clock::monotonic();
+    let mut progress = ProgressDisplay::new("updating the bucket");
     while upload == RecordUpload::Pending && begun.elapsed() < UPLOAD_TIMEOUT {
         progress.set(0, 0);
         std::thread::sleep(POLL_INTERVAL);

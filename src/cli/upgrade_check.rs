@@ -60,13 +60,16 @@ pub(super) fn run(given: &RawOptions, args: &UpgradeCheckArgs) -> Result<AppExit
     let target = target(&config)?;
     let status: ServerStatus = get_json(&target, endpoints::STATUS, STATUS_TIMEOUT)?;
     let config = with_running_etcd(config, matches!(target, ControlTarget::Local(_)).then_some(&status));
+
     let (next, source) = match args.to {
         Some(next) => (next, TargetSource::Given),
         None if config.etcd.version.is_some() => (installed_version(&config)?, TargetSource::Setting),
         None => (installed_version(&config)?, TargetSource::Installed),
     };
+
     let request = UpgradeCheckRequest { to: next, source };
     let mut answers: Vec<UpgradeCheckResult> = query_server(&target, endpoints::CHECK_UPGRADE, &request)?;
+
     // A SQL datastore rejects every etcd version, which only matters if the operator has asked for a version. This is
     // decided here, because the servers still run the previous release at this point of an upgrade.
     let sql_upgrade = (args.to.is_none() && !status.datastore.is_etcd()).then(|| describe_sql_upgrade(&status));
@@ -75,6 +78,7 @@ pub(super) fn run(given: &RawOptions, args: &UpgradeCheckArgs) -> Result<AppExit
             answer.refusal.take_if(|refusal| refusal.code == ErrorCode::DatastoreUnfit);
         }
     }
+
     let save = config.invocation.command("etcd-snapshot save --name before-upgrade");
     let downgrade = status.warnings.iter().find(|warning| warning.code == ErrorCode::EtcdMinorsDiffer).cloned();
     let facts = collect_facts(status, answers, save);
@@ -83,6 +87,7 @@ pub(super) fn run(given: &RawOptions, args: &UpgradeCheckArgs) -> Result<AppExit
         None => upgrade::rows(&facts, next),
     };
     rows.extend(downgrade.map(|warning| CheckRow::note("downgrade", warning.message, warning.next)));
+
     let bad = rows.iter().filter(|row| row.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "ready": bad == 0, "to": next, "items": rows });
     if !output::print_structured(&json, args.output)? {
@@ -97,7 +102,8 @@ fn describe_sql_upgrade(status: &ServerStatus) -> String {
     let mut running: Vec<&str> = others.chain([status.launcher.version.as_str()]).collect();
     running.sort_unstable();
     running.dedup();
-    let (running, own) = (escape_control(&running.join(" and ")), env!("CARGO_PKG_VERSION"));
+    let running = escape_control(&running.join(" and "));
+    let own = env!("CARGO_PKG_VERSION");
     if running == own {
         format!("already {own}, on {}", status.datastore)
     } else {
@@ -125,10 +131,12 @@ fn collect_facts(status: ServerStatus, answers: Vec<UpgradeCheckResult>, save: S
             node,
         }
     };
+
     let age = |created: &str| {
         let age = clock::now().duration_since(clock::parse_rfc3339(created)?).unwrap_or_default();
         Some(age.as_secs())
     };
+
     UpgradeFacts {
         servers: answers.into_iter().map(server).collect(),
         snapshot_age: status.snapshots.last_good.as_ref().and_then(|last| age(&last.created)),

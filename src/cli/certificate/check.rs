@@ -64,6 +64,7 @@ pub(super) fn run(given: &RawOptions, args: &CertificateCheckArgs) -> Result<App
     if let Some(file) = &args.file {
         return check_file(file, &DataDir::new(&config.data_dir), args.output);
     }
+
     let target = target(&config)?;
     let items = match (get_json(&target, endpoints::STATUS, STATUS_TIMEOUT), &target) {
         (Ok(status), ControlTarget::Local(data)) => {
@@ -71,11 +72,13 @@ pub(super) fn run(given: &RawOptions, args: &CertificateCheckArgs) -> Result<App
             // date.
             let mut found: Vec<CertificateValidity> =
                 quorate_pki::expiries(data).unwrap_or_default().iter().map(Into::into).collect();
+
             // Client certificates for programs are stored outside the data directory, so take them from the status.
             let is_new = |known: &CertificateValidity| found.iter().all(|found| found.name != known.name);
             let more: Vec<CertificateValidity> =
                 status.certificates.iter().filter(|known| is_new(known)).cloned().collect();
             found.extend(more);
+
             certificates_of_all_servers(ServerStatus { certificates: found, ..status })
         }
         (Ok(status), _) => certificates_of_all_servers(status),
@@ -89,10 +92,12 @@ pub(super) fn run(given: &RawOptions, args: &CertificateCheckArgs) -> Result<App
         }
         (Err(failure), _) => return Err(failure),
     };
+
     let is_fine = |item: &ServerCertificateItem| {
         item.certificate.as_ref().is_some_and(|found| found.days_left >= EXPIRY_WARNING_DAYS)
     };
     let all_fine = items.iter().all(is_fine);
+
     let json = serde_json::json!({ "healthy": all_fine, "items": items });
     if !output::print_structured(&json, args.output)? {
         output::print_stdout(&render_table(&items))?;
@@ -100,6 +105,7 @@ pub(super) fn run(given: &RawOptions, args: &CertificateCheckArgs) -> Result<App
             output::print_note(&format!("next: find out what needs fixing: {}\n", config.invocation.command("doctor")));
         }
     }
+
     Ok(if all_fine { AppExitCode::Done } else { AppExitCode::Failed })
 }
 

@@ -69,6 +69,7 @@ struct IssuedClientCertificate {
 
 pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<AppExitCode, AppError> {
     let config = load_config(given, CommandAccess::Write)?;
+
     let dir = match &args.out {
         Some(dir) => std::path::absolute(dir).unwrap_or_else(|_| dir.clone()),
         None => client_cert::default_dir(&config.data_dir, &args.name),
@@ -81,15 +82,18 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         mode: args.mode,
         days: args.days,
     };
+
     if args.out.as_deref() == Some(Path::new("-")) {
         return print_archive(&config.data(), &wanted, args);
     }
+
     let provided = client_cert::provide(&DataDir::new(&config.data_dir), &wanted, RenewalMode::Now)?;
     let is_renewed = config.client_certificates.iter().any(|listed| listed.certificate.dir == dir);
     if !is_renewed {
         let pem = host::read_small(&dir.join(client_cert::CERTIFICATE_FILE));
         exported::record(&config.data(), &args.name, &pem.map_err(system_error("read the new certificate"))?)?;
     }
+
     let made = IssuedClientCertificate {
         name: wanted.name,
         ca: dir.join(client_cert::AUTHORITY_FILE),
@@ -98,7 +102,9 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         expires: clock::rfc3339(provided.not_after),
     };
     if !output::print_structured(&made, args.output)? {
-        let [ca, certificate, key] = [&made.ca, &made.certificate, &made.key].map(|path| path.display());
+        let ca = made.ca.display();
+        let certificate = made.certificate.display();
+        let key = made.key.display();
         let text = format!(
             "issued a client certificate for {}, valid until {}:\n  {ca}\n  {certificate}\n  {key}\n",
             made.name,
@@ -106,6 +112,7 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
         );
         output::print_stdout(&text)?;
     }
+
     if !is_renewed {
         let entry = renewal_config_entry(args, &dir);
         // The configuration is rejected if it contains `client-certificates` twice.
@@ -121,6 +128,7 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
              quorate can renew the certificate automatically. To enable that, {change}\n"
         ));
     }
+
     if let Some(closed) = provided.closed {
         let owner = escape_control(args.owner.as_deref().unwrap_or_default());
         output::print_note(&format!(
@@ -128,6 +136,7 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
             closed.display()
         ));
     }
+
     Ok(AppExitCode::Done)
 }
 
@@ -157,10 +166,12 @@ fn print_archive(
     if std::io::stdout().is_terminal() {
         return Err(ArchiveRefusal::Terminal.into());
     }
+
     let mut archive = tar::Builder::new(Vec::new());
     let files = client_cert::issue_in_memory(data, wanted)?;
     for file in &files {
-        let (mut header, contents) = (tar::Header::new_ustar(), file.pem.reveal().as_bytes());
+        let mut header = tar::Header::new_ustar();
+        let contents = file.pem.reveal().as_bytes();
         header.set_size(contents.len() as u64);
         header.set_mode(file.mode);
         header.set_mtime(clock::unix_seconds(clock::now()));
@@ -168,10 +179,12 @@ fn print_archive(
         header.set_gid(0);
         archive.append_data(&mut header, file.name, contents).map_err(system_error("build the archive"))?;
     }
+
     output::write_stdout(&archive.into_inner().map_err(system_error("build the archive"))?)?;
     if let Some(file) = files.iter().find(|file| file.name == client_cert::CERTIFICATE_FILE) {
         exported::record(data, &wanted.name, file.pem.reveal().as_bytes())?;
     }
+
     Ok(AppExitCode::Done)
 }
 

@@ -59,10 +59,12 @@ pub(super) fn run(given: &RawOptions, args: &DoctorArgs) -> Result<AppExitCode, 
         output::print_stdout(&doctor_fsync::probe(&DataDir::new(dir)))?;
         return Ok(AppExitCode::Done);
     }
+
     let host = HostFacts::observe();
     let loaded = quorate_config::load_for_command(given, &host);
     let mut found = configuration_findings(quorate_config::load(given, &host), loaded.config.as_ref().err());
     let config = config_from_loaded(loaded, CommandAccess::Read)?;
+
     let data = DataDir::new(&config.data_dir);
     let running = match runtime()?.block_on(status::fetch_fresh(&data, STATUS_TIMEOUT)) {
         // Without permission to inspect the server, every check would report a misleading result.
@@ -70,15 +72,18 @@ pub(super) fn run(given: &RawOptions, args: &DoctorArgs) -> Result<AppExitCode, 
         running => running.ok(),
     };
     let config = with_running_etcd(config, running.as_ref());
+
     found.extend(runtime()?.block_on(doctor::run_checks(&config, &data, running.as_ref())));
     if config.snapshot.s3.is_on && !args.no_s3 {
         found.extend(s3_findings(&config, given).unwrap_or_else(|failure| vec![s3_failure_finding(&failure, &config)]));
     }
+
     let bad = found.iter().filter(|finding| finding.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "healthy": bad == 0, "items": found });
     if args.report.as_deref() != Some(Path::new("-")) && !output::print_structured(&json, args.output)? {
         output::print_stdout(&render_table(&found, bad))?;
     }
+
     if let Some(path) = &args.report {
         runtime()?.block_on(report::write(path, &config, given, &found))?;
         return Ok(AppExitCode::Done);

@@ -121,9 +121,12 @@ fn explain_incidents(servers: &[Value]) -> Vec<Incident> {
         let evidence: ServerEvidence = serde_json::from_value(server["evidence"].clone()).ok()?;
         Some(ServerEvidence { is_outdated: !server["error"].is_null(), ..evidence })
     };
-    let (mut evidence, voters): (Vec<_>, _) = (servers.iter().filter_map(read).collect(), servers.len());
+
+    let mut evidence: Vec<_> = servers.iter().filter_map(read).collect();
     let epoch = evidence.iter().map(|one| one.epoch).max();
     evidence.retain(|one| Some(one.epoch) == epoch);
+
+    let voters = servers.len();
     incident::explain(&ClusterEvidence { servers: evidence, voters, ..ClusterEvidence::default() })
 }
 
@@ -138,11 +141,14 @@ pub(super) async fn write(
     if let Some(own) = servers.first_mut().filter(|own| own["evidence"].is_null()) {
         own["evidence"] = json!(incidents::stored_evidence(&config.data()));
     }
+
     let names = |is_reached: bool| {
         let selected = servers.iter().filter(|server| server["error"].is_null() == is_reached);
         selected.filter_map(|server| server["node"].as_str()).collect::<Vec<_>>().join(", ")
     };
-    let (reached, missing) = (names(true), names(false));
+    let reached = names(true);
+    let missing = names(false);
+
     let check = |row: &CheckRow| json!({ "check": row.check, "result": row.result, "what": ALLOWED_CHECKS.contains(&row.check).then_some(&row.what) });
     let local = ServerDiagnostics {
         settings: diagnostics::settings(given),
@@ -158,6 +164,7 @@ pub(super) async fn write(
         "incidents": explain_incidents(&servers),
         "servers": servers,
     }));
+
     let place = if path == Path::new("-") {
         output::write_stdout(&report)?;
         "standard output".to_owned()
@@ -168,6 +175,7 @@ pub(super) async fn write(
         durable::write_file(path, &report, durable::PRIVATE_FILE_MODE)?;
         path.display().to_string()
     };
+
     let covered = if reached.is_empty() { "this machine only".to_owned() } else { reached };
     let missing = if missing.is_empty() { missing } else { format!(" These servers did not respond: {missing}.") };
     let note = format!("wrote a report on {covered} to {place}.{missing}");

@@ -30,7 +30,8 @@ pub(super) struct RestoreProgressDisplay {
 impl RestoreProgressDisplay {
     pub(super) fn start(target: &ControlTarget) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
-        let (target, is_stopped) = (target.clone(), is_over.clone());
+        let target = target.clone();
+        let is_stopped = is_over.clone();
         let thread = std::thread::Builder::new().spawn(move || poll_and_display(&target, &is_stopped));
         // If the thread cannot be started, the restore simply runs without a progress display.
         Self { is_over, thread: thread.ok() }
@@ -52,6 +53,7 @@ fn poll_and_display(target: &ControlTarget, is_over: &AtomicBool) {
     let is_drawn = std::io::stderr().is_terminal() && !output::is_quiet();
     let mut drawn = None;
     let mut seen: BTreeMap<String, StepProgress> = BTreeMap::new();
+
     while !is_over.load(Ordering::Relaxed) {
         // Ignore errors, because the server does not respond while it restarts.
         if let Ok(outcome) = runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT))
@@ -74,6 +76,7 @@ fn poll_and_display(target: &ControlTarget, is_over: &AtomicBool) {
             }
             seen = outcome.progress;
         }
+
         std::thread::park_timeout(POLL_INTERVAL);
     }
 }

@@ -107,6 +107,7 @@ pub(super) fn run(
             "restored the snapshot",
         );
     }
+
     interrupt::set_message("nothing was changed");
     let mut request = RestoreRequest {
         snapshot: named.as_deref().map(absolute_if_path).transpose()?.unwrap_or_default(),
@@ -121,17 +122,19 @@ pub(super) fn run(
         ..RestoreRequest::default()
     };
     request.file_key = file_key::unwrap(target, &request)?;
+
     if args.dry_run {
         let plan = request_dry_run(target, &request)?;
         if !output::print_structured(&plan, args.output)? {
-            let (rows, verified) =
-                (format_plan(&plan), output::labelled_row("verified", "with a temporary, isolated etcd"));
+            let rows = format_plan(&plan);
+            let verified = output::labelled_row("verified", "with a temporary, isolated etcd");
             output::print_stdout(&format!(
                 "Dry run of the restore: nothing was changed. The plan is:\n{rows}{verified}"
             ))?;
         }
         return Ok(AppExitCode::Done);
     }
+
     // A newer snapshot may have been saved while the operator was reading the plan.
     request.snapshot = confirm_restore(target, &request, args.yes)?.unwrap_or(request.snapshot);
     if let Some(operation) = &args.undo {
@@ -142,12 +145,14 @@ pub(super) fn run(
         }
         interrupt::set_message("nothing was changed");
     }
+
     let (plan, awaited) = driver::start(target, &RestoreRequest { dry_run: false, ..request }, invocation)?;
     let source = escape_control(&plan.snapshot);
     output::print_stderr(&format!("restoring {source}; the cluster will continue from revision {}\n", plan.revision));
     for note in &plan.notes {
         output::print_stderr(&format!("note: {}\n", escape_control(note)));
     }
+
     let exit = wait_and_report(target, args, awaited, &format!("restored {source}"))?;
     if plan.disables_auth {
         output::print_stderr(&output::format_advice(AUTH_DISABLED_REMINDER, 0));
@@ -166,6 +171,7 @@ fn confirm_restore(
     if !confirm::will_prompt(is_confirmed) {
         return Ok(None);
     }
+
     let is_newest =
         backup_plan::intent(RestoreEntrance::Restore, &preview.snapshot, RestoreOverride::None).wants_newest();
     let (plan, question) = if preview.undo.is_some() {
@@ -180,9 +186,10 @@ fn confirm_restore(
     } else {
         (Some(request_dry_run(target, preview)?), "Restore the snapshot on all servers, and lose all later writes?")
     };
+
     output::print_stderr(&plan.as_ref().map(format_plan).unwrap_or_default());
     confirm::confirm_backup(question, false, plan.as_ref().and_then(|plan| plan.origin.as_ref()))?;
-    Ok(plan.and_then(|plan| plan.exact_name).filter(|_| !is_newest))
+    Ok(if is_newest { None } else { plan.and_then(|plan| plan.exact_name) })
 }
 
 /// Waits for the restore to finish, and prints the result. `what` is the beginning of the summary.
@@ -197,9 +204,11 @@ fn wait_and_report(
     if let Some(warning) = timeline_record::wait_for_upload(target, &status) {
         output::print_stderr(&format!("note: {warning}\n"));
     }
+
     if output::print_structured(&status.servers, args.output)? {
         return Ok(AppExitCode::Done);
     }
+
     let table = server_table::render(&status.servers, status.datastore, status.size, output::DEFAULT_WIDTH);
     let result = if status.datastore.is_shared() {
         output::wrap_text(&shared_database_summary(&status, &sharing, what), 2, output::DEFAULT_WIDTH)
@@ -240,6 +249,7 @@ fn shared_database_summary(status: &ServerStatus, sharing: &SharingServers, what
 fn format_plan(plan: &RestorePlan) -> String {
     let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
+
     row("restore", &plan.snapshot);
     if let Some(loss) = plan.loss {
         row("loses", &loss.to_string());
@@ -250,6 +260,7 @@ fn format_plan(plan: &RestorePlan) -> String {
     row("database", &format_bytes(plan.db_size));
     row("keys", &plan.keys.to_string());
     row("revision", &plan.revision.to_string());
+
     let building = plan.servers.iter().map(|server| {
         let what = match server.role {
             RestoreRole::Restores => "restores the snapshot",
@@ -259,12 +270,14 @@ fn format_plan(plan: &RestorePlan) -> String {
             server.free.map(|free| format!(" ({} needed, {} free)", format_bytes(server.needed), format_bytes(free)));
         format!("{} {what}{}", server.node, room.unwrap_or_default())
     });
+
     let SharingServers { running, stopped } = plan.sharing.clone().unwrap_or_default();
     let running = running.iter().map(|node| format!("{node} loads the restored data from the database"));
     let stopped = stopped.iter().map(|node| format!("{node} loads the restored data when it is started"));
     for (index, server) in building.chain(running).chain(stopped).enumerate() {
         row(if index == 0 { "servers" } else { "" }, &server);
     }
+
     for note in &plan.notes {
         row("note", note);
     }

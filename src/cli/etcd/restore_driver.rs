@@ -86,7 +86,9 @@ fn start_cancellable_restore(
     invocation: &CliInvocation,
 ) -> Result<RestorePlan, AppError> {
     let job = JobControl::default();
-    let (of_target, of_job) = (target.clone(), job.clone());
+
+    let of_target = target.clone();
+    let of_job = job.clone();
     let cancel = move || {
         let cancelled = runtime().map(|runtime| {
             runtime.block_on(async {
@@ -100,11 +102,13 @@ fn start_cancellable_restore(
             std::process::exit(AppExitCode::Failed as i32);
         }
     };
+
     // If the thread cannot be started, a signal ends the process immediately.
     if std::thread::Builder::new().spawn(cancel).is_ok() {
         interrupt::cancel_on_first_signal_with(&job, "cancelling the restore");
     }
     interrupt::set_message(CANCELLATION_UNKNOWN_MESSAGE);
+
     // On failure the job stays registered, so that a signal cannot end the process before the error is printed.
     let plan = match call_server(target, endpoints::RESTORE, request, "quorate status", |_, _, _| {}) {
         Err(failure) if job.is_cancelled() && failure.code() == ErrorCode::Cancelled => {
@@ -112,6 +116,7 @@ fn start_cancellable_restore(
         }
         started => started?,
     };
+
     let undo =
         invocation.command(&format!("etcd snapshot-restore --undo {}", plan.operation.as_deref().unwrap_or_default()));
     interrupt::set_message(&format!("the restore continues in the background; to return to the previous data: {undo}"));
@@ -210,7 +215,8 @@ fn wait_for_decision(
     timeout: Duration,
     silence: Duration,
 ) -> Result<(RestoreDecision, Option<ErrorReport>), AppError> {
-    let (runtime, begun) = (runtime()?, clock::monotonic());
+    let runtime = runtime()?;
+    let begun = clock::monotonic();
     let mut silence = SilenceTimer::start(silence);
     while begun.elapsed() < timeout {
         match runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT)) {
@@ -230,11 +236,16 @@ fn wait_for_decision(
 /// Waits until the restored servers are voters again. It also waits for the other servers of a shared database, but
 /// succeeds without them.
 fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<ServerStatus, AppError> {
-    let (expected, timeout, sharing) = (awaited.voters, awaited.timeout, &awaited.sharing.running);
+    let expected = awaited.voters;
+    let timeout = awaited.timeout;
+    let sharing = &awaited.sharing.running;
+
     let runtime = runtime()?;
     let mut seen = Vec::new();
-    let (mut changed, mut has_explained) = (clock::monotonic(), false);
+    let mut changed = clock::monotonic();
+    let mut has_explained = false;
     let mut silence = SilenceTimer::start(awaited.silence);
+
     while changed.elapsed() < timeout {
         std::thread::sleep(POLL_INTERVAL);
         let status = runtime.block_on(target.get(endpoints::STATUS, REQUEST_TIMEOUT)).ok();
@@ -243,6 +254,7 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
             None => silence.reset(),
         }
         let Some(status) = status else { continue };
+
         let now: Vec<(String, MemberRole, bool)> =
             status.servers.iter().map(|server| (server.node.clone(), server.role, server.is_learner)).collect();
         if now != seen {
@@ -254,19 +266,23 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
                     if *is_learner { "copying the data" } else { server_table::role_word(*role, status.datastore) };
                 output::print_stderr(&format!("{}: {word}\n", escape_control(node)));
             }
-            (seen, changed) = (now, clock::monotonic());
+            seen = now;
+            changed = clock::monotonic();
         }
+
         let is_voter = |(_, role, is_learner): &&(String, MemberRole, bool)| {
             !is_learner && matches!(role, MemberRole::Leader | MemberRole::Voter)
         };
         let loading: Vec<&str> = sharing.iter().map(String::as_str).filter(|node| !is_serving(&status, node)).collect();
         let is_loaded = loading.is_empty() || changed.elapsed() >= SHARED_LOAD_TIMEOUT;
         if !is_loaded && !has_explained && changed.elapsed() >= REQUEST_TIMEOUT {
-            let (nodes, seconds) = (loading.join(", "), SHARED_LOAD_TIMEOUT.as_secs());
+            let nodes = loading.join(", ");
+            let seconds = SHARED_LOAD_TIMEOUT.as_secs();
             let nodes = escape_control(&nodes);
             output::print_stderr(&format!("waiting up to {seconds} s for {nodes} to load the restored data\n"));
             has_explained = true;
         }
+
         // A server that had only just started may have been mistaken for a stopped server.
         let has_all = awaited.sharing.stopped.iter().all(|node| is_serving(&status, node))
             || changed.elapsed() >= STOPPED_SERVER_TIMEOUT;
@@ -274,6 +290,7 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
             return Ok(status);
         }
     }
+
     Err(RestoreNotCompleted::Incomplete(timeout).into())
 }
 

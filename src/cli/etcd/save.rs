@@ -60,13 +60,16 @@ pub(super) fn run(
         output::print_stderr(&format!("quorate: warning: no --name was given, so the snapshot is named {name}\n"));
         name
     });
+
     let saved = save_on_all(target, &SaveAllRequest { name, s3: context::cli_overrides(given) })?;
     let items = &saved.items;
+
     let missing = || items.iter().filter(|item| item.name.is_none());
     let nodes: Vec<String> = missing().map(|item| escape_control(&item.node)).collect();
     let code = missing().find_map(|item| item.failure.as_ref().map(|failure| failure.code));
     // An item with both a name and a failure was saved, but its upload failed.
-    let upload = items.iter().find_map(|item| item.failure.clone().filter(|_| item.name.is_some()));
+    let upload = items.iter().filter(|item| item.name.is_some()).find_map(|item| item.failure.clone());
+
     if !output::print_structured(&saved, args.output)? {
         output::print_stdout(&render_table(items))?;
     }
@@ -76,6 +79,7 @@ pub(super) fn run(
              configuration file. Pass them as flags, or add them to the servers' configuration and reload\n",
         );
     }
+
     match (code, upload) {
         (Some(code), _) => Err(SaveIncomplete { is_elsewhere: nodes.len() < items.len(), nodes, code }.into()),
         (None, Some(report)) => Err(report.into()),
@@ -109,8 +113,10 @@ fn render_table(items: &[ServerSaveResult]) -> String {
         TableColumn::right("REVISION"),
         TableColumn::left("SNAPSHOT"),
     ];
+
     let mut items: Vec<&ServerSaveResult> = items.iter().collect();
     items.sort_by(|left, right| left.node.cmp(&right.node));
+
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |item: &ServerSaveResult| {
         // A snapshot that was only uploaded has no path.
@@ -124,6 +130,7 @@ fn render_table(items: &[ServerSaveResult]) -> String {
     };
     let rows: Vec<_> = items.iter().copied().map(row).collect();
     let mut text = table(&head, &rows, true, None).unwrap_or_default();
+
     for item in &items {
         if let Some(url) = &item.uploaded_to {
             let _ = writeln!(text, "uploaded by {} to {}", escape_control(&item.node), escape_control(url));
@@ -133,6 +140,7 @@ fn render_table(items: &[ServerSaveResult]) -> String {
             let _ = writeln!(text, "{}: {}{because}", escape_control(&item.node), failure.message);
         }
     }
+
     let saved = items.iter().filter(|item| item.name.is_some()).count();
     let _ = writeln!(text, "saved on {saved} of {}{}", plural(items.len(), "server"), describe_encryption(&items));
     text

@@ -135,21 +135,25 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
         crate::cli::restore::check_scheme(url)?;
         given = crate::cli::restore::with_bucket_url(&given, url).ok_or(NotABucketUrl)?;
     }
+
     let config = load_config(&given, if args.verb.is_some() { CommandAccess::Write } else { CommandAccess::Read })?;
     let dir = absolute_dir(args.dir.as_deref())?;
     let context = SnapshotContext::load(&config, &given, dir)?;
     if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {
         output::print_note("quorate: warning: the bucket is not searched, because etcd-s3 is off; add --s3\n");
     }
+
     // The figure is about the server's own bucket, so it would mislead beside any other listing.
     let is_own = args.verb.is_none() && args.url.is_none() && context.stores.overrides.is_empty();
     let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
     let at_risk = status.and_then(|status| status.at_risk);
+
     let mut catalog = block_on(async {
         context.flush_archive().await;
         let mut catalog = context.locator(args.which).catalog().await?;
         catalog.list_bucket_tails().await.map(|()| catalog)
     })??;
+
     match &args.verb {
         Some(BackupsVerb::Abandon(abandon_args)) => abandon(&context, &catalog, abandon_args)?,
         Some(BackupsVerb::Confirm(ConfirmArgs { yes })) => confirm_move(&context, &catalog, *yes)?,
@@ -157,6 +161,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
             let windows = block_on(catalog.restorable_outline(|_| true))??.windows();
             let at_risk = at_risk.map(|risk| checked_against(&catalog, risk));
             backups_list::print(&catalog, &windows, at_risk.as_ref(), &super::context::s3_flags(&given), args.output)?;
+
             if let Err(doubt) = block_on(catalog.refuse_contested_newest())? {
                 let doubt = doubt.to_report();
                 let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();
@@ -167,6 +172,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
                 let next = output::format_next_step(&moved.next, 2);
                 output::print_stderr(&format!("quorate: warning: {}\n{next}", moved.message));
             }
+
             if catalog.choice.candidates().len() > 1 {
                 output::print_note(&format!(
                     "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: {}\n",
@@ -180,12 +186,17 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
             }
         }
     }
+
     catalog.require_all_stores().map(|()| AppExitCode::Done)
 }
 
 /// Corrects the server's figure if `catalog`, which was listed afterwards, shows that the bucket has lost backups.
 fn checked_against(catalog: &Catalog, risk: DataAtRisk) -> DataAtRisk {
-    let Some(safe) = risk.safe_point.as_ref().filter(|_| catalog.bucket.is_some()) else { return risk };
+    if catalog.bucket.is_none() {
+        return risk;
+    }
+    let Some(safe) = risk.safe_point.as_ref() else { return risk };
+
     let corrected = DataAtRisk { uploads: risk.uploads, checked_seconds_ago: Some(0), ..DataAtRisk::default() };
     match catalog.newest_in_bucket(&catalog.graph.history(&safe.timeline)).map(|newest| newest.point) {
         Some(found) if found.timeline == safe.timeline && found.revision >= safe.revision => risk,
@@ -199,10 +210,14 @@ fn successor(catalog: &Catalog, history: &History, timeline: &Timeline, named: O
     if history.head != *timeline {
         return named.is_none_or(|named| *named == history.head).then(|| history.head.clone());
     }
+
     let mut others = catalog.graph.heads();
     others.extend(catalog.viewer.timeline.clone().filter(|own| catalog.viewer.has_quorum && !others.contains(own)));
-    others.extend(history.past.iter().chain(&history.abandoned).filter(|_| named.is_some()).cloned());
+    if named.is_some() {
+        others.extend(history.past.iter().chain(&history.abandoned).cloned());
+    }
     others.retain(|other| other != timeline);
+
     let chosen = catalog.choice.chosen().map(|own| &own.head).filter(|own| others.contains(own));
     match (named, chosen, catalog.graph.rivals(history).as_slice()) {
         (Some(named), ..) if others.contains(named) => Some(named.clone()),
@@ -214,17 +229,22 @@ fn successor(catalog: &Catalog, history: &History, timeline: &Timeline, named: O
 
 fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> Result<(), AppError> {
     catalog.require_all_stores()?;
-    let (timeline, viewer) = (&args.timeline, &catalog.viewer);
+
+    let timeline = &args.timeline;
+    let viewer = &catalog.viewer;
     if viewer.has_quorum && viewer.timeline.as_ref() == Some(timeline) {
         return Err(AbandonError::Serving(timeline.clone()).into());
     }
+
     let head = catalog.graph.histories().into_iter().find(|history| history.head == *timeline);
     let history = head.or_else(|| catalog.history_with(timeline).filter(|one| !one.abandoned.contains(timeline)));
     let history = history.ok_or_else(|| AbandonError::Unknown(timeline.clone()))?;
     let kept = successor(catalog, &history, timeline, args.keep.as_ref());
     let kept = kept.ok_or_else(|| AbandonError::NoSuccessor(timeline.clone()))?;
+
     let record = catalog.graph.abandoning_record(timeline, &kept, &viewer.node, clock::unix_millis(clock::now()));
     let file = RecordFile::sign(&record)?;
+
     let mut after = catalog.facts.clone();
     let signature = file.check_signature(&BackupKeys::load());
     after.records.push(KnownRecord { id: file.id.clone(), record, trust: signature.into() });
@@ -239,9 +259,11 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
     {
         return Err(AbandonError::Untrusted(timeline.clone()).into());
     }
+
     output::print_stderr(&output::labelled_row("abandon", &catalog.describe_history(&catalog.graph.history(timeline))));
     output::print_stderr(&output::labelled_row("keep", &catalog.describe_history(&catalog.graph.history(&kept))));
     confirm::confirm("Abandon the timeline, and allow retention to delete its backups?", args.yes)?;
+
     store_record(context, catalog, &file)?;
     Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
 }

@@ -98,7 +98,8 @@ impl PointItem {
 
     fn age(&self) -> String {
         // The time of an archive's base is rounded up to the second.
-        let (at, now) = (self.time / 1000, clock::unix_seconds(clock::now()));
+        let at = self.time / 1000;
+        let now = clock::unix_seconds(clock::now());
         format_ago(if at == now + 1 { now } else { at }, now)
     }
 }
@@ -201,12 +202,14 @@ fn to_text(
     } else if !item.servers.is_empty() {
         text += &labelled_row("taken by", &escape_control(&item.servers.join(", ")));
     }
+
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));
     text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
     let unopened = catalog.newest(history).and_then(|newest| catalog.newer_with_other_token(&newest));
     text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
     text.extend(catalog.needs_retrieval(history).then(|| labelled_row("note", RETRIEVAL_NOTE)));
     text.extend(bucket_row(catalog, item));
+
     let current = at_risk.filter(|risk| risk.writes == Some(0)).and_then(|risk| risk.safe_point.as_ref());
     let windows = item.windows.iter().map(|window| {
         let is_open =
@@ -214,6 +217,7 @@ fn to_text(
         format!("{} to {}", exact_time(window.from), if is_open { "now".to_owned() } else { exact_time(window.to) })
     });
     text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows", s3_flags);
+
     let snapshots = item.snapshots.iter().map(|snapshot| {
         let place = match (snapshot.is_local, snapshot.is_in_bucket) {
             (true, true) => "here and in S3",
@@ -223,6 +227,7 @@ fn to_text(
         format!("{} ({}, {place})", escape_control(&snapshot.point.name), snapshot.point.age())
     });
     text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls", s3_flags);
+
     let replaced: Vec<String> = item.replaced.iter().map(ToString::to_string).collect();
     if shows_ids && !replaced.is_empty() {
         text += &labelled_row("replaces", &replaced.join(", "));
@@ -246,10 +251,12 @@ pub(super) fn print(
     histories.sort_by_key(|history| {
         std::cmp::Reverse((is_selected(catalog, history), catalog.graph.summary(&history.head).last_ms))
     });
+
     let items: Vec<HistoryItem> = histories.iter().map(|history| describe(catalog, history, windows)).collect();
     if output::print_structured(&serde_json::json!({ "histories": items, "at_risk": at_risk }), format)? {
         return Ok(());
     }
+
     // A machine that is not on the head may need an earlier timeline, if a copy has claimed to replace the original.
     let is_settled = |item: &HistoryItem| {
         item.is_selected && (item.replaced.is_empty() || catalog.viewer.timeline.as_ref() == Some(&item.timeline))
@@ -261,6 +268,7 @@ pub(super) fn print(
         .map(|(history, item)| to_text(catalog, history, item, at_risk, shows_ids, s3_flags))
         .collect();
     output::print_stdout(&format!("{}{}", headline(&items), texts.join("\n")))?;
+
     if let Some(risk) = at_risk {
         let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();
         let separator = if texts.len() > 1 { "\n" } else { "" };
@@ -269,6 +277,7 @@ pub(super) fn print(
             labelled_row("at risk", &escape_control(&risk.to_string()))
         ))?;
     }
+
     if histories.is_empty() && catalog.bucket_failure.is_none() {
         output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
     }

@@ -200,6 +200,7 @@ pub(super) fn list(
         browse::list_keys(&snapshot, &parse_key_argument(prefix), revision, ValueDetail::Length)
             .map_err(browse_error(&snapshot.path)),
     )?;
+
     let items: Vec<KeyItem> = keys.iter().map(|(key, value)| KeyItem::new(key, value)).collect();
     if !output::print_structured(&serde_json::json!({ "keys": items }), format)? {
         let mut text = format!("{:>12}  {:>8}  {:>10}  KEY\n", "REVISION", "VERSION", "SIZE");
@@ -215,6 +216,7 @@ pub(super) fn list(
         }
         output::print_stdout(&text)?;
     }
+
     Ok(AppExitCode::Done)
 }
 
@@ -229,6 +231,7 @@ pub(super) fn history(context: &SnapshotContext, args: &KeyArgs) -> Result<AppEx
             KeyNotFound { snapshot: got.shown, key: shortened_key(args.key.bytes()), revision: args.rev }.into()
         );
     }
+
     let items: Vec<serde_json::Value> = events
         .iter()
         .map(|event| match event {
@@ -236,6 +239,7 @@ pub(super) fn history(context: &SnapshotContext, args: &KeyArgs) -> Result<AppEx
             KeyEvent::Deleted(revision) => serde_json::json!({ "deleted": { "mod_revision": revision } }),
         })
         .collect();
+
     if !output::print_structured(&serde_json::json!({ "history": items }), args.output)? {
         let mut text = format!("{:>12}  {:>8}  {:>10}  VALUE\n", "REVISION", "VERSION", "SIZE");
         for event in &events {
@@ -253,6 +257,7 @@ pub(super) fn history(context: &SnapshotContext, args: &KeyArgs) -> Result<AppEx
         }
         output::print_stdout(&text)?;
     }
+
     Ok(AppExitCode::Done)
 }
 
@@ -267,6 +272,7 @@ pub(super) fn diff(context: &SnapshotContext, args: &DiffArgs) -> Result<AppExit
     };
     let differences =
         browse::differences(&keys(&args.first)?, &keys(&args.second)?, &String::from_utf8_lossy(args.prefix.bytes()));
+
     let items: Vec<serde_json::Value> = differences
         .iter()
         .map(|(key, difference)| {
@@ -279,6 +285,7 @@ pub(super) fn diff(context: &SnapshotContext, args: &DiffArgs) -> Result<AppExit
             serde_json::json!({ "key": text, "key_hex": in_hex, "difference": word })
         })
         .collect();
+
     if !output::print_structured(&serde_json::json!({ "differences": items }), args.output)? {
         let mut text = String::new();
         for (key, difference) in &differences {
@@ -294,5 +301,6 @@ pub(super) fn diff(context: &SnapshotContext, args: &DiffArgs) -> Result<AppExit
             output::print_note("quorate: both snapshots have the same keys and values\n");
         }
     }
+
     Ok(AppExitCode::Done)
 }

@@ -26,7 +26,10 @@ fn known_gaps(reader: &ArchiveReader, index: &ArchiveIndex) -> Vec<HistoryGap> {
                 || (reader.last_recorded_revision(timeline).max(index.last_revision(timeline).unwrap_or(0)), u64::MAX),
                 |segment| (segment.name.first - 1, segment.name.first_ms),
             );
-            let (first, from_ms, timeline) = (Some(run.last + 1), run.last_ms, timeline.clone());
+
+            let first = Some(run.last + 1);
+            let from_ms = run.last_ms;
+            let timeline = timeline.clone();
             gaps.extend((last > run.last).then_some(HistoryGap {
                 kind: GapKind::Missing,
                 timeline,
@@ -37,6 +40,7 @@ fn known_gaps(reader: &ArchiveReader, index: &ArchiveIndex) -> Vec<HistoryGap> {
             }));
         }
     }
+
     gaps
 }
 
@@ -62,7 +66,8 @@ pub(super) async fn warn(
     let Ok(history) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return listed };
     let mut index = reader.catalog.seen();
     index.retain_timelines(|timeline| history.contains(timeline));
-    let listed_from = list.revisions.first().filter(|_| list.has_more).map(|oldest| oldest.time.ms);
+
+    let listed_from = if list.has_more { list.revisions.first().map(|oldest| oldest.time.ms) } else { None };
     let from_ms = listed_from.unwrap_or(*filter.times.start());
     let mut gaps = known_gaps(reader, &index);
     // A snapshot can be ahead of the segments for as long as the newest segment is open.
@@ -73,6 +78,7 @@ pub(super) async fn warn(
         let is_in_range = first <= *filter.revisions.end() && gap.last >= *filter.revisions.start();
         is_in_period && is_in_range && list.has_searched(&gap.timeline, first, gap.last)
     });
+
     for (at, gap) in gaps.iter().enumerate() {
         let is_asked = at + MAX_REFERRALS >= gaps.len();
         let servers = if is_asked { other_archives::servers_with(data, gap, filter).await } else { Vec::new() };
@@ -83,15 +89,19 @@ pub(super) async fn warn(
             zoned_time(gap.from_ms),
             other_archives::referral(&servers).map(|referral| format!(". {referral}")).unwrap_or_default()
         ));
-        let (timeline, first_revision) = (gap.timeline.clone(), gap.first.unwrap_or(gap.last));
+
+        let timeline = gap.timeline.clone();
+        let first_revision = gap.first.unwrap_or(gap.last);
         listed.push(ListedGap { timeline, first_revision, last_revision: gap.last, servers });
     }
+
     let starts = index.segments.iter().map(|segment| segment.name.first_ms);
     let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);
     let reaches_start = !list.has_more && list.is_at_start && from_ms < start_ms;
     if reaches_start && filter.times.start() < filter.times.end() && (from_ms > 0 || list.revisions.is_empty()) {
         output::print_note(&format!("quorate: the archive only goes back to {}\n", zoned_time(start_ms)));
     }
+
     // Only another server can show what is missing before the archive begins, or at the end of a timeline.
     if gaps.is_empty() && filter.namespace.is_none() && (reaches_start || history.past.len() > 1) {
         let is_missing = |change: &ListedRevision| {
@@ -106,6 +116,7 @@ pub(super) async fn warn(
                 && *time_ms >= from_ms
                 && index.segment_with(timeline, *revision).is_none()
         };
+
         for (node, change) in other_archives::missing_changes(data, filter, is_missing).await {
             output::print_stderr(&format!(
                 "quorate: warning: {node} has matching changes that are missing here, such as revision {} at {}\n",
@@ -116,5 +127,6 @@ pub(super) async fn warn(
             listed.push(ListedGap { timeline, first_revision: revision, last_revision: revision, servers: vec![node] });
         }
     }
+
     listed
 }

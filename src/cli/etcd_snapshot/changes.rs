@@ -102,17 +102,21 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
     block_on(async {
         let freshness = context.flush_archive().await;
         let mut reader = ArchiveReader::open(&locator).await?;
+
         let is_behind = freshness == ArchiveFreshness::Behind && reader.select(None, SHOWN).is_ok();
         let behind = is_behind.then(|| "etcd has newer changes that could not be archived".to_owned());
         for note in reader.notes().into_iter().chain(behind) {
             output::print_stderr(&format!("quorate: warning: {}\n", escape_control(&note)));
         }
+
         if args.windows {
             return print_windows(&reader, &reader.catalog.restorable_outline(|_| true).await?.windows(), args.output);
         }
+
         for warning in period_warnings(&mut reader, &filter).await {
             output::print_stderr(&format!("quorate: warning: {warning}\n"));
         }
+
         let list = reader.changes(&filter).await?;
         let undo = undo_command(context, &mut reader, &filter, &list, args.output).await;
         if args.output == OutputFormat::Table {
@@ -121,6 +125,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
         if list.revisions.is_empty() && filter.prefix.ends_with(b"*") {
             output::print_note("quorate: `*` is not a wildcard, and a prefix needs none\n");
         }
+
         let is_recording = freshness == ArchiveFreshness::Current;
         let gaps = change_gaps::warn(&context.stores.data, &reader, &filter, &list, is_recording).await;
         if args.output != OutputFormat::Table {
@@ -128,6 +133,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ChangesArgs) -> Result<AppEx
             let result = json!({ "changes": items, "has_more": list.has_more, "undo": undo, "gaps": gaps });
             output::print_structured(&result, args.output)?;
         }
+
         reader.unusable_files().map_or(Ok(AppExitCode::Done), |error| Err(error.into()))
     })?
 }
@@ -144,6 +150,7 @@ fn print_windows(
     if windows.is_empty() {
         reader.select(None, SHOWN)?;
     }
+
     let item = |window: &ArchiveWindow| {
         json!({
             "timeline": window.timeline,
@@ -157,13 +164,17 @@ fn print_windows(
     if output::print_structured(&json!({ "windows": windows.iter().map(item).collect::<Vec<_>>() }), format)? {
         return Ok(AppExitCode::Done);
     }
+
     let time = |ms, format| to_utc(ms).with_timezone(&Local).to_rfc3339_opts(format, true);
     // Without its milliseconds, the end of a window would select the state before the last write.
     let times = |one: &ArchiveWindow| [time(one.from_ms, SecondsFormat::Secs), time(one.to_ms, SecondsFormat::Millis)];
     let [from_width, to_width] = windows.first().map_or([0, 0], |window| times(window).map(|text| text.len()));
+
     let mut text = format!("{:<19} {:<from_width$}  {:<to_width$}  REVISIONS\n", "TIMELINE", "FROM", "TO");
     for (at, window) in windows.iter().enumerate() {
-        let (timeline, [from, to]) = (window.timeline.to_string(), times(window));
+        let timeline = window.timeline.to_string();
+        let [from, to] = times(window);
+
         if let Some(before) = windows[..at].iter().rfind(|before| before.timeline == window.timeline) {
             let _ = writeln!(text, "{:<19} gap of {}", "", revisions(window.first_revision - before.last_revision - 1));
         }
@@ -171,6 +182,7 @@ fn print_windows(
         let _ =
             writeln!(text, "{timeline:<19} {from}  {to}  {}-{}{whose}", window.first_revision, window.last_revision);
     }
+
     output::print_stdout(&text)?;
     Ok(AppExitCode::Done)
 }
@@ -205,6 +217,7 @@ async fn undo_command(
     let listed: Vec<_> =
         current.filter_map(|one| Some((one.point.revision, one.changes.get(&ChangeKind::Deleted)?))).collect();
     let oldest = listed.first()?.0;
+
     // A deleted namespace takes precedence, because Kubernetes also deletes keys routinely.
     let mut found = None;
     if let Some(name) = listed.iter().rev().find_map(|(_, keys)| namespace_named_by(&keys.first)) {
@@ -214,6 +227,7 @@ async fn undo_command(
         Some(namespace) => namespace,
         None => reader.last_deletion(filter).await?,
     };
+
     let deletion = found.selected?;
     let parts = listed.iter().filter(|(revision, _)| deletion.contains(*revision));
     let shared = parts
@@ -221,8 +235,10 @@ async fn undo_command(
         .reduce(|one, other| &one[..one.iter().zip(other).take_while(|(left, right)| left == right).count()])?;
     let prefix = if deletion.first_revision < oldest { &filter.prefix } else { shared };
     let keys = selection_arguments(prefix, found.namespace.as_deref().or(filter.namespace.as_deref()));
+
     // A script that runs the command without `--dry-run` has no terminal to answer on.
     let yes = if format == OutputFormat::Table { "" } else { " --yes" };
+
     // A revision in --since would count as the operator's choice to include any routine deletions.
     let is_chosen = deletion.first_revision == deletion.last_revision
         || filter.revisions.start() != ChangeFilter::default().revisions.start();
@@ -232,6 +248,7 @@ async fn undo_command(
         let since = if filter.has_start() { format!(" --since={}", rfc3339(deletion.first_ms)) } else { String::new() };
         format!("{since} --until={}:{timeline}", deletion.last_revision)
     };
+
     let command = format!("{}{}{limits}{yes}", with_given_flags("quorate undelete"), context.store_flags);
     Some(if keys.starts_with("-- ") {
         format!("{command} --dry-run {keys}")
@@ -244,8 +261,10 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
     let digits = list.revisions.iter().map(|one| one.point.revision.to_string().len() + 1);
     let width = digits.max().unwrap_or(0).max(10);
     let mut text = format!("{:<30}  {:>width$}  CHANGE\n", "TIME", "REVISION");
+
     for one in &list.revisions {
-        let (time, mark) = (zoned_time(one.time.ms), if one.time.is_late { '*' } else { ' ' });
+        let time = zoned_time(one.time.ms);
+        let mark = if one.time.is_late { '*' } else { ' ' };
         let discarded = if one.is_discarded { " (discarded by a restore)" } else { "" };
         for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
             let keys = match count {
@@ -256,6 +275,7 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
         }
     }
     output::print_stdout(&text)?;
+
     if list.revisions.iter().any(|one| one.time.is_late) {
         output::print_note("* This change was recorded late, so it was made at an unknown earlier time.\n");
     }

@@ -208,6 +208,7 @@ impl SnapshotContext {
         let data = DataDir::new(&config.data_dir);
         let said = cli_overrides(given);
         let mut provider = None;
+
         let running = match block_on(server_status::fetch(&data, REQUEST_TIMEOUT))? {
             Err(error) if !matches!(error, ControlError::NotRunning(_)) => {
                 let why = AppError::from(error).to_report();
@@ -219,18 +220,22 @@ impl SnapshotContext {
             }
             running => running.ok().filter(|status| !status.snapshots.dir.is_empty()),
         };
+
         let encryption = running.as_ref().and_then(|status| status.encryption.clone());
         if encryption.as_ref().is_some_and(|encryption| encryption.requires_signature) {
             keyring::require_signatures();
         }
         let encryption = encryption.unwrap_or_else(|| EncryptionStatus::of_config(&config.snapshot.encryption));
+
         let etcd = running.as_ref().map(|status| PathBuf::from(&status.etcd.binary)).filter(|path| path.is_file());
         // If the server runs an embedded etcd, a drill can choose among all embedded versions.
         let is_embedded = |path: &PathBuf| path.starts_with(data.unpacked()) || path.starts_with("/proc/self");
         let etcd = etcd.filter(|path| !is_embedded(path) || quorate_etcd::embedded::versions().is_empty());
+
         let is_archiving = running.as_ref().is_some_and(|status| status.archive.is_some());
         let dir_flag = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
         let has_quorum = running.as_ref().is_some_and(|status| status.member.is_some());
+
         let (usual, node, configured) = if let Some(status) = running {
             let s3 = match block_on(server_settings(&data, &said))? {
                 Some(theirs) => {
@@ -246,10 +251,12 @@ impl SnapshotContext {
             let dir = here.unwrap_or_else(|| config.snapshot.place(&data));
             (dir, config.node_name.clone(), config.snapshot.s3.clone())
         };
+
         let is_typed = matches!(given.options.get(ACCESS_KEY_OPTION), Some((_, OptionOrigin::CommandLine(_))));
         let has_key_of_environment = said.contains_key(ACCESS_KEY_OPTION) && !is_typed;
         let s3 = configured.with(&said)?;
         let is_on = said.contains_key(s3::ENABLE_OPTION).then_some(s3.is_on);
+
         let owner =
             SnapshotOwner { has_quorum, ..quorate_etcd::cluster::record_file::snapshot_owner(&data, &node, None) };
         let stores = SnapshotStores {
@@ -262,6 +269,7 @@ impl SnapshotContext {
             overrides: said,
             provider: provider.map(SharedCredentialsProvider::new),
         };
+
         let mut config = config.clone();
         config.etcd.binary = config.etcd.binary.or(etcd);
         let store_flags = dir_flag + &s3_flags(given);
@@ -278,7 +286,8 @@ impl SnapshotContext {
 
     /// Returns the command that abandons a timeline in these stores. The operator has to fill in the timelines.
     pub(in crate::cli) fn abandon_command(&self, given: &RawOptions) -> String {
-        let file = self.config.token_file.as_ref().filter(|_| given.options.contains_key(options::TOKEN_FILE.name));
+        let is_file_given = given.options.contains_key(options::TOKEN_FILE.name);
+        let file = if is_file_given { self.config.token_file.as_ref() } else { None };
         let token = file.map(|file| format!(" --token-file={}", shell::quote_path(file))).unwrap_or_default();
         format!(
             "{} TIMELINE --keep OTHER{}{token}",
@@ -352,7 +361,9 @@ impl SnapshotContext {
     }
 
     fn fetch_as(&self, named: &str, request: &FetchRequest<'_>) -> Result<DownloadedSnapshot, AppError> {
-        let (data, given) = (&self.stores.data, Path::new(named));
+        let data = &self.stores.data;
+        let given = Path::new(named);
+
         if let Some(retired) = retired::named(data, given) {
             return self.export_data_dir(&retired, export::retired_member(data, &retired)?);
         }
@@ -361,17 +372,20 @@ impl SnapshotContext {
         {
             return self.export_data_dir(given, member);
         }
+
         let locator = self.locator(request.which);
         let flush = async {
             let freshness = self.flush_archive().await;
             // The server's local archive says nothing about how recent the copy in the bucket is.
             if self.stores.is_local(request.which.local) { freshness } else { ArchiveFreshness::Unknown }
         };
+
         let scratch = |step| {
             let dir = temporary_dir(request.near)?;
             let path = if step == FetchStep::Download { dir.proc_path() } else { dir.path().to_path_buf() };
             Ok(ScratchDir { path, pending: Some(dir) })
         };
+
         let (fetched, origin) = block_on(async {
             let (resolved, origin) = if request.refuses_discarded {
                 let intent = backup_plan::intent(RestoreEntrance::Restore, named, self.accepted);
@@ -387,6 +401,7 @@ impl SnapshotContext {
             if request.refuses_uncertain && resolved.snapshot().is_none() {
                 resolved.provenance(&locator).await.refuse_uncertain()?;
             }
+
             let bar: Mutex<Option<ProgressDisplay>> = Mutex::new(None);
             let job = JobControl::default().reporting_to(Arc::new(move |step, done, all| {
                 bar.lock().get_or_insert_with(|| ProgressDisplay::new(step)).set(done, all);
@@ -394,6 +409,7 @@ impl SnapshotContext {
             let options = FetchOptions { history: request.history, job, ..FetchOptions::default() };
             Ok::<_, AppError>((resolved.fetch(&options, scratch).await?, origin.notes))
         })??;
+
         let FetchedBackup { path, manifest, shown, summary, notes, source, scratch, .. } = fetched;
         if let Some(summary) = summary {
             output::print_note(&format!("quorate: using {summary}\n"));
@@ -401,7 +417,9 @@ impl SnapshotContext {
         for note in origin.iter().chain(&notes) {
             output::print_stderr(&format!("quorate: note: {}\n", escape_control(note)));
         }
-        Ok(DownloadedSnapshot { path, shown, manifest: manifest.filter(|_| scratch.is_some()), source, _dir: scratch })
+
+        let manifest = if scratch.is_some() { manifest } else { None };
+        Ok(DownloadedSnapshot { path, shown, manifest, source, _dir: scratch })
     }
 
     /// Like `fetch_from`, but a moment also has the earlier versions of its keys if `needs_history` is true.
@@ -440,6 +458,7 @@ impl SnapshotContext {
         let dir = durable::create_pending_dir(&data.db().join(DOWNLOAD_DIR_LABEL))?;
         interrupt::remove_on_interrupt(dir.path());
         let database = dir.path().join("db");
+
         let job = JobControl::default();
         interrupt::cancel_on_first_signal(&job);
         let mut bar = ProgressDisplay::new("reading the old data");
@@ -452,6 +471,7 @@ impl SnapshotContext {
         })?;
         interrupt::forget_job();
         made?;
+
         Ok(DownloadedSnapshot {
             shown: path.display().to_string(),
             path: database,

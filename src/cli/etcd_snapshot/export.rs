@@ -39,32 +39,44 @@ diagnostic!(FileExists => PathInTheWay("choose another file name, or move that f
 
 pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExitCode, AppError> {
     let out = std::path::absolute(&args.file).on("resolve", &args.file)?;
-    let Some(dir) = out.parent().filter(|_| out.symlink_metadata().is_err()) else {
+    if out.symlink_metadata().is_ok() {
+        return Err(FileExists(out).into());
+    }
+    let Some(dir) = out.parent() else {
         return Err(FileExists(out).into());
     };
+
     let label = out.file_name().unwrap_or_default().to_string_lossy();
     let _ = durable::sweep_named(dir, &label);
+
     let got = context.fetch_for_export(&args.snapshot, &out)?;
     let snapshot = got.open()?;
     if snapshot.trailer.is_none() {
         return got.record_if_corrupt(Err(VerifyError::NoHash(snapshot.path)));
     }
+
     let size = snapshot.database_size + TRAILER_BYTES;
     OutOfSpace::check("the exported snapshot", size, host::free_bytes(dir), dir, "free some space there")?;
+
     let (draft, file) = PendingFile::create(dir, &label, PRIVATE_FILE_MODE)?;
     let mut progress = ProgressDisplay::new("exporting");
     durable::copy(&snapshot.database, &file, &mut |done| progress.set(done, size)).on("write", &out)?;
     durable::sync(&file, &out)?;
+
     let verified = verify::verify(draft.path(), VerifyOptions::default(), &mut |_, _| ControlFlow::Continue(()));
     drop(progress);
     let draft_path = draft.path().display().to_string();
     let verified =
         got.record_if_corrupt(verified).map_err(|failure| failure.to_report().renamed(&draft_path, &got.shown))?;
+
     if draft.publish(&out)?.is_some() {
         return Err(FileExists(out).into());
     }
-    let (path, inspection) = (escape_control(&shell::quote_path(&out)), &verified.inspection);
+
+    let path = escape_control(&shell::quote_path(&out));
+    let inspection = &verified.inspection;
     output::print_result(&format!("{path}: {}, revision {}, verified\n", format_bytes(size), inspection.revision))?;
+
     if snapshot.is_encrypted {
         output::print_note("quorate: this file is not encrypted, so delete it once you no longer need it\n");
     }
@@ -77,6 +89,7 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
              `quorate etcd-snapshot restore` repairs it\n",
         );
     }
+
     let own = match context.config.external {
         Some(_) => format!("quorate etcd-snapshot restore {path} --members-out ./restored"),
         // The flags name the source of the data, which the server that restores it must not inherit.

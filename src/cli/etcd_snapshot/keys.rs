@@ -166,10 +166,12 @@ impl KeyReport {
         let configured = token.chain(recipients.iter().cloned());
         let mut items: BTreeMap<KeyId, KeyItem> =
             configured.map(|key| (key.id.clone(), KeyItem::new(&key, keys))).collect();
+
         // Of the copies of a snapshot, keep one that has a manifest.
         all.sort_by_key(|listed| (listed.manifest.is_none(), std::cmp::Reverse(listed.created)));
         let mut seen = BTreeSet::new();
         all.retain(|listed| seen.insert((listed.name.clone(), listed.size)));
+
         let mut report = Self::default();
         for listed in all {
             let encryption = listed.manifest.as_ref().and_then(|manifest| manifest.encryption.as_ref());
@@ -177,6 +179,7 @@ impl KeyReport {
             for key in needed {
                 items.entry(key.id.clone()).or_insert_with(|| KeyItem::new(key, keys)).add_snapshot(&listed);
             }
+
             if !appears_encrypted(&listed.name, listed.is_encrypted()) {
                 report.plain_snapshots += 1;
             } else if needed.is_empty() {
@@ -185,6 +188,7 @@ impl KeyReport {
                 report.without_key.push(listed.name);
             }
         }
+
         report.items = items.into_values().collect();
         report.items.sort_by_key(|item| (item.kind, std::cmp::Reverse(item.newest_at)));
         report
@@ -201,6 +205,7 @@ impl KeyReport {
         let now = clock::unix_seconds(clock::now());
         let rows: Vec<_> = self.items.iter().map(|item| item.cells(now)).collect();
         let mut text = table(&head, &rows, true, None).unwrap_or_default();
+
         if !is_encryption_on {
             text += "New snapshots are not encrypted here, because etcd-snapshot-encryption is off.\n";
         }
@@ -212,12 +217,14 @@ impl KeyReport {
             let _ =
                 writeln!(text, "The archive of changes has {}.", plural(self.plain_archive_files, "unencrypted file"));
         }
+
         for (what, names) in
             [("No key here opens", &self.without_key), ("No manifest lists the keys of", &self.unknown_keys)]
         {
             if names.is_empty() {
                 continue;
             }
+
             let _ = writeln!(text, "{what} {}:", plural(names.len(), "snapshot"));
             for name in names.iter().take(MAX_NAMED_SNAPSHOTS) {
                 let _ = writeln!(text, "  {}", escape_control(name));
@@ -226,6 +233,7 @@ impl KeyReport {
                 let _ = writeln!(text, "  and {} more (-o json lists all)", names.len() - MAX_NAMED_SNAPSHOTS);
             }
         }
+
         text
     }
 }

@@ -141,15 +141,18 @@ fn print_listing(
 ) -> Result<AppExitCode, AppError> {
     let server = args.all_nodes.then_some(node);
     let mut items: Vec<SnapshotCopy> = entries.into_iter().map(|entry| SnapshotCopy::new(entry, server)).collect();
+
     if args.all_nodes {
         let answers = block_on(other_servers::snapshots(target, other_servers::COMMAND_TIMEOUT))??;
         if let Err(incomplete) = all_nodes::merge(&mut items, answers) {
             failed.get_or_insert(incomplete.into());
         }
     }
+
     if let Some(by) = args.sort_by {
         ls_table::sort(&mut items, by);
     }
+
     if !output::print_structured(&Items { items: &items }, output_format(args))? {
         if args.sort_by.is_none() {
             items.sort_by(|left, right| (left.taken_at, &left.name).cmp(&(right.taken_at, &right.name)));
@@ -163,6 +166,7 @@ fn print_listing(
             output::print_note(&format!("quorate: there are no snapshots in {}\n", places.join(" or ")));
         }
     }
+
     match failed {
         Some(failure) => Err(failure),
         None => Ok(AppExitCode::Done),
@@ -170,7 +174,8 @@ fn print_listing(
 }
 
 fn render_table(items: &[SnapshotCopy], args: &LsArgs) -> String {
-    let (columns, now) = (output::terminal_width(), clock::unix_seconds(clock::now()));
+    let columns = output::terminal_width();
+    let now = clock::unix_seconds(clock::now());
     match args.output {
         ListFormat::Name => ls_table::render_names(items),
         ListFormat::Wide => ls_table::render_wide(items, !args.no_headers, columns, now),

@@ -118,6 +118,7 @@ pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Opt
     let has_nodes = has_several_nodes(items);
     let mut head = with_node_cell(head.to_vec(), has_nodes.then_some(TableColumn::left("NODE")));
     head.push(TableColumn::left("WHERE"));
+
     let rows: Vec<Vec<String>> = group(items.to_vec())
         .iter()
         .map(|row| {
@@ -133,6 +134,7 @@ pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Opt
             cells
         })
         .collect();
+
     let lengths = rows.iter().map(|row| output::width(&row[0]));
     let mut lengths: BTreeSet<usize> = lengths.chain([0]).collect();
     while let Some(longest) = lengths.pop_last() {
@@ -142,6 +144,7 @@ pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Opt
             std::iter::once(name).chain(row[1..].iter().cloned()).collect()
         };
         let cells: Vec<Vec<String>> = rows.iter().map(without).collect();
+
         if let Some(text) = table(&head, &cells, with_head, columns) {
             let (head, lines) = text.split_at(if with_head { text.find('\n').map_or(0, |end| end + 1) } else { 0 });
             let named = rows
@@ -151,6 +154,7 @@ pub(super) fn render_short(items: &[SnapshotCopy], with_head: bool, columns: Opt
             return head.to_owned() + &named.collect::<String>();
         }
     }
+
     // The terminal is too narrow for any layout, so let the lines wrap.
     table(&head, &rows, with_head, None).unwrap_or_default()
 }
@@ -174,6 +178,7 @@ pub(super) fn render_wide(items: &[SnapshotCopy], with_head: bool, columns: Opti
     ];
     let has_nodes = has_several_nodes(items);
     let head = with_node_cell(head.to_vec(), has_nodes.then_some(TableColumn::left("Node")));
+
     let unknown = || "-".to_owned();
     let rows: Vec<Vec<String>> = items
         .iter()
@@ -192,6 +197,7 @@ pub(super) fn render_wide(items: &[SnapshotCopy], with_head: bool, columns: Opti
             with_node_cell(cells, has_nodes.then(|| node_cell(item)))
         })
         .collect();
+
     table(&head, &rows, with_head, columns)
         .unwrap_or_else(|| render_blocks(items, columns.unwrap_or(output::DEFAULT_WIDTH), now))
 }
@@ -204,25 +210,30 @@ fn created_cell(item: &SnapshotCopy, is_local: bool) -> String {
 /// Formats each snapshot as a block of lines.
 fn render_blocks(items: &[SnapshotCopy], columns: usize, now: u64) -> String {
     const INDENT: usize = 12;
+
     let has_nodes = has_several_nodes(items);
     let mut text = String::new();
     for row in group(items.to_vec()) {
         let item = &row.copies[0];
         let _ = writeln!(text, "{}", escape_control(&item.name));
+
         let mut line = |name: &str, value: &str| {
             let _ = writeln!(text, "  {name:<10}{}", output::wrap_text(value, INDENT, columns));
         };
+
         for (index, item) in row.copies.iter().enumerate() {
             // Omit the name, which is printed above.
             let place = item.location.strip_suffix(item.name.as_str()).unwrap_or(&item.location);
             let location = output::truncate_middle(&escape_control(place), columns.saturating_sub(INDENT));
             line(if index == 0 { "location" } else { "" }, &location);
         }
+
         if has_nodes {
             line("node", &node_cell(item));
         }
         line("size", &format_bytes(item.size));
         line("created", &format!("{} ({})", created_cell(item, true), format_ago(item.taken_at, now)));
+
         let mut facts = Vec::new();
         facts.extend(item.revision.map(|revision| format!("revision {revision}")));
         facts.extend(item.keys.map(|keys| format!("{keys} keys")));
@@ -230,8 +241,10 @@ fn render_blocks(items: &[SnapshotCopy], columns: usize, now: u64) -> String {
         if !facts.is_empty() {
             line("contents", &facts.join(", "));
         }
+
         line("status", &status_cell(&row.copies));
     }
+
     text
 }
 

@@ -19,7 +19,9 @@ impl MemberSteps<'_> {
     /// Returns the steps as text. Each command is on its own line, indented by six spaces.
     pub(super) fn render(&self) -> String {
         let tag = format!("{:016x}", self.cluster_id);
-        let (old, rejected) = (format!("\"$DATA/member.before-{tag}\""), format!("\"$DATA/member.restored-{tag}\""));
+        let old = format!("\"$DATA/member.before-{tag}\"");
+        let rejected = format!("\"$DATA/member.restored-{tag}\"");
+
         let (stop, start) = if self.is_kubernetes {
             (
                 "stop kube-apiserver and then etcd. With kubeadm, move\n   kube-apiserver.yaml and etcd.yaml out of \
@@ -29,12 +31,14 @@ impl MemberSteps<'_> {
         } else {
             ("stop etcd's clients and then etcd", "Then start its clients.")
         };
+
         let mut text = format!(
             "1. On ALL members, {stop}.\n\
              2. Copy each member's directory to the same path on its machine.\n\
              3. On each member, set DATA to etcd's --data-dir, such as DATA=/var/lib/etcd.\n   \
              Then run that member's command, which keeps the current data.\n"
         );
+
         for name in self.members {
             let restored = shell::quote_path(&self.out.join(name).join("member"));
             let _ = writeln!(
@@ -43,12 +47,14 @@ impl MemberSteps<'_> {
                  cp -a {restored} \"$DATA/\" && chown -R --reference=\"$DATA\" \"$DATA/member\" && sync"
             );
         }
+
         let _ = write!(
             text,
             "4. Start etcd on all members with its usual flags, but without\n   --force-new-cluster. {start}\n\n\
              To go back, repeat step 1, run this on each member, and repeat step 4:\n      \
              mv -T \"${{DATA:?}}/member\" {rejected} && mv -T {old} \"$DATA/member\"\n"
         );
+
         if self.is_kubernetes {
             text += "\nThe snapshot does not contain /etc/kubernetes/pki or the configuration for\nencryption at rest. \
                      On new machines, restore those from your own backup.\n";

@@ -136,20 +136,24 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
     if let SnapshotVerb::Save(save) = &args.verb {
         given = save.encryption.merged_over(&given);
     }
+
     // A save only needs read access to the configuration, because the running server uses its own settings.
     let intent =
         if matches!(args.verb, SnapshotVerb::Save(_)) { CommandAccess::Read } else { args.verb.command_access() };
     let config = load_config(&given, intent)?;
+
     interrupt::listen();
     if args.stores.quiet {
         output::set_quiet();
     }
+
     let dir = context::absolute_dir(args.stores.dir.as_deref())?;
     let mut repeated = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
     if matches!(args.verb, SnapshotVerb::Save(_)) {
         repeated += &context::s3_flags(&given);
     }
     repeat_snapshot_flag(&repeated);
+
     if let SnapshotVerb::Save(save) = &args.verb
         && (config.etcd_server.is_none() || save.etcd.has_endpoints())
     {
@@ -161,12 +165,14 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
             EtcdTarget::Own | EtcdTarget::Monitored(_) => {}
         }
     }
+
     let target = request::target(&config)?;
     if target.is_remote()
         && let Some(done) = run_on_server(&target, &given, args)
     {
         return done;
     }
+
     let context = || SnapshotContext::load(&config, &given, dir.clone());
     let keys = &args.stores.keys;
     match &args.verb {
@@ -223,6 +229,7 @@ fn run_on_server(
     if is_asked && let Err(refusal) = args.stores.keys.refuse_for_server() {
         return Some(Err(refusal.into()));
     }
+
     match &args.verb {
         SnapshotVerb::Save(args) => Some(save::run(target, given, None, args)),
         SnapshotVerb::Ls(args) => Some(ls::run_on_server(target, given, args)),

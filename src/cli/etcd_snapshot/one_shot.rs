@@ -95,6 +95,7 @@ impl OneShotBackup<'_> {
     pub(super) async fn run(&self) -> Result<OneShotOutcome, AppError> {
         let target = self.s3.is_on.then(|| self.s3.target()).transpose()?;
         let (dir, temporary) = self.prepare_dir()?;
+
         let bucket = async {
             let Some(target) = target else { return Ok(None) };
             let store = S3Store { bucket: Bucket::connect(target, None).await?, cache: None };
@@ -106,21 +107,26 @@ impl OneShotBackup<'_> {
             let newest = listed.iter().filter_map(|listed| taken_at(&listed.name)).max();
             Ok::<_, AppError>(Some((store, newest.unwrap_or(0))))
         };
+
         // If the bucket is unusable, a local snapshot is still better than none.
         let (remote, mut upload_failure) = match bucket.await {
             Ok(remote) => (remote, None),
             Err(failure) if temporary.is_some() => return Err(failure),
             Err(failure) => (None, Some(failure)),
         };
-        let (job, begun) = (JobControl::default(), clock::monotonic());
+
+        let job = JobControl::default();
+        let begun = clock::monotonic();
         interrupt::cancel_on_first_signal(&job);
         let manifest = Box::pin(self.save(&dir, remote.as_ref().map_or(0, |(_, newest)| *newest), &job)).await?;
         let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+
         let remote = remote.map(|(store, _)| store);
         if let Some(store) = &remote {
             upload_failure = upload_snapshot(&store.bucket, &dir, &manifest, &job).await.err();
         }
         interrupt::forget_job();
+
         let path = dir.join(&manifest.name);
         let mut saved = SaveSnapshotResponse { manifest, path, upload: None, remote_only: false, took_ms };
         if let Some(failure) = upload_failure {
@@ -134,6 +140,7 @@ impl OneShotBackup<'_> {
             let failure = with_context(&failure, "the snapshot is saved on this machine, but its upload failed");
             return Ok(OneShotOutcome { saved, failure: Some(failure) });
         }
+
         saved.upload = remote.as_ref().map(|store| Ok(store.location(&saved.manifest.name)));
         saved.remote_only = temporary.is_some();
         let local = temporary.is_none().then_some(LocalStore(dir));
@@ -182,13 +189,16 @@ impl OneShotBackup<'_> {
             last_named: named_here.fold(last_named, u64::max),
             job: job.clone(),
         };
+
         let mut progress = ProgressDisplay::new("saving");
         let mut saving =
             std::pin::pin!(quorate_snapshot::external::save(&self.etcd, request, |done, all| progress.set(done, all)));
+
         let Some(limit) = self.config.snapshot.timeout else { return saving.await };
         if let Ok(saved) = tokio::time::timeout(limit, &mut saving).await {
             return saved;
         }
+
         job.cancel();
         // Wait for the save to remove its files.
         saving.await.map_err(|_| ServerSnapshotError::TooLong(limit).into())
@@ -202,11 +212,14 @@ impl OneShotBackup<'_> {
         remote: Option<S3Store>,
     ) -> Result<(), AppError> {
         let unfinished = |failure| with_context(&failure, "the snapshot is saved, but older snapshots were not pruned");
-        let (mut rollback, mut here) = (None, Vec::new());
+
+        let mut rollback = None;
+        let mut here = Vec::new();
         if let Some(store) = &local {
             rollback = check_history(store, &[], saved).await.map_err(unfinished)?;
             here = store.list().await.map_err(unfinished)?;
         }
+
         if let Some(store) = &remote {
             match check_history(store, &here, saved).await {
                 Err(failure) if !self.has_retention() && is_listing_denied(store).await => {
@@ -218,6 +231,7 @@ impl OneShotBackup<'_> {
                 found => rollback = found.map_err(unfinished)?.or(rollback),
             }
         }
+
         self.prune(saved, local).await.map_err(unfinished)?;
         if let Some(rollback) = rollback {
             return Err(BackupError::WentBack { next: rollback.next_step(&self.config.invocation), rollback }.into());
@@ -233,6 +247,7 @@ impl OneShotBackup<'_> {
         if !self.has_retention() {
             return Ok(());
         }
+
         let command = PruneCommand {
             base: self.base.clone(),
             node: None,
@@ -252,6 +267,7 @@ impl OneShotBackup<'_> {
             overrides: self.s3_overrides.clone(),
             provider: None,
         };
+
         let pruned = prune::prune(&stores, &command).await;
         for item in pruned.items.iter().filter(|item| item.outcome() == PruneAction::Drop) {
             output::print_note(&format!("quorate: pruned {}\n", escape_control(&item.location)));
@@ -293,8 +309,11 @@ async fn check_history(
 /// Uploads the snapshot, verifies the stored object and writes its manifest. Cancelling `job` aborts the upload.
 async fn upload_snapshot(bucket: &Bucket, dir: &Path, manifest: &Manifest, job: &JobControl) -> Result<(), AppError> {
     key_files::required_before_backup(key_files::publish_in_bucket(bucket).await)?;
-    let (done, multipart) = (Arc::new(AtomicU64::new(0)), Mutex::new(None));
+
+    let done = Arc::new(AtomicU64::new(0));
+    let multipart = Mutex::new(None);
     let notify = |id: &str, state| *multipart.lock() = (state == MultipartState::Created).then(|| id.to_owned());
+
     let mut progress = ProgressDisplay::new("uploading");
     let sent = {
         let mut sending = std::pin::pin!(send_snapshot(bucket, dir, manifest, notify, &done));
@@ -306,6 +325,7 @@ async fn upload_snapshot(bucket: &Bucket, dir: &Path, manifest: &Manifest, job: 
             }
         }
     };
+
     let Some(sent) = sent else {
         let unfinished = multipart.lock().take();
         if let Some(id) = unfinished {
@@ -313,5 +333,6 @@ async fn upload_snapshot(bucket: &Bucket, dir: &Path, manifest: &Manifest, job: 
         }
         return Err(SaveError::Cancelled.into());
     };
+
     Ok(listing::write_manifest(bucket, manifest, &sent?).await?)
 }

@@ -99,7 +99,8 @@ fn print_outcome(pruned: PruneOutcome, node: &str, args: &PruneArgs) -> Result<A
     if !output::print_structured(&serde_json::json!({ "items": items }), args.output)? {
         print_decisions(&items, args.dry_run)?;
         if items.is_empty() && failed.is_none() {
-            let (base, places) = (&args.name, escape_control(&places.join(" or ")));
+            let base = &args.name;
+            let places = escape_control(&places.join(" or "));
             output::print_note(&format!(
                 "quorate: there are no snapshots named {base}-{}-… in {places}\n",
                 escape_control(node)
@@ -127,7 +128,8 @@ fn print_decisions(items: &[PrunedSnapshot], dry_run: bool) -> Result<(), AppErr
         }
     }
     let of = |action: PruneAction| items.iter().filter(|item| item.outcome() == action).count();
-    let (deleted, failed) = (of(PruneAction::Drop), of(PruneAction::Failed));
+    let deleted = of(PruneAction::Drop);
+    let failed = of(PruneAction::Failed);
     let kept = items.len() - deleted - failed;
     let failed = if failed == 0 { String::new() } else { format!(", {failed} could not be deleted") };
     let line = if dry_run {

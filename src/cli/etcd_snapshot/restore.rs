@@ -161,11 +161,13 @@ pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Resul
     let Some(out) = &args.data_dir_out else {
         return restore_members::run(context, args.for_all_members(&named)?).map(|_| AppExitCode::Done);
     };
+
     let membership = parse_membership(args)?;
     let builder = DataDirBuilder::open(context, &named, out, args.skip_hash_check)?;
     let target = builder.target_version(args.target_version)?;
     let member = membership.named(&args.name).map(|member| member.id).unwrap_or_default();
     let cluster = membership.cluster_id;
+
     let blueprint = DataDirSpec {
         name: args.name.clone(),
         membership,
@@ -176,8 +178,10 @@ pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Resul
         allow_empty: args.allow_empty,
         keeps_leases: true,
     };
+
     let draft = builder.create_draft(1)?;
     let built = builder.build(&draft, None, &blueprint)?;
+
     let summary = format!(
         "{}: {}, revision {}, for etcd {}; member {} ({member:x}) of cluster {cluster:x}, {}\n",
         escape_control(&out.display().to_string()),
@@ -187,6 +191,7 @@ pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Resul
         escape_control(&args.name),
         format_bytes(built.size)
     );
+
     // Move `member` last, because etcd treats any directory that contains `member` as a data directory.
     builder.publish(draft, &["name", "member"], &built, &summary)?;
     Ok(AppExitCode::Done)

@@ -70,7 +70,8 @@ impl DataDirBuilder {
         let notify = &mut |done, all| progress.set(done, all);
         let built = build::build(&self.snapshot, &dir, spec, &JobControl::default(), notify);
         drop(progress);
-        let (held, shown) = (root.display().to_string(), draft.path().display().to_string());
+        let held = root.display().to_string();
+        let shown = draft.path().display().to_string();
         Ok(self.source.record_if_corrupt(built).map_err(|failure| failure.to_report().renamed(&held, &shown))?)
     }
 

@@ -94,13 +94,17 @@ fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListErro
 
 pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -> Result<BuiltMembers, AppError> {
     let builder = DataDirBuilder::open(context, args.snapshot, args.out, args.skip_hash)?;
-    let (got, snapshot) = (&builder.source, &builder.snapshot);
+    let got = &builder.source;
+    let snapshot = &builder.snapshot;
+
     let manifest = got.manifest.clone().or_else(|| list::at(&got.path)?.manifest);
     let members = args.members.map_or_else(|| got.record_if_corrupt(recorded_voters(manifest, snapshot)), Ok)?;
     let names = directory_names(&members)?;
+
     let token = random::cluster_token().map_err(system_error("get random numbers"))?;
     let membership = InitialMembership::new(&members, &token).map_err(MemberListError::from)?;
     let target = builder.target_version(args.target)?;
+
     // The revision comes from the clock, so it is also above the revisions that clients saw after the snapshot.
     let bump = RevisionBump::choose(args.bump, 0, clock::now());
     let mut spec = DataDirSpec {
@@ -113,6 +117,7 @@ pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -
         allow_empty: args.allow_empty,
         keeps_leases: args.keeps_leases,
     };
+
     let draft = builder.create_draft(spec.membership.count())?;
     let mut last = None;
     for name in &names {
@@ -120,6 +125,7 @@ pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -
         last = Some(builder.build(&draft, Some(name), &spec)?);
     }
     let built = last.ok_or(MemberListError::Membership(MembershipError::Empty))?;
+
     let out = std::path::absolute(args.out).on("resolve", args.out)?;
     let cluster_id = spec.membership.cluster_id;
     let steps =
@@ -132,9 +138,11 @@ pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -
         built.inspection.revision,
         steps.render()
     );
+
     durable::write_file(&draft.proc_path().join(STEPS_FILE), text.as_bytes(), PRIVATE_FILE_MODE)?;
     let entries: Vec<&str> = names.iter().map(String::as_str).chain([STEPS_FILE]).collect();
     builder.publish(draft, &entries, &built, if args.prints_steps { &text } else { "" })?;
+
     let saved = escape_control(&out.join(STEPS_FILE).display().to_string());
     output::print_note(&format!("quorate: these steps are also in {saved}\n"));
     Ok(BuiltMembers { members: names, keys: built.inspection.keys, revision: built.inspection.revision })

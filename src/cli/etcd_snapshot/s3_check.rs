@@ -35,7 +35,8 @@ const SECOND_COLUMN_OFFSET: usize = 18;
 pub(super) fn run(context: &SnapshotContext, args: &S3CheckArgs) -> Result<AppExitCode, AppError> {
     let (mut steps, policy, shown) = runtime()?.block_on(async {
         let bucket = context.stores.bucket_to_check().await?;
-        let (policy, shown) = (check::policy_for(&bucket), bucket.target().to_string());
+        let policy = check::policy_for(&bucket);
+        let shown = bucket.target().to_string();
         Ok::<_, AppError>((check::check(&bucket).await, policy, shown))
     })?;
     if context.has_key_from_environment() {
@@ -108,7 +109,8 @@ fn render_table(checked: &S3CheckResponse) -> String {
         }
     }
     let verdict = if checked.good { "snapshots can be stored in" } else { "snapshots CANNOT be stored in" };
-    let (place, policy) = (escape_control(&checked.place), &checked.policy);
+    let place = escape_control(&checked.place);
+    let policy = &checked.policy;
     let _ = writeln!(text, "\n{verdict} {place}\n\nMinimum permissions for the access key:\n{policy}");
     text
 }

@@ -122,6 +122,7 @@ pub(super) fn run(
         return Err(SaveUsageError::Rules.into());
     }
     args.encryption.refuse_for_server()?;
+
     let request = SaveSnapshotRequest {
         name: args.name.clone(),
         dir,
@@ -132,6 +133,7 @@ pub(super) fn run(
         requires_encryption: !target.is_remote() && keyring::settings().is_on(),
     };
     let is_elsewhere = request.dir.is_some();
+
     interrupt::set_message(SAVE_INTERRUPTED);
     let mut progress = ProgressDisplay::new("saving");
     let look = "quorate etcd-snapshot ls";
@@ -143,6 +145,7 @@ pub(super) fn run(
     })?;
     drop(progress);
     interrupt::set_message("");
+
     print_saved(saved, is_elsewhere, " and removed from this server (etcd-s3-only)", args)
 }
 
@@ -162,11 +165,14 @@ pub(super) fn run_once(
         usual_dir = Some(config.snapshot.place(&config.data()));
     } else if config.data().server().exists() {
         // Keep the snapshots of another etcd out of the local server's stores, unless the command line asks for them.
-        (s3.is_on, usual_dir) = (s3.is_on && s3_overrides.contains_key(ENABLE_OPTION), None);
+        s3.is_on = s3.is_on && s3_overrides.contains_key(ENABLE_OPTION);
+        usual_dir = None;
     }
+
     if !s3.is_on && s3_overrides.contains_key(ETCD_S3_BUCKET.name) && !s3_overrides.contains_key(ENABLE_OPTION) {
         return Err(SaveUsageError::BucketWithoutS3.into());
     }
+
     let packing = args.compression().map(|word| Compression::named(&word).ok_or(SaveUsageError::Compression));
     let backup = OneShotBackup {
         config,
@@ -180,6 +186,7 @@ pub(super) fn run_once(
         labels: args.labels.iter().cloned().collect(),
         rules: args.rules.policy(),
     };
+
     let OneShotOutcome { saved, failure } =
         crate::cli::process::runtime()?.block_on(Box::pin(backup.run())).map_err(without_server_hint)?;
     let is_local = !saved.remote_only;
@@ -208,14 +215,16 @@ fn print_saved(
 ) -> Result<AppExitCode, AppError> {
     let SaveSnapshotResponse { manifest, path, upload, remote_only, took_ms } = saved;
     let encrypted = manifest.encryption.as_ref().map(|keys| format!(", encrypted for {keys}")).unwrap_or_default();
+
     let here = SnapshotCopy::from_manifest(manifest.clone(), format!("file://{}", path.display()));
     let there = upload
         .as_ref()
         .and_then(|upload| upload.as_ref().ok())
         .map(|url| SnapshotCopy::from_manifest(manifest, url.clone()));
     let uploaded_to = there.as_ref().map(|there| there.location.clone());
-    let shown = there.as_ref().filter(|_| remote_only).unwrap_or(&here).clone();
+    let shown = if remote_only && let Some(there) = there { there } else { here };
     let item = SnapshotCopy { uploaded_to, ..shown };
+
     if !output::print_structured(&item, args.output)? {
         let name = if is_elsewhere { path.display().to_string() } else { item.name.clone() };
         let uploaded = match &item.uploaded_to {
@@ -223,11 +232,14 @@ fn print_saved(
             Some(url) => format!("; uploaded to {url}"),
             None => String::new(),
         };
-        let (size, revision) = (format_bytes(item.size), item.revision.unwrap_or_default());
+
+        let size = format_bytes(item.size);
+        let revision = item.revision.unwrap_or_default();
         let took = std::time::Duration::from_millis(took_ms).as_secs_f64();
         let line = format!("saved {name} ({size}, revision {revision}{encrypted}) in {took:.1} s{uploaded}");
         output::print_result(&format!("{}\n", output::fit_to_terminal(&escape_control(&line))))?;
     }
+
     match upload {
         Some(Err(report)) => Err(report.into()),
         _ => Ok(AppExitCode::Done),

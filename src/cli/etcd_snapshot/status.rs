@@ -36,6 +36,7 @@ pub(super) struct SnapshotStatusArgs {
 pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Result<AppExitCode, AppError> {
     let got = context.fetch(&args.snapshot, None)?;
     let path = &got.path;
+
     let mut progress = ProgressDisplay::new("verifying");
     let demands = VerifyOptions { skip_hash: args.skip_hash_check };
     let verified = verify::verify(path, demands, &mut |done, all| {
@@ -44,11 +45,13 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
     });
     drop(progress);
     let verified = got.record_if_corrupt(verified)?;
+
     let snapshot = file::open(path)?;
     let members = browse::members(&snapshot.database).map_err(|error| VerifyError::of(error, path, None))?;
     let inspection = &verified.inspection;
     let version = inspection.etcd_version().unwrap_or_default();
     let hash_is_there = snapshot.trailer.is_some();
+
     let listed: Vec<serde_json::Value> = members
         .iter()
         .map(|member| {
@@ -57,6 +60,7 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
             })
         })
         .collect();
+
     // The first five fields have the same names as in etcdutl's output.
     let item = serde_json::json!({
         "hash": inspection.status_hash,
@@ -74,10 +78,12 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
     if output::print_structured(&item, args.output)? {
         return Ok(AppExitCode::Done);
     }
+
     let mut text = output::fit_to_terminal(&escape_control(&got.shown)) + "\n";
     let mut row = |name: &str, value: String| {
         let _ = writeln!(text, "  {name:<10}{}", output::wrap_text(&value, 12, output::DEFAULT_WIDTH));
     };
+
     row("hash", format!("{:x}", inspection.status_hash));
     row("revision", inspection.revision.to_string());
     row("keys", format!("{} ({} records, including history and metadata)", inspection.keys, inspection.total_pairs));
@@ -90,10 +96,12 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
             if snapshot.is_encrypted { " (encrypted)" } else { "" }
         ),
     );
+
     let version = inspection.storage_version.as_ref().map(|version| format!("storage {version}"));
     let version =
         version.into_iter().chain(inspection.cluster_version.iter().map(|version| format!("cluster {version}")));
     row("version", version.collect::<Vec<_>>().join(", "));
+
     for (index, member) in members.iter().enumerate() {
         let learner = if member.is_learner { ", a learner" } else { "" };
         let urls = member.peer_urls.join(",");
@@ -102,6 +110,7 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
             escape_control(&format!("{} ({:x}) at {urls}{learner}", member.name, member.id)),
         );
     }
+
     row(
         "verified",
         if hash_is_there {
@@ -110,6 +119,7 @@ pub(super) fn run(context: &SnapshotContext, args: &SnapshotStatusArgs) -> Resul
             "every page and every record (the file has no SHA-256 checksum)".into()
         },
     );
+
     output::print_stdout(&text)?;
     Ok(AppExitCode::Done)
 }

@@ -114,15 +114,21 @@ fn filled_in(root: &Command, line: &TypedLine<'_>, hint: &Hint, name: Option<&st
             omits_flags: false,
         });
     }
+
     let mut words: Vec<String> = hint.command.split(' ').skip(1).filter_map(|word| with_name(word, name)).collect();
+
     // etcdctl's `snapshot save` takes a path. Only a snapshot without a server can be saved to any directory.
     let has_endpoints = line.has_flag("endpoints") || line.has_flag("endpoint");
-    if let Some(path) = name.map(Path::new).filter(|_| has_endpoints && hint.command.ends_with("save --name={}")) {
+    if let Some(path) = name.map(Path::new)
+        && has_endpoints
+        && hint.command.ends_with("save --name={}")
+    {
         let dir = path.parent().and_then(Path::to_str).filter(|dir| !dir.is_empty()).unwrap_or(".");
         words.retain(|word| flag_name(word) != "--name");
         words.push(format!("--dir={dir}"));
         words.extend(with_name("--name={}", path.file_stem().and_then(|stem| stem.to_str())));
     }
+
     let uses_name = hint.command.contains('{');
     let flags: Vec<&TypedFlag> = line.flags.iter().filter(|flag| !(uses_name && is_name_flag(flag))).collect();
     assemble(root, line, hint.advice, words, &flags)
@@ -154,6 +160,7 @@ fn assemble(
         command = subcommand;
         argv.extend(words.next());
     }
+
     let repeated: Vec<String> = flags.iter().filter_map(|flag| flag.spelled_for(command)).collect();
     if line.requests_help {
         argv.push("--help".to_owned());
@@ -162,6 +169,7 @@ fn assemble(
         argv.extend(repeated.iter().cloned());
         argv.extend(words.filter(|word| repeated.iter().all(|flag| flag_name(flag) != flag_name(word))));
     }
+
     let is_valid = root.clone().try_get_matches_from(&argv).err().is_none_or(|error| !error.use_stderr());
     let quoted: Vec<String> = argv.iter().map(String::as_str).map(quote_argument).collect();
     is_valid.then(|| CommandTip { advice, command: quoted.join(" "), omits_flags: repeated.len() < flags.len() })
@@ -174,7 +182,11 @@ fn flag_name(argument: &str) -> &str {
 
 /// Quotes an argument for a shell. For a flag, only the value is quoted.
 fn quote_argument(argument: &str) -> String {
-    match argument.split_once('=').filter(|_| argument.starts_with("--")) {
+    if !argument.starts_with("--") {
+        return shell::quote(argument);
+    }
+
+    match argument.split_once('=') {
         Some((_, HIDDEN)) => argument.to_owned(),
         Some((flag, value)) => format!("{flag}={}", shell::quote(value)),
         None => shell::quote(argument),

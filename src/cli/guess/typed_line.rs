@@ -141,6 +141,7 @@ impl<'a> TypedLine<'a> {
             Self { command: root, path: Vec::new(), words: Vec::new(), flags: Vec::new(), requests_help: false };
         let mut rest = arguments.iter().copied().peekable();
         let mut follows_secret = false;
+
         while let Some(word) = rest.next() {
             if matches!(word, "-h" | "--help") || (word == "help" && line.command.has_subcommands()) {
                 line.requests_help = true;
@@ -162,6 +163,7 @@ impl<'a> TypedLine<'a> {
                 line.words.push(if follows_secret { HIDDEN.to_owned() } else { masked(word) });
             }
         }
+
         line
     }
 
@@ -171,9 +173,13 @@ impl<'a> TypedLine<'a> {
 
     /// Returns the subcommand that `word` names, if a subcommand can appear at this position.
     fn subcommand(&self, word: &str) -> Option<&'a Command> {
+        if !self.words.is_empty() {
+            return None;
+        }
+
         let synonym = COMMAND_SYNONYMS.iter().find(|(theirs, _)| self.path.is_empty() && *theirs == word);
         let command: &'a Command = self.command;
-        command.find_subcommand(synonym.map_or(word, |(_, ours)| *ours)).filter(|_| self.words.is_empty())
+        command.find_subcommand(synonym.map_or(word, |(_, ours)| *ours))
     }
 }
 

@@ -43,6 +43,7 @@ fn render_report(found: &AddCheckResponse, columns: usize) -> String {
     let rows: Vec<Vec<String>> = found.servers.iter().map(probe_row).collect();
     let mut text =
         table(&head, &rows, true, Some(columns)).or_else(|| table(&head, &rows, true, None)).unwrap_or_default();
+
     let mut line = |line: &str| text.push_str(&(output::wrap_text(&escape_control(line), 2, columns) + "\n"));
     line("");
     if let Some(member) = &found.member {
@@ -54,6 +55,7 @@ fn render_report(found: &AddCheckResponse, columns: usize) -> String {
     if let Some(why) = &found.waits {
         line(&format!("The new server would have to wait: {why}"));
     }
+
     let JoinRequirements { token_prefix, etcd_version, heartbeat_ms, election_ms, db_size } = &found.needs;
     let verdict = if found.is_ready { "The server can join." } else { "The server CANNOT join yet." };
     line(&format!("{verdict} It will copy {}, and it needs:", format_bytes(*db_size)));

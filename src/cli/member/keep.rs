@@ -66,6 +66,7 @@ pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode
         }
         planned => planned?,
     };
+
     if !args.dry_run {
         if !response.removed.is_empty() {
             if args.output == OutputFormat::Table && !args.yes {
@@ -76,6 +77,7 @@ pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode
                 args.yes,
             )?;
         }
+
         let confirmed = Some(response.removed.iter().map(|member| member.id.clone()).collect());
         let request = KeepMembersRequest { confirmed, dry_run: false, ..request };
         let mut progress = ProgressDisplay::new("removing");
@@ -83,6 +85,7 @@ pub(super) fn run(target: &ControlTarget, args: &KeepArgs) -> Result<AppExitCode
             progress.set_step(what, done, all);
         })?;
     }
+
     if !output::print_structured(&response, args.output)? {
         output::print_result(&(describe(&response) + if args.dry_run { "nothing was changed\n" } else { "" }))?;
     }

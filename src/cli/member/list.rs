@@ -77,6 +77,7 @@ fn render_tables(list: &MemberList, datastore: Datastore, columns: usize) -> Str
         (&states[..], list.items.iter().map(|item| state_row(item, datastore)).collect::<Vec<_>>()),
         (&places[..], list.items.iter().map(address_row).collect()),
     ];
+
     let mut text = String::new();
     for (head, rows) in tables {
         // If the table does not fit even when truncated, print it in full.
@@ -84,6 +85,7 @@ fn render_tables(list: &MemberList, datastore: Datastore, columns: usize) -> Str
         text.push_str(&fitted.unwrap_or_default());
         text.push('\n');
     }
+
     for item in &list.items {
         if let Some(reason) = &item.reason {
             let state = if responds_without_serving(item) { "is running but not serving" } else { "is unreachable" };
@@ -91,6 +93,7 @@ fn render_tables(list: &MemberList, datastore: Datastore, columns: usize) -> Str
             text.push_str(&(output::wrap_text(&escape_control(&line), 2, columns) + "\n"));
         }
     }
+
     text.push_str(&(output::wrap_text(&size_summary(list.size, datastore), 2, columns) + "\n"));
     text
 }

@@ -121,7 +121,8 @@ fn move_leader(target: &ControlTarget, args: &MoveLeaderArgs) -> Result<AppExitC
         call_server(target, endpoints::MOVE_LEADER, &request, "quorate member list", |_, _, _| {})?;
     if !output::print_structured(&moved, args.output)? {
         let LeaderTransfer { from, to, took_ms } = &moved;
-        let (before, now) = (escape_control(&from.node), escape_control(&to.node));
+        let before = escape_control(&from.node);
+        let now = escape_control(&to.node);
         let line = if from.id == to.id {
             format!("{now} is already the leader\n")
         } else {

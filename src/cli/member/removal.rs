@@ -54,6 +54,7 @@ pub(super) fn remove(
         no_snapshot: options.no_snapshot,
         dry_run,
     };
+
     let planned: RemoveMemberResponse = query_server(target, endpoint, &request(node.unwrap_or_default(), true))?;
     if options.dry_run {
         return print_response(&planned, options);
@@ -62,10 +63,12 @@ pub(super) fn remove(
         let allowed = call_server(target, endpoint, &request(&planned.id, false), CHECK_COMMAND, |_, _, _| {})?;
         return print_response(&allowed, options);
     }
+
     if options.output == OutputFormat::Table && !planned.is_stopped {
         output::print_note(&render_quorum_table(&planned));
     }
     confirm_or_proceed(&format!("Remove {} from the cluster?", display_name(&planned)), options.yes)?;
+
     let mut progress = ProgressDisplay::new("removing");
     let removed = call_server(target, endpoint, &request(&planned.id, false), CHECK_COMMAND, |what, done, all| {
         progress.set_step(what, done, all);
@@ -88,7 +91,8 @@ fn print_response(removed: &RemoveMemberResponse, options: &RemovalOptions) -> R
 }
 
 fn display_name(removed: &RemoveMemberResponse) -> String {
-    let (node, id) = (escape_control(&removed.node), escape_control(&removed.id));
+    let node = escape_control(&removed.node);
+    let id = escape_control(&removed.id);
     if node.is_empty() { id } else { format!("{node} ({id})") }
 }
 
@@ -124,6 +128,7 @@ fn describe_outcome(removed: &RemoveMemberResponse) -> String {
         let now = if removed.done { "may now rejoin; start its server" } else { "would be allowed to rejoin" };
         return format!("{who} was removed earlier, and {now}");
     }
+
     let mut text = String::new();
     if let Some(snapshot) = &removed.snapshot {
         let _ = writeln!(text, "saved snapshot {}", escape_control(snapshot));
@@ -131,6 +136,7 @@ fn describe_outcome(removed: &RemoveMemberResponse) -> String {
     if let Some(leader) = &removed.new_leader {
         let _ = writeln!(text, "{} is now the leader", escape_control(leader));
     }
+
     let _ = if removed.is_self {
         writeln!(text, "{who} has left the cluster, and this server is stopping")
     } else {

@@ -75,7 +75,9 @@ impl RestoreContext<'_> {
     }
 
     fn describe_choices(&self, stores: &SnapshotContext, catalog: &Catalog) -> Option<String> {
-        let (HistoryChoice::Several(histories), Some(bucket)) = (&catalog.choice, &catalog.bucket) else { return None };
+        let HistoryChoice::Several(histories) = &catalog.choice else { return None };
+        let bucket = catalog.bucket.as_ref()?;
+
         let folder = bucket.0.bucket.url(&bucket.0.bucket.key(""));
         let choices = histories.iter().filter_map(|history| {
             let newest = catalog.newest(history)?;

@@ -50,9 +50,12 @@ pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment,
 }
 
 pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError> {
-    let (args, stores) = (context.args, context.stores()?);
+    let args = context.args;
+    let stores = context.stores()?;
     let out = args.members_out.as_deref().ok_or(NeedsDirectory)?;
-    let (name, locator) = (context.backup()?, stores.locator(StoreSelection::default()));
+
+    let name = context.backup()?;
+    let locator = stores.locator(StoreSelection::default());
     let (origin, notes) = block_on(async {
         let (resolved, provenance) =
             backup_plan::resolve(&locator, &name, context.intent(), stores.flush_archive()).await?;
@@ -62,18 +65,23 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
             BackupOrigin::new(resolved.exact_name(), resolved.location(), moment, resolved.manifest(), &provenance);
         Ok::<_, AppError>((origin, provenance.notes))
     })??;
+
     let snapshot = origin.name.clone();
     let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(origin), None);
     plan.add_notes(notes);
-    (plan.servers, plan.writes) = (Vec::new(), vec![out.to_path_buf()]);
+    plan.servers = Vec::new();
+    plan.writes = vec![out.to_path_buf()];
     "none yet; you put the new directories in place yourself".clone_into(&mut plan.effect);
+
     if args.dry_run {
         return plan.review(context).map(drop);
     }
+
     let is_text = args.output == OutputFormat::Table;
     if is_text {
         output::print_stderr(&plan.to_text());
     }
+
     let request = MembersRestore {
         snapshot: &snapshot,
         out,
@@ -85,8 +93,11 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
         keeps_leases: args.keep_leases,
         prints_steps: is_text,
     };
+
     let built = restore_members::run(&stores, request)?;
-    (plan.servers, plan.keys, plan.revision) = (built.members, Some(built.keys), Some(built.revision));
+    plan.servers = built.members;
+    plan.keys = Some(built.keys);
+    plan.revision = Some(built.revision);
     plan.finish(args.output, Vec::new(), &[])
 }
 

@@ -35,6 +35,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     let given = args.keys.merged_over(&args.options.merged_over(global));
     interrupt::listen();
     interrupt::set_message("nothing was changed");
+
     let (first, second) = source::readings(args)?;
     let mut context = assess(&given, args, first)?;
     let is_ambiguous =
@@ -45,14 +46,17 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     {
         context = assess(&given, args, second)?;
     }
+
     check_service_settings(&given, &context.config)?;
     context.improve_advice();
     if args.copy {
         new_machine::check_rehearsal(&context)?;
     }
+
     let mut found = context.found.clone();
     let method = block_on(context.order().decide(&mut found))??;
     context.found = found;
+
     match method {
         RestoreMethod::BuildMembers => external::build_members(&context),
         RestoreMethod::ShowUndoSteps => external::show_undo_steps(&context),
@@ -73,8 +77,10 @@ fn assess<'a>(
     reading: SourceReading,
 ) -> Result<RestoreContext<'a>, AppError> {
     let (given, config) = new_machine::load(given, reading.folder.as_ref())?;
-    let (data, is_bucket_only) = (config.data(), reading.folder.is_some());
+    let data = config.data();
+    let is_bucket_only = reading.folder.is_some();
     let access = BackupAccess { is_bucket_only, ..recovery_host::backup_access(&config, &given) };
+
     let host = if recovery_host::accepts_requests(&data) {
         RecoveryHost::Server(data.clone())
     } else {
@@ -82,10 +88,12 @@ fn assess<'a>(
     };
     let mut context =
         RestoreContext { args, given, config, host, access, found: RecoveryAssessment::default(), data: reading.data };
+
     if args.members_out.is_some() || external::is_configured(&context.config) {
         context.found = external::assess(&context)?;
         return Ok(context);
     }
+
     let is_flushed = context.data == RequestedData::NewestBackup
         && query_server(&ControlTarget::Local(data), endpoints::FLUSH_ARCHIVE, &())
             .is_ok_and(|done| done.is_current == Some(true));
@@ -95,6 +103,7 @@ fn assess<'a>(
         needs_comparison: context.data.goal() == RestoreGoal::Newest || context.intent().wants_newest(),
         is_quick: false,
     })?;
+
     if is_flushed && !is_bucket_only && context.found.situation.activity == ServerActivity::Serving {
         // The archive only lacks what clients have written since this command began.
         context.found.newer_own_data = None;

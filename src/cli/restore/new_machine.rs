@@ -96,11 +96,19 @@ fn select_folder(given: &mut RawOptions, typed: &LoadedConfig, BucketFolder { bu
     {
         set(given, spec, value);
     }
+
     let has_own_settings =
         typed.resolved.is_set(&options::ETCD_S3_BUCKET) || typed.resolved.is_set(&options::ETCD_S3_CONFIG_FILE);
-    for (variable, spec) in AWS_VARIABLES.into_iter().filter(|_| !has_own_settings) {
+    if has_own_settings {
+        return;
+    }
+
+    for (variable, spec) in AWS_VARIABLES {
         let value = environment::var(variable).filter(|value| !value.trim().is_empty());
-        if let Some(value) = value.filter(|_| !typed.resolved.is_set(spec) && !given.options.contains_key(spec.name)) {
+        if let Some(value) = value
+            && !typed.resolved.is_set(spec)
+            && !given.options.contains_key(spec.name)
+        {
             set(given, spec, value.trim());
         }
     }
@@ -108,14 +116,16 @@ fn select_folder(given: &mut RawOptions, typed: &LoadedConfig, BucketFolder { bu
 
 /// Returns the options for the folder at `url`, or `None` if it is not an S3 URL.
 pub(in crate::cli) fn with_bucket_url(given: &RawOptions, url: &str) -> Option<RawOptions> {
-    let (folder, mut selected) = (BucketFolder::of(source::s3_path(url)?), given.clone());
+    let folder = BucketFolder::of(source::s3_path(url)?);
+    let mut selected = given.clone();
     select_folder(&mut selected, &quorate_config::load_for_command(given, &HostFacts::observe()), &folder);
     Some(selected)
 }
 
 /// Returns the options with the bucket's folder added, and the configuration that they give.
 pub(super) fn load(given: &RawOptions, folder: Option<&BucketFolder>) -> Result<(RawOptions, Config), AppError> {
-    let (host, mut given) = (HostFacts::observe(), given.clone());
+    let host = HostFacts::observe();
+    let mut given = given.clone();
     let typed = quorate_config::load_for_command(&given, &host);
     if let Some(folder) = folder {
         select_folder(&mut given, &typed, folder);
@@ -162,7 +172,8 @@ pub(super) fn no_uploads_note(context: &RestoreContext<'_>) -> Option<String> {
 
 /// Fails unless a restored copy would be isolated from the real cluster, its database and its backups.
 pub(super) fn check_rehearsal(context: &RestoreContext<'_>) -> Result<(), AppError> {
-    let (config, lasting) = (&context.config, without_flags(&context.given));
+    let config = &context.config;
+    let lasting = without_flags(&context.given);
     if context.found.situation.data != LocalData::Missing || lock::is_taken(&config.data()) {
         return Err(NewMachineError::CopyHasData.into());
     }
@@ -193,14 +204,17 @@ pub(super) struct NewConfiguration {
 impl NewConfiguration {
     /// Returns `None` if the server has data, or if its files already say where its backups go.
     pub(super) fn prepare(context: &RestoreContext<'_>) -> Result<Option<Self>, AppError> {
-        let (given, lasting) = (&context.given, without_flags(&context.given));
+        let given = &context.given;
+        let lasting = without_flags(&context.given);
         let path = saved_settings::file_to_write(given);
+
         let has_bucket =
             [&options::ETCD_S3_BUCKET, &options::ETCD_S3_CONFIG_FILE].iter().any(|spec| is_in_file(&lasting, spec));
         let is_new = context.access.is_bucket_only && context.found.situation.data == LocalData::Missing;
         if !is_new || context.host.is_server() || has_bucket || path.exists() {
             return Ok(None);
         }
+
         let (mut values, mut notes) = restored_values(context)?;
         values.extend(own_values(context, &mut notes));
         let is_copy = context.args.copy;
@@ -208,21 +222,28 @@ impl NewConfiguration {
             let is_for_uploads = s3::is_ours(name) || *name == options::ETCD_S3_ARCHIVE.name;
             !(is_copy && is_for_uploads) && options::find(name).is_some_and(|spec| !is_in_file(&lasting, spec))
         });
+
         if is_copy {
             notes.push(
                 "this is a copy, so it never uploads backups. It has the real cluster's CAs and token".to_owned(),
             );
         }
-        let (scratch, mut for_restore, mut files) = (temporary_dir(None)?, given.clone(), Vec::new());
+
+        let scratch = temporary_dir(None)?;
+        let mut for_restore = given.clone();
+        let mut files = Vec::new();
+
         let recipients = context.found.settings.as_ref().map(|saved| saved.recipients.join("\n")).unwrap_or_default();
         let spec = &options::ETCD_SNAPSHOT_RECIPIENTS_FILE;
         if !recipients.is_empty() && !lasting.is_set(spec) && !values.contains_key(spec.name) {
-            let (draft, lasting) = (scratch.path().join(RECIPIENTS_FILE), path.with_file_name(RECIPIENTS_FILE));
+            let draft = scratch.path().join(RECIPIENTS_FILE);
+            let lasting = path.with_file_name(RECIPIENTS_FILE);
             durable::write_file(&draft, recipients.as_bytes(), PRIVATE_FILE_MODE)?;
             set(&mut for_restore, spec, &draft.to_string_lossy());
             values.insert(spec.name, vec![absolute(&lasting.to_string_lossy())]);
             files.push((lasting, recipients + "\n"));
         }
+
         let text = saved_settings::to_yaml(&values);
         let config = Config {
             invocation: context.config.invocation.clone(),
@@ -285,16 +306,19 @@ fn restored_values(context: &RestoreContext<'_>) -> Result<(OptionValues, Vec<St
         if context.found.is_protected {
             values.insert(options::ETCD_SNAPSHOT_ENCRYPTION.name, vec!["token".to_owned()]);
         }
+
         let note = "these backups have no settings that are signed with the token, so the new configuration turns \
                     pruning off. Review its schedule, retention and encryption";
         return Ok((values, vec![note.to_owned()]));
     };
+
     let lasting = without_flags(&context.given);
     let lacks = |spec: &OptionSpec| !context.given.options.contains_key(spec.name) && !is_in_file(&lasting, spec);
     let lacks_datastore = omitted.iter().any(|name| name == options::DATASTORE_ENDPOINT.name);
     if lacks_datastore && !context.config.is_datastore_set && !context.args.copy {
         return Err(NewMachineError::NeedsDatastore.into());
     }
+
     let known = saved.iter().filter(|(name, values)| saved_settings::is_saved(name, values));
     let values = known.filter_map(|(name, values)| Some((options::find(name)?.name, values.clone()))).collect();
     let missing: Vec<&str> =
@@ -307,6 +331,7 @@ fn restored_values(context: &RestoreContext<'_>) -> Result<(OptionValues, Vec<St
 fn own_values(context: &RestoreContext<'_>, notes: &mut Vec<String>) -> OptionValues {
     let lasts = |spec: &&OptionSpec| !NOT_WRITTEN.contains(spec) && spec.scope != options::OptionScope::Client;
     let resolved = quorate_config::load_for_command(&context.given, &HostFacts::observe()).resolved;
+
     let mut values = OptionValues::new();
     let is_own = |spec: &&OptionSpec| context.given.options.get(spec.name).is_some_and(|(_, origin)| !origin.is_file());
     for spec in OPTIONS.iter().filter(lasts).filter(is_own) {
@@ -315,9 +340,11 @@ fn own_values(context: &RestoreContext<'_>, notes: &mut Vec<String>) -> OptionVa
         };
         values.insert(spec.name, resolved.all(spec).iter().map(text).collect());
     }
+
     if context.args.copy {
         return values;
     }
+
     let keys = [options::ETCD_S3_ACCESS_KEY.name, options::ETCD_S3_SECRET_KEY.name];
     let said = &context.access.s3;
     values.extend(keys.iter().filter_map(|name| Some((*name, vec![said.get(*name)?.clone()]))));

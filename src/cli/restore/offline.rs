@@ -24,6 +24,7 @@ use crate::cli::{interrupt, output, process, reset};
 fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<RecoverRequest, AppError> {
     let args = context.args;
     let previous = context.found.previous.as_ref().and_then(|old| old.path.file_name());
+
     Ok(RecoverRequest {
         action: match method {
             RestoreMethod::Reset => RequestedRecovery::Reset,
@@ -90,7 +91,8 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     // A rehearsal reads the bucket, but must never be recorded there.
     report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);
     interrupt::set_message("");
-    (plan.keys, plan.revision) = (report.keys, report.revision.map(|(_, after)| after));
+    plan.keys = report.keys;
+    plan.revision = report.revision.map(|(_, after)| after);
     plan.needs_start = !context.host.is_server();
     let mut advice = closing_paragraphs(&context, &plan, &report);
     let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
@@ -106,9 +108,13 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
 }
 
 fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
-    let (found, situation) = (&context.found, &context.found.situation);
+    let found = &context.found;
+    let situation = &context.found.situation;
+
     let mut plan = RestoreSummary::new(context, method, planned.origin.clone(), planned.loss);
-    (plan.keys, plan.discards) = (planned.keys, planned.discards.clone());
+    plan.keys = planned.keys;
+    plan.discards.clone_from(&planned.discards);
+
     let node = &found.node;
     plan.effect = if planned.datastore.is_shared() {
         format!("{node} writes the data to the {} database, and the other servers load it", planned.datastore)
@@ -119,11 +125,13 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
     } else {
         format!("{node}, as the only member until {} can join it", sentence_list(&found.responding))
     };
+
     let members = found.responding.len() + situation.silent.len() + 1;
     let could_start = method == RestoreMethod::Reset && !context.host.is_server() && situation.has_peers;
     let needless = (could_start && found.responding.len() + 1 >= quorum(members)).then(|| {
         format!("enough servers are running for a quorum, so starting this server may be enough: {}", service("start"))
     });
+
     let reason = match (&found.fault, &context.data) {
         (Some(fault), _) if situation.data == LocalData::Damaged => Some(damage_note(context, &fault.message)),
         (_, RequestedData::Newest) if situation.has_newer_backup => {
@@ -131,6 +139,7 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
         }
         _ => None,
     };
+
     let restored = planned.origin.as_ref().and_then(|origin| origin.revision);
     let is_lost = situation.data != LocalData::Intact && !context.replaces_unused();
     plan.add_notes(restored.filter(|revision| is_lost && *revision < found.revision).map(|revision| {
@@ -140,6 +149,7 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
             found.revision
         )
     }));
+
     let unused = "nothing has ever used this server's own cluster, so it is set aside";
     plan.add_notes(context.replaces_unused().then(|| unused.to_owned()));
     let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());
@@ -150,7 +160,8 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
 }
 
 fn damage_note(context: &RestoreContext<'_>, why: &str) -> String {
-    let (found, database) = (&context.found, context.config.data().etcd_bolt());
+    let found = &context.found;
+    let database = context.config.data().etcd_bolt();
     let note = format!("this server's data is damaged: {why}");
     if found.revision <= found.newest_revision || !database.is_file() {
         return note;
@@ -195,6 +206,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         (RestoreMethod::Offline, Some(keys)) => format!("Restored {keys}."),
         _ => "The previous data is back in use.".to_owned(),
     };
+
     let invocation = &context.config.invocation;
     let other_config = if context.given.is_for_service { None } else { context.given.config.as_ref() };
     let next = if context.host.is_server() {
@@ -207,6 +219,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
     } else {
         format!("Start the server: {}", service("enable --now"))
     };
+
     let mut paragraphs = vec![format!("{done} {next}")];
     if let Some(etcd) = &report.needed_etcd
         && plan.needs_start
@@ -217,6 +230,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
     if context.found.situation.has_peers && report.serving.is_empty() {
         paragraphs.push("The other servers join it by themselves once quorate is running there.".to_owned());
     }
+
     // After an undo and a reset, the last operation is the reset.
     if report.old.is_some() && plan.method != RestoreMethod::OfflineUndoAndReset {
         let command = if context.host.is_server() { invocation.command("restore") } else { invocation.recover() };

@@ -33,11 +33,13 @@ fn request(
     context: &RestoreContext<'_>,
     method: RestoreMethod,
 ) -> Result<(RestoreRequest, Option<DownloadedSnapshot>), AppError> {
-    let (args, mut s3) = (context.args, context.access.s3.clone());
+    let args = context.args;
+    let mut s3 = context.access.s3.clone();
     if !context.access.is_bucket_only && context.found.uploads {
         // With this option, the server would ignore its own archive, which is newer than the bucket.
         s3.remove(s3::ENABLE_OPTION);
     }
+
     let mut request = RestoreRequest {
         s3,
         exclude: context.excluded(method),
@@ -48,14 +50,18 @@ fn request(
         accept_loss: args.accept_loss,
         ..RestoreRequest::default()
     };
-    let file = match context.found.previous.as_ref().filter(|_| method == RestoreMethod::OnlineUndo) {
+
+    let previous = if method == RestoreMethod::OnlineUndo { context.found.previous.as_ref() } else { None };
+    let file = match previous {
         Some(old) if old.operation.is_some() => {
             request.undo.clone_from(&old.operation);
             None
         }
         // Only this server has the data from before an offline operation, so all servers restore a copy of it.
         Some(old) => {
-            (request.keep_leases, request.skip_hash_check, request.allow_empty) = (true, true, true);
+            request.keep_leases = true;
+            request.skip_hash_check = true;
+            request.allow_empty = true;
             Some(prepare_file(context, &old.path.to_string_lossy())?)
         }
         None => {
@@ -65,6 +71,7 @@ fn request(
             needs_own_key.then(|| prepare_file(context, &request.snapshot)).transpose()?
         }
     };
+
     if let Some(file) = &file {
         request.snapshot = file.path.to_string_lossy().into_owned();
     }
@@ -72,36 +79,47 @@ fn request(
 }
 
 pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
-    let (args, target) = (context.args, ControlTarget::Local(context.config.data()));
+    let args = context.args;
+    let target = ControlTarget::Local(context.config.data());
     let (mut request, file) = request(context, method)?;
     request.file_key = file_key::unwrap(&target, &request)?;
+
     let preview = RestoreRequest { dry_run: true, preview: !args.dry_run, ..request.clone() };
     let planned = driver::request_dry_run(&target, &preview)?;
+
     // A server of an earlier version does not describe the backup.
     let named = || BackupOrigin { name: planned.snapshot.clone(), ..BackupOrigin::default() };
     let mut source = (method == RestoreMethod::Online).then(|| planned.origin.clone().unwrap_or_else(named));
     if let Some((origin, file)) = source.as_mut().zip(file.as_ref()) {
-        (origin.name, origin.location) = (file.shown.clone(), None);
+        origin.name.clone_from(&file.shown);
+        origin.location = None;
     }
+
     let mut plan = RestoreSummary::new(context, method, source, planned.loss);
     let restoring = planned.servers.iter().filter(|server| server.role == RestoreRole::Restores);
     let sharing = planned.sharing.clone().unwrap_or_default();
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
     plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
-    (plan.keys, plan.discards) = (Some(planned.keys), planned.discards);
+    plan.keys = Some(planned.keys);
+    plan.discards = planned.discards;
+
     let stopped = (!sharing.stopped.is_empty()).then(|| {
         format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
     });
     plan.add_notes(planned.notes.into_iter().chain(stopped).chain(super::new_machine::no_uploads_note(context)));
+
     if !plan.review(context)? {
         return Ok(());
     }
+
     request.snapshot = planned.exact_name.unwrap_or(request.snapshot);
     let (mut started, awaited) = driver::start(&target, &request, &context.config.invocation)?;
     let status = driver::wait(&target, awaited)?;
     started.notes.extend(timeline_record::wait_for_upload(&target, &status));
-    (plan.keys, plan.revision) = (Some(started.keys), Some(started.revision));
+    plan.keys = Some(started.keys);
+    plan.revision = Some(started.revision);
+
     let servers = plural(status.size.reachable, "server");
     let done =
         format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");
@@ -115,6 +133,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
     let target = ControlTarget::Local(context.config.data());
     let outcome = get_json(&target, endpoints::RESTORE_OUTCOME, driver::REQUEST_TIMEOUT)?;
     let started = outcome.started.map(|time| format!(" from {}", output::timestamp(&time))).unwrap_or_default();
+
     let mut plan = RestoreSummary::new(context, method, None, None);
     (plan.restores, plan.loses) = if method == RestoreMethod::Resume {
         (format!("the data of the unfinished restore{started}"), "the writes after that backup".to_owned())
@@ -123,9 +142,11 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
     };
     plan.servers = outcome.nodes;
     plan.effect = sentence_list(&plan.servers);
+
     if !plan.review(context)? {
         return Ok(());
     }
+
     let operation = outcome.operation.as_deref().unwrap_or(LAST_RESTORE);
     let mut notes = Vec::new();
     let done = if method == RestoreMethod::Resume {
@@ -137,6 +158,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
     } else {
         return Err(AlreadyDecided.into());
     };
+
     plan.finish(context.args.output, notes, &[done.to_owned()])
 }
 

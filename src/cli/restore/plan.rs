@@ -105,12 +105,15 @@ impl RestoreSummary {
         source: Option<BackupOrigin>,
         loss: Option<RestoreLoss>,
     ) -> Self {
-        let (found, excluded) = (&context.found, context.excluded(method));
+        let found = &context.found;
+        let excluded = context.excluded(method);
+
         // Only the assessment checks this server's data for damage, and applies its WAL.
         let loss = source.as_ref().map(|_| {
             let loss = loss.unwrap_or(RestoreLoss::new(None, 0, !context.args.keep_leases));
             loss.uncounted_if(found.situation.data != LocalData::Intact).reaching(found.revision)
         });
+
         let (restores, loses) = if let Some((origin, loss)) = source.as_ref().zip(loss) {
             let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
             (describe_backup(origin), format!("{place}{loss}"))
@@ -137,6 +140,7 @@ impl RestoreSummary {
             let from = if found.situation.is_stalled { " from before the unfinished restore" } else { "" };
             (format!("this server's own data{from}, at revision {}", found.revision), loses)
         };
+
         let is_newest = matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup);
         let mut plan = Self {
             method,
@@ -156,6 +160,7 @@ impl RestoreSummary {
             revision: None,
             needs_start: false,
         };
+
         plan.add_notes(adopt::left_behind_note(&context.config.data()));
         if is_newest {
             plan.add_notes(found.notes.iter().cloned());
@@ -166,6 +171,7 @@ impl RestoreSummary {
                 found.situation.fresher.iter().map(|node| format!("{node} has newer data than this server")),
             );
         }
+
         plan
     }
 
@@ -198,6 +204,7 @@ impl RestoreSummary {
     pub(super) fn to_text(&self) -> String {
         let mut text = String::new();
         let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
+
         row("restore", &self.restores);
         if let Some(BackupOrigin { cluster: None, timeline: Some(from), .. }) = &self.source {
             row("from", from);
@@ -210,6 +217,7 @@ impl RestoreSummary {
             let instead = ". To undo only some of them, use `quorate revert` or `quorate undelete` instead";
             row("discards", &format!("{discards}{}", if self.method == RestoreMethod::Online { instead } else { "" }));
         }
+
         row("servers", &self.effect);
         if !self.excluded.is_empty() {
             let nodes = sentence_list(&self.excluded);
@@ -221,6 +229,7 @@ impl RestoreSummary {
                 ),
             );
         }
+
         self.writes.iter().for_each(|path| row("writes", &path.display().to_string()));
         self.notes.iter().for_each(|note| row("note", note));
         text
@@ -229,22 +238,26 @@ impl RestoreSummary {
     /// Shows the plan, and returns whether to carry it out. A dry run is complete if this returns false.
     pub(super) fn review(&self, context: &RestoreContext<'_>) -> Result<bool, AppError> {
         let args = context.args;
+
         // A server of version 0.5.0 leaves this check to the command.
         if context.host.is_server()
             && let Some(origin) = &self.source
         {
             block_on(backup_plan::check_end(&context.config.data(), context.named(), context.intent(), origin))??;
         }
+
         if args.dry_run {
             if !output::print_structured(self, args.output)? {
                 output::print_stdout(&format!("Dry run: nothing was changed. The plan is:\n{}", self.to_text()))?;
             }
             return Ok(false);
         }
+
         let will_prompt = confirm::will_prompt(args.yes);
         if will_prompt || args.output == OutputFormat::Table {
             output::print_stderr(&self.to_text());
         }
+
         let silent: Vec<String> = self.excluded.iter().filter(|node| !args.exclude.contains(node)).cloned().collect();
         if !args.yes && !will_prompt {
             return Err(ConfirmationError::Unconfirmed { silent }.into());
@@ -253,6 +266,7 @@ impl RestoreSummary {
             return Err(ConfirmationError::NotExcluded { silent }.into());
         }
         confirm::confirm_backup(self.question(), args.yes, self.source.as_ref())?;
+
         // Even without a prompt, someone may have recovered a shared database while the backup was being downloaded.
         let may_be_outdated = will_prompt || context.found.situation.database == Some(DatabaseStanding::Behind);
         if may_be_outdated && self.source.is_some() {

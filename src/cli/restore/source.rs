@@ -51,13 +51,14 @@ diagnostic! { OtherScheme {
 pub(in crate::cli) fn check_scheme(source: &str) -> Result<(), AppError> {
     let Some((scheme, rest)) = source.trim().split_once("://") else { return Ok(()) };
     // A presigned URL has credentials in its query.
-    let (scheme, rest) = (scheme.to_ascii_lowercase(), escape_control(rest.split('?').next().unwrap_or_default()));
+    let scheme = scheme.to_ascii_lowercase();
+    let rest = escape_control(rest.split('?').next().unwrap_or_default());
     let instead = match (scheme.as_str(), rest.split_once('/')) {
         ("s3a" | "s3n", _) => quote(&format!("s3://{rest}")),
         ("http" | "https", parts) => {
             let (host, path) = parts.unwrap_or((&rest, ""));
-            let (host, path) =
-                (host.rsplit('@').next().unwrap_or(host), if path.is_empty() { "BUCKET/FOLDER/" } else { path });
+            let host = host.rsplit('@').next().unwrap_or(host);
+            let path = if path.is_empty() { "BUCKET/FOLDER/" } else { path };
             format!("{} {}", quote(&format!("s3://{path}")), quote(&format!("--etcd-s3-endpoint={scheme}://{host}")))
         }
         _ => return Ok(()),
@@ -82,7 +83,8 @@ fn moment(text: &str) -> Result<RequestedData, AppError> {
 /// Returns the reading to try first, and the reading that applies if the first finds no backups. Only the bucket can
 /// show whether a URL without a trailing slash is a folder or a snapshot.
 pub(super) fn readings(args: &RestoreArgs) -> Result<(SourceReading, Option<SourceReading>), AppError> {
-    let (source, to) = (args.source.as_deref().map(str::trim), args.to.as_deref().map(moment).transpose()?);
+    let source = args.source.as_deref().map(str::trim);
+    let to = args.to.as_deref().map(moment).transpose()?;
     source.map(check_scheme).transpose()?;
     let Some(path) = source.and_then(s3_path) else {
         let data = match (source, to) {

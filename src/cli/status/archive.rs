@@ -29,6 +29,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             ),
         };
     };
+
     let from = zoned_second(oldest.from_ms);
     let earlier = earlier.map(|from| format!("; the oldest moment of earlier timelines is {from}")).unwrap_or_default();
     let to = match store.seconds_behind() {
@@ -36,6 +37,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
         0 => "now".to_owned(),
         seconds => format!("{} ago", short_age(seconds)),
     };
+
     let gaps = match store.gaps.max(usize::from(store.is_base_missing)) {
         0 => "no gaps".to_owned(),
         gaps => plural(gaps, "gap"),
@@ -44,5 +46,6 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     let size = format_bytes(store.bytes);
     let failure = store.last_failure.as_ref().map(|why| format!("; last error: {}", escape_control(why)));
     let failure = failure.unwrap_or_default();
+
     format!("restorable from {from} to {to} (revision {}); {size}, {gaps}{baseless}{earlier}{failure}", store.revision)
 }

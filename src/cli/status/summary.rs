@@ -18,7 +18,8 @@ pub(super) fn servers(status: &ServerStatus) -> Option<String> {
 
 /// Says how full a database is, and what fills it.
 pub(super) fn database(status: &ServerStatus, database: DatabaseUsage) -> String {
-    let (size, in_use) = (database.size, format_bytes(database.in_use));
+    let size = database.size;
+    let in_use = format_bytes(database.in_use);
     let usage = match database.percent_of_quota() {
         Some(percent) => match (format_bytes(database.quota), &status.space.forecast) {
             (quota, Some(forecast)) => format!("{percent}% of {quota}, {}", forecast.deadline()),

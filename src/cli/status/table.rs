@@ -56,7 +56,8 @@ fn past(rfc3339: &str) -> String {
 
 /// Formats the age of a past timestamp.
 fn age(rfc3339: &str) -> String {
-    let (at, now) = (clock::parse_rfc3339(rfc3339), clock::unix_seconds(clock::now()));
+    let at = clock::parse_rfc3339(rfc3339);
+    let now = clock::unix_seconds(clock::now());
     at.map_or_else(|| escape_control(rfc3339), |at| format_ago(clock::unix_seconds(at), now))
 }
 
@@ -179,7 +180,7 @@ impl StatusTable {
             self.row("", format!("code: {}", problem.code));
             // Print a next step only once, even if several problems share it.
             let is_new = problems[..index].iter().all(|before| before.next != problem.next);
-            if let Some(next) = problem.next.as_deref().filter(|_| is_new) {
+            if is_new && let Some(next) = problem.next.as_deref() {
                 self.0 += &output::format_next_step(next, COLUMN);
             }
         }
@@ -205,7 +206,9 @@ impl StatusTable {
     }
 
     fn findings(&mut self, status: &ServerStatus) {
-        if let Some(reason) = status.reason.as_ref().filter(|_| status.problems.is_empty()) {
+        if let Some(reason) = &status.reason
+            && status.problems.is_empty()
+        {
             // Earlier versions only report a reason.
             self.row("problems", escape_control(reason));
         }
@@ -234,7 +237,9 @@ impl StatusTable {
             );
             self.command(&with_given_flags("quorate upgrade-check && quorate rolling-restart"));
         }
-        let (datastore, configured) = (status.datastore, status.configured_datastore);
+
+        let datastore = status.datastore;
+        let configured = status.configured_datastore;
         if datastore != configured {
             self.row(
                 "datastore",
@@ -250,10 +255,12 @@ impl StatusTable {
         } else if datastore == Datastore::Sqlite {
             self.row("datastore", datastore.to_string());
         }
+
         // The first of `client_urls` only works on this host. The line is never wrapped, so that it can be copied.
         let urls = [std::slice::from_ref(&status.client_url), status.client_urls.get(1..).unwrap_or_default()].concat();
         let _ = writeln!(self.0, "{:<COLUMN$}{}", "clients", urls.join(","));
         status.client_listeners.iter().for_each(|listener| self.client_listener(listener));
+
         if !status.pending_restart.is_empty() {
             let options = escape_control(&status.pending_restart.join(", "));
             self.row("restart", format!("required, because the server is still using its old settings for {options}:"));
@@ -265,7 +272,7 @@ impl StatusTable {
     fn etcd_details(&mut self, status: &ServerStatus) {
         let etcd = &status.etcd;
         let pid = etcd.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
-        let started = etcd.started.as_ref().filter(|_| etcd.pid.is_some());
+        let started = if etcd.pid.is_some() { etcd.started.as_ref() } else { None };
         let since = started.map(|at| format!(", since {}", past(at))).unwrap_or_default();
         let state = if lacks_leader(status) { "running, without a leader".to_owned() } else { etcd.state.to_string() };
         self.row("etcd", format!("{} {state}{pid}{since}", etcd.version));
@@ -333,14 +340,18 @@ impl StatusTable {
                 format!("last good {}, revision {}, {}", when(&last.created), last.revision, format_bytes(last.size))
             },
         );
+
         let next = match (&snapshots.next, snapshots.is_scheduled) {
             (Some(at), _) => format!("next {}", future(at, is_verbose)),
             (None, Some(true)) => "the next snapshot will be scheduled once etcd is serving".to_owned(),
             (None, _) => "no schedule".to_owned(),
         };
         self.row("snapshots", format!("{last}; {next}"));
-        if let (Some(failure), count @ 1..) = (&snapshots.last_failure, snapshots.failures) {
-            let failed = plural(count, "snapshot");
+
+        if let Some(failure) = &snapshots.last_failure
+            && snapshots.failures > 0
+        {
+            let failed = plural(snapshots.failures, "snapshot");
             self.row("", format!("{failed} FAILED in a row; last error: {failure}"));
         }
         if !snapshots.other_timelines.is_empty() {
@@ -350,9 +361,11 @@ impl StatusTable {
                 format!("also found backups that are not in this cluster's history ({others}); see quorate backups"),
             );
         }
+
         if let Some(drill) = &snapshots.drill {
             self.row("drill", drilled(drill, is_verbose));
         }
+
         let Some(s3) = &snapshots.s3 else { return };
         let last = health.upload.as_ref().map_or_else(
             || "for its snapshots, see quorate backups".to_owned(),
@@ -362,6 +375,7 @@ impl StatusTable {
         );
         let place = if s3.place.is_empty() { "invalid settings" } else { &s3.place };
         self.row("s3", format!("{}: {last}", escape_control(place)));
+
         if let Some(first) = s3.pending.iter().max_by_key(|pending| pending.failures) {
             // Do not repeat an error that is already shown as a problem.
             let is_new = |why: &String| !health.causes.iter().any(|problem| problem.message.contains(why));
@@ -374,10 +388,11 @@ impl StatusTable {
     /// Adds a row for a rolling operation that is unfinished or has failed on this server.
     fn rolling(&mut self, part: &LocalRollingStatus) {
         let LocalRollingStatus { operation, step } = part;
-        let (Some(state), ordered_on) = (step.state, escape_control(&operation.ordered_on)) else { return };
+        let Some(state) = step.state else { return };
         if state == StepState::Done {
             return;
         }
+
         let why = step.failure.as_ref().map(|report| format!(": {}", escape_control(&report.message)));
         let what = match operation.act {
             RollingAction::Defrag => "defragmentation of all servers",
@@ -388,6 +403,8 @@ impl StatusTable {
             RollingAction::DropOldCa => "CA rotation (dropping the old CAs)",
             RollingAction::Restart => "restart of all servers",
         };
+
+        let ordered_on = escape_control(&operation.ordered_on);
         let ordered = past(&operation.started);
         self.row(
             "operation",
@@ -404,16 +421,19 @@ impl StatusTable {
         let Some(first) = status.old_data.first() else { return };
         let parent = first.path.parent().unwrap_or_else(|| Path::new("/"));
         let shown = |path: &Path| escape_control(&path.display().to_string());
+
         self.row("old data", format!("in {}", shown(parent)));
         let advice = return_advice(status);
         if !advice.is_empty() {
             self.row("", advice);
         }
+
         let now = clock::unix_seconds(clock::now());
         for old in &status.old_data {
             let name = shown(old.path.strip_prefix(parent).unwrap_or(&old.path));
             let revision = old.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
-            let (size, age) = (format_bytes(old.bytes), format_ago(old.second, now));
+            let size = format_bytes(old.bytes);
+            let age = format_ago(old.second, now);
             let why = old.reason.map_or("replaced", RetiredReason::words);
             let missing = old.missing.map(|missing| {
                 let writes = lacking(missing.writes);
@@ -424,6 +444,7 @@ impl StatusTable {
                 self.command(&escape_control(&with_given_flags(&command)));
             }
         }
+
         let deletable: Vec<_> = status.old_data.iter().filter(|old| old.missing.is_none()).collect();
         let (what, path) = match deletable[..] {
             [] => return,
@@ -454,7 +475,8 @@ impl StatusTable {
     fn incidents<'a>(&mut self, incidents: impl IntoIterator<Item = &'a Incident>, time: impl Fn(&str) -> String) {
         for (index, incident) in incidents.into_iter().enumerate() {
             let text = format!("{}  {}", time(&incident.time), incident.description());
-            let (name, text) = (if index == 0 { "incidents" } else { "" }, wrap_text(&text, COLUMN + 2, DEFAULT_WIDTH));
+            let name = if index == 0 { "incidents" } else { "" };
+            let text = wrap_text(&text, COLUMN + 2, DEFAULT_WIDTH);
             let _ = writeln!(self.0, "{name:<COLUMN$}{text}");
         }
     }
@@ -523,6 +545,7 @@ pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) ->
     rows.summary(status, &health);
     rows.problems(&health.causes);
     rows.findings(status);
+
     if status.external.is_some() && !status.servers.is_empty() {
         rows.0 += &external_members::render(&status.servers, columns);
     } else if status.servers.len() > 1 {
@@ -530,10 +553,12 @@ pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) ->
     } else {
         rows.0.push('\n');
     }
+
     match &status.external {
         Some(external) => rows.external_etcd(status, external),
         None => rows.etcd(status),
     }
+
     rows.snapshots(&status.snapshots, &health, is_verbose);
     for (index, line) in status.archive.iter().flat_map(archive::lines).enumerate() {
         rows.row(if index == 0 { "changes" } else { "" }, line);
@@ -541,12 +566,15 @@ pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) ->
     for (index, line) in status.encryption.iter().flat_map(|one| encryption::lines(one, is_verbose)).enumerate() {
         rows.row(if index == 0 { "encryption" } else { "" }, line);
     }
+
     if let Some(MaintenanceMode { until, ordered_on, .. }) = &status.maintenance {
-        let (until, node) = (output::timestamp(until), escape_control(ordered_on));
+        let until = output::timestamp(until);
+        let node = escape_control(ordered_on);
         rows.row("maintenance", format!("on until {until}, turned on from {node}. To end it now:"));
         rows.command(&with_given_flags("quorate maintenance off"));
     }
     status.rolling.iter().for_each(|part| rows.rolling(part));
+
     if is_verbose {
         if status.external.is_none() {
             rows.etcd_details(status);
@@ -558,10 +586,12 @@ pub(super) fn render(status: &ServerStatus, columns: usize, is_verbose: bool) ->
         rows.recent_incidents(status);
         rows.row("more", "To see all details, add --verbose.");
     }
+
     // Without a quorum, etcd only logs the requests that have timed out.
     if is_verbose || !lacks_leader(status) {
         rows.log_lines(status);
     }
+
     rows.0
 }
 

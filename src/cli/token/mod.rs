@@ -155,6 +155,7 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
     let mut paragraphs = vec![with_given_flags(
         "The token was rotated, and the old token is no longer accepted. To print the new token: quorate token show",
     )];
+
     let (reached, missed): (Vec<_>, Vec<_>) = done.servers.iter().partition(|server| server.failure.is_none());
     let names =
         |servers: &[&NotifiedServer]| servers.iter().map(|server| display_name(server)).collect::<Vec<_>>().join(", ");
@@ -171,6 +172,7 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
         let why = server.failure.as_ref().map(|why| escape_control(&why.message)).unwrap_or_default();
         paragraphs.push(format!("  {}: {why}", display_name(server)));
     }
+
     if done.is_configured {
         paragraphs.push(
             "This server's configuration sets `token` or `token-file`, so update that setting on every server. \
@@ -178,6 +180,7 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
                 .into(),
         );
     }
+
     if let Some(failure) = &done.key_file_failure {
         let why = escape_control(&failure.because.join(": "));
         paragraphs.push(format!(
@@ -191,11 +194,13 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
                 .into(),
         );
     }
+
     paragraphs.push(
         "Restore with the new token from now on. Keep the old token too, in case only a snapshot from before the \
          rotation survives."
             .into(),
     );
+
     paragraphs.iter().map(|text| format!("{}\n", output::wrap_text(text, 0, output::DEFAULT_WIDTH))).collect()
 }
 

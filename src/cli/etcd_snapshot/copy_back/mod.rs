@@ -143,6 +143,7 @@ pub(super) fn run(
     let external = args.etcd.resolve(config, given)?.into_external();
     interrupt::set_message("no key was written");
     let (got, snapshot) = transfer::open_verified(context, &args.snapshot)?;
+
     let selection = args.keys.selection();
     let (policy, content) = if args.overwrite {
         (RepairPolicy::Overwrite, browse::ValueDetail::Digest)
@@ -153,18 +154,21 @@ pub(super) fn run(
     };
     let listed = browse::list_matching(&snapshot, |key| selection.contains(key), args.rev, content);
     let keys = listed.map_err(browse_error(&snapshot.path))?;
+
     // Require a match for every prefix and namespace, so that a single typo does not go unnoticed.
     if let Some(empty) = selection.parts().find(|part| !keys.keys().any(|key| part.contains(key))) {
         let list = format!("{} {}", config.invocation.command("etcd-snapshot ls"), quote(&got.shown));
         let selection = escape_control(&args.selection_options(&empty));
         return Err(CopyBackError::NoKeys { snapshot: got.shown, selection, list }.into());
     }
+
     let job = JobControl::default();
     let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, &job)?;
     let notes = deletion_check::check(&snapshot, &snapshot, &keys, &mut writer, &selection, args.rev)?;
     let mut wanted = RepairPlan::new(policy, &selection, keys, None, &mut writer)?;
     wanted.notes = notes;
     transfer::warn(config, &mut writer, &mut wanted);
+
     let mut summary = CopyBackSummary {
         snapshot: got.shown.clone(),
         prefix: texts(args.keys.prefixes()).into_iter().next().unwrap_or_default(),
@@ -178,10 +182,12 @@ pub(super) fn run(
     } else {
         skipped_note(&snapshot, &summary, &mut writer, args)
     };
+
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
         return print_dry_run(&summary, &wanted, args).inspect(|_| output::print_note(&skipped));
     }
+
     if transfer::warn_if_external(&writer, &wanted) {
         confirm::confirm_or_proceed("Write these keys?", args.yes)?;
     }
@@ -189,11 +195,13 @@ pub(super) fn run(
         let keys = plural(wanted.differing.len(), "existing key");
         confirm::confirm_or_proceed(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
     }
+
     let again = retry_command(config, &got.shown, args);
     if let Err(incomplete) = transfer::write_keys(&snapshot, &wanted, &mut writer, &mut summary, again) {
         output::print_structured(&summary, args.output)?;
         return Err(incomplete);
     }
+
     let ended = print_summary(&summary, args)?;
     output::print_note(&skipped);
     if args.keys.all && args.keys.excluded.is_empty() {

@@ -47,7 +47,12 @@ pub(super) fn destination(config: &Config, external: Option<ExternalEtcdConfig>)
 
 /// Says where the keys go, if that is an external etcd. Returns whether it has said anything.
 pub(super) fn warn_if_external(writer: &KeyWriter<'_>, plan: &RepairPlan) -> bool {
-    let (Some(cluster), count @ 1..) = (&writer.external_cluster, plan.changed_keys().count()) else { return false };
+    let Some(cluster) = &writer.external_cluster else { return false };
+    let count = plan.changed_keys().count();
+    if count == 0 {
+        return false;
+    }
+
     let keys = plural(count, "key");
     output::print_stderr(&format!("quorate: copying {keys} to {cluster}, which quorate does not run\n"));
     if plan.changed_keys().any(|key| key.starts_with(b"/registry/")) {

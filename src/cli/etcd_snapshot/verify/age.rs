@@ -34,9 +34,11 @@ pub(super) fn check_age(listed: Option<&ListedSnapshot>, max_age: Option<u64>) -
             is_empty: false,
         });
     };
+
     let now = clock::unix_seconds(clock::now());
     let age = now.saturating_sub(listed.created);
     let is_empty = listed.manifest.as_ref().is_some_and(|manifest| manifest.external.is_some() && manifest.keys == 0);
+
     let why = if is_empty {
         "it has no keys".to_owned()
     } else if age > max_age {
@@ -48,5 +50,6 @@ pub(super) fn check_age(listed: Option<&ListedSnapshot>, max_age: Option<u64>) -
     } else {
         return Ok(());
     };
+
     Err(NotRecent { name: escape_control(&listed.name), why, is_empty })
 }

@@ -39,7 +39,8 @@ impl ArchiveItem {
         let CheckedSignatures { valid, unconfirmed, ignored } = self.signatures;
         let doubts = [(unconfirmed, "not confirmed"), (ignored, "ignored")].into_iter().filter(|(count, _)| *count > 0);
         let signatures = doubts.fold(format!("{valid} valid"), |all, (count, what)| format!("{all}, {count} {what}"));
-        let (segments, gaps) = (output::plural(self.segments, "segment"), output::plural(self.gaps, "gap"));
+        let segments = output::plural(self.segments, "segment");
+        let gaps = output::plural(self.gaps, "gap");
         let verdict = if self.opened { "good" } else { "intact, not opened" };
         format!("the archive is {verdict}: {segments}, {gaps}\n  signatures  {signatures}\n  replay      {replay}\n")
     }
@@ -51,6 +52,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
         context.flush_archive().await;
         let mut reader = ArchiveReader::open(&context.locator(args.which)).await?;
         reader.catalog.require_all_stores()?;
+
         let mut bar = ProgressDisplay::new("verifying the archive");
         let checked = async {
             let outline = reader.own_outline().await?;
@@ -62,8 +64,10 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
             output::print_stderr(&format!("quorate: warning: {file}\n"));
         }
         let (segments, outline) = checked?;
+
         let mut opened = !reader.check_unopened_bases().await? && segments.unopened == 0;
-        let (history, job) = (ReplayHistory::default(), JobControl::default());
+        let history = ReplayHistory::default();
+        let job = JobControl::default();
         let options = ReplayOptions::new(dir.path().to_path_buf(), history, job);
         let reproduced =
             match reader.reproduce_snapshot(&options, &mut |done, all| bar.set_step("replaying", done, all)).await {
@@ -73,6 +77,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
                 }
                 reproduced => reproduced?,
             };
+
         let gaps = reader.check_each_store(&outline)?;
         Ok::<_, AppError>(ArchiveItem {
             status: "good",
@@ -83,6 +88,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
             reproduced,
         })
     })??;
+
     if !output::print_structured(&item, args.output)? {
         output::print_stdout(&item.summary())?;
     }

@@ -56,6 +56,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
     let runtime = runtime()?;
     let config = &context.config;
     let (program, _binary) = runtime.block_on(IsolatedProgram::find(config, &context.stores.data))?;
+
     let mut outcome = Verified { max_age: args.max_age, ..Verified::default() };
     for name in &args.names {
         // A replayed moment is not encrypted, even if the archive is.
@@ -71,17 +72,21 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
         if job.is_cancelled() {
             break;
         }
+
         let dir = if is_encrypted(&got.path) { choose_drill_dir(context, args, true) } else { dir };
         interrupt::cancel_on_first_signal(&job);
         let drill = RestoreDrill { config, program: &program, dir: &dir, skip_hash: args.skip_hash_check };
         let passed = drill_snapshot(&runtime, &drill, &got, &job);
+
         let is_cancelled = passed.as_ref().is_err_and(DrillError::is_cancelled);
         let passed =
             got.record_if_corrupt(passed.map_err(|error| if is_cancelled { DrillError::Cancelled } else { error }));
+
         // A missing key says nothing about the snapshot.
         if !is_cancelled && !passed.as_ref().is_err_and(|failure| failure.code() == ErrorCode::SnapshotKeyMissing) {
             record_drill_outcome(context, &got, passed.as_ref());
         }
+
         match passed {
             Ok(passed) => {
                 let item = DrillItem::from_report(&got.shown, &passed);
@@ -90,6 +95,7 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
             Err(failure) => outcome.record_failure(&got.shown, &failure),
         }
     }
+
     outcome.print(args)
 }
 
@@ -112,7 +118,8 @@ impl DrillItem {
 /// use, then the snapshot directory, and then the system's temporary directory. The snapshot directory may be shared,
 /// so it is skipped if the drill `decrypts` data.
 fn choose_drill_dir(context: &SnapshotContext, args: &VerifyArgs, decrypts: bool) -> PathBuf {
-    let (data, snapshots) = (&context.stores.data, (!decrypts).then(|| context.stores.dir.clone()));
+    let data = &context.stores.data;
+    let snapshots = (!decrypts).then(|| context.stores.dir.clone());
     let known = [data.db(), data.server(), data.root().to_path_buf()].into_iter().chain(snapshots);
     let usual = || known.into_iter().find(|dir| dir.is_dir()).unwrap_or_else(std::env::temp_dir);
     args.drill_dir.as_deref().map_or_else(usual, |dir| std::path::absolute(dir).unwrap_or_else(|_| dir.to_path_buf()))

@@ -50,7 +50,9 @@ diagnostic! { LiveComparisonError {
 /// Fails if the hashes differ or cannot be compared.
 pub(super) fn compare(config: &Config, given: &RawOptions, verified: &VerifiedSnapshot) -> Result<bool, AppError> {
     let data = DataDir::new(&config.data_dir);
-    let (revision, ours) = (verified.inspection.revision, verified.inspection.hash_kv);
+    let revision = verified.inspection.revision;
+    let ours = verified.inspection.hash_kv;
+
     let external = EtcdctlFlags::default().resolve(config, given)?.into_external();
     let live = block_on(async {
         if let Some(external) = external {
@@ -64,6 +66,7 @@ pub(super) fn compare(config: &Config, given: &RawOptions, verified: &VerifiedSn
         let mut client = connected.map_err(LiveComparisonError::Unreachable)?;
         Ok::<_, AppError>(client.hash_kv(revision).await)
     })??;
+
     let path = verified.path.clone();
     let incomparable = |why: String| LiveComparisonError::Incomparable { path: path.clone(), why };
     let KvHash { hash, compact_revision } = match live {
@@ -71,6 +74,7 @@ pub(super) fn compare(config: &Config, given: &RawOptions, verified: &VerifiedSn
         Err(ClientError::Etcd(error)) => return Err(incomparable(ClientError::Etcd(error).to_string()).into()),
         Err(error) => return Err(LiveComparisonError::Unreachable(error).into()),
     };
+
     let compacted = verified.inspection.compact_revision.unwrap_or(-1);
     // Since etcd 3.5.5, a member returns a hash from before its last compaction for revisions up to that compaction
     // (etcd `server/storage/mvcc/hash.go`, `HashByRev`).
@@ -87,6 +91,7 @@ pub(super) fn compare(config: &Config, given: &RawOptions, verified: &VerifiedSn
         );
         return Err(incomparable(why).into());
     }
+
     if hash != ours {
         return Err(LiveComparisonError::Mismatch { path, revision, live: hash, ours }.into());
     }

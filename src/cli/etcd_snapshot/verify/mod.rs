@@ -77,6 +77,7 @@ impl VerifiedItem {
             }
             _ => None,
         };
+
         Self {
             path: verified.path.display().to_string(),
             status: "good",
@@ -108,6 +109,7 @@ impl VerifiedItem {
         let mut row = |name: &str, value: String| {
             let _ = writeln!(text, "  {name:<12}{value}");
         };
+
         let packed = if self.compression.is_empty() { String::new() } else { format!(" as {}", self.compression) };
         row("size", format!("{}, database {}{packed}", format_bytes(self.size), format_bytes(self.database_size)));
         row(
@@ -119,18 +121,21 @@ impl VerifiedItem {
         );
         row("keys", format!("{} ({} records, including history and metadata)", self.keys, self.total_keys));
         row("hash", format!("{} (as in etcdutl snapshot status), HashKV {}", self.hash, self.hash_kv));
+
         let versions = [("", &self.etcd_version), ("cluster version ", &self.cluster_version)];
         let versions = versions.iter().filter_map(|(name, version)| Some(format!("{name}{}", version.as_ref()?)));
         let versions: Vec<String> = versions.collect();
         if !versions.is_empty() {
             row("etcd", versions.join(", "));
         }
+
         if !self.alarms.is_empty() {
             row("alarms", self.alarms.join(", "));
         }
         if self.same_as_live == Some(true) {
             row("live", format!("the live member had the same keys and values at revision {}", self.revision));
         }
+
         text += self.protection.rows();
         format!("{}\n{text}", output::fit_to_terminal(&format!("{}: good", escape_control(&self.path))))
     }
@@ -296,6 +301,7 @@ fn verify_local_file(
     path: &Path,
 ) -> Result<LocalItem, AppError> {
     let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
+
     let mut progress = ProgressDisplay::new(&format!("verifying {}", output::truncate(&escape_control(&name), 24)));
     let demands = VerifyOptions { skip_hash: args.skip_hash_check };
     let before = fs::metadata(path);
@@ -304,7 +310,9 @@ fn verify_local_file(
         CONTINUE
     });
     drop(progress);
-    if let (Ok(before), true) = (before, path.parent() == Some(context.stores.dir.as_path())) {
+
+    let is_in_store = path.parent() == Some(context.stores.dir.as_path());
+    if is_in_store && let Ok(before) = before {
         let name = escape_control(&name);
         match verification_record::write(path, &before, &verified) {
             Ok(ManifestUpdate::Replaced) => output::print_stderr(&format!(
@@ -320,11 +328,14 @@ fn verify_local_file(
     } else if verified.as_ref().is_err_and(VerifyError::is_damage) {
         verification_record::record_if_corrupt(path, &context.stores.dir);
     }
-    let (listed, location) = (list::at(path), path.display().to_string());
+
+    let listed = list::at(path);
+    let location = path.display().to_string();
     let is_unopened = !args.against_live && verified.as_ref().is_err_and(VerifyError::is_intact_but_unopened);
-    if let Some(listed) = listed.as_ref().filter(|_| is_unopened) {
+    if is_unopened && let Some(listed) = &listed {
         return Ok(LocalItem::Unopened(UnopenedItem::check(location, listed)?));
     }
+
     let verified = verified?;
     let protection = ProtectionItem::check(&location, listed.as_ref(), &verified.sha256, verified.is_encrypted)?;
     if verified.inspection.needs_repair() {
@@ -336,6 +347,7 @@ fn verify_local_file(
             escape_control(&quorate_base::shell::quote_path(path))
         ));
     }
+
     let same_as_live = args.against_live.then(|| live::compare(config, given, &verified)).transpose()?;
     Ok(LocalItem::Opened(Box::new(VerifiedItem::new(verified, same_as_live, protection))))
 }

@@ -39,11 +39,13 @@ impl ProtectionItem {
         let state = signed.map_or(SignatureState::Unsigned, |(listed, manifest)| {
             BackupKeys::load().check_signature(&listed.name, Some(manifest))
         });
+
         let mut rows = String::new();
         if encrypted {
             let keys = manifest.and_then(|manifest| manifest.encryption.as_ref());
             let _ = writeln!(rows, "  encrypted   {}", keys.map_or("yes".to_owned(), |keys| format!("for {keys}")));
         }
+
         let signature = match state {
             SignatureState::Invalid => return Err(InvalidSignature(location.to_owned())),
             SignatureState::Current => "valid",
@@ -52,6 +54,7 @@ impl ProtectionItem {
             SignatureState::UnknownKey => "not checked, because its token is not available here",
         };
         let _ = writeln!(rows, "  signature   {signature}");
+
         Ok(Self { encrypted, opened: true, signature: state.word(), rows })
     }
 

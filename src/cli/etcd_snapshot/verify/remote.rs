@@ -109,6 +109,7 @@ pub(super) async fn verify_objects(
         let verified = verify::verify(&remote.bucket, known, |came| progress.set(came, size)).await;
         drop(progress);
         findings.extend(verify::finding(known, &verified));
+
         let recorded = verified.map_err(AppError::from).and_then(|streamed| {
             if streamed.encryption == StreamEncryption::Unopened {
                 let item = UnopenedItem::check(url.clone(), &known.listed)?;
@@ -123,9 +124,11 @@ pub(super) async fn verify_objects(
             outcome.record_failure(&url, &failure);
         }
     }
+
     if findings.is_empty() {
         return;
     }
+
     let present: HashSet<&str> = there.iter().map(|known| known.listed.name.as_str()).collect();
     let is_there = |name: &str| present.contains(name);
     if let Err(error) = index::record(&remote.bucket, remote.cache.as_deref(), &findings, is_there).await {

@@ -105,8 +105,9 @@ impl Revert {
     }
 
     fn to_text(&self) -> String {
-        let (mut text, RepairPlan { differing, surplus, kept_created, leased, .. }) =
-            (PlanText::new(self.summary.dry_run), &self.plan);
+        let RepairPlan { differing, surplus, kept_created, leased, .. } = &self.plan;
+        let mut text = PlanText::new(self.summary.dry_run);
+
         text.row("return to", &self.target.description);
         text.keys("overwrite", ["with its earlier value", "with their earlier values"], differing.keys());
         text.keys("copy back", ["that has been deleted since", "that have been deleted since"], self.recreated());
@@ -148,7 +149,9 @@ impl Revert {
             #[serde(skip_serializing_if = "<[_]>::is_empty")]
             values: &'a [PlannedKey],
         }
-        let (plan, summary) = (&self.plan, &self.summary);
+
+        let plan = &self.plan;
+        let summary = &self.summary;
         Report {
             dry_run: summary.dry_run,
             complete: summary.complete,
@@ -175,11 +178,10 @@ impl Revert {
 
     /// Sets the command that undoes the revert, unless it could revert the writes of other clients too.
     fn plan_undo(&mut self, request: &RepairRequest<'_>, begun: &ClusterHead, writer: &mut KeyWriter<'_>) {
-        let (prefix, selection) = (
-            &request.scope.prefix,
-            KeySelection { is_exact: request.matching == KeyMatch::Key, ..request.scope.selection() },
-        );
-        let (period, timeline) = (UndoPeriod::of(writer, prefix, begun.revision), self.target.timeline_suffix(begun));
+        let prefix = &request.scope.prefix;
+        let selection = KeySelection { is_exact: request.matching == KeyMatch::Key, ..request.scope.selection() };
+        let period = UndoPeriod::of(writer, prefix, begun.revision);
+        let timeline = self.target.timeline_suffix(begun);
         let deletes_created = self.summary.copied + self.summary.unknown > 0;
         let after = period.after.map_or_else(|| "latest".to_owned(), |after| after.to_string());
         let deletes = if deletes_created { " --delete-created" } else { "" };
@@ -217,7 +219,8 @@ impl Revert {
         writer: &mut KeyWriter<'_>,
     ) -> Result<(), AppError> {
         let begun = writer.head(&request.scope.prefix)?;
-        let (values, resume) = (self.target.state.values(), request.command(&self.flags));
+        let values = self.target.state.values();
+        let resume = request.command(&self.flags);
         let written = transfer::write_keys(values, &self.plan, writer, &mut self.summary, resume);
         let may_have_written = self.reverted() + self.summary.unknown > 0;
         if may_have_written {
@@ -234,8 +237,8 @@ impl Revert {
     /// Fails if clients have changed some keys again, whether before or after the plan was made. Also fails if the
     /// operator has named a key with a lease, so that nothing was reverted.
     fn check_conflicts(&self, request: &RepairRequest<'_>, args: &RevertArgs) -> Result<AppExitCode, AppError> {
-        let (changed, to) =
-            ([&self.plan.conflicts[..], &self.summary.changed].concat(), exact_moment(&self.target.point));
+        let changed = [&self.plan.conflicts[..], &self.summary.changed].concat();
+        let to = exact_moment(&self.target.point);
         let deletes = if args.delete_created { " --delete-created" } else { "" };
         if !args.flags.dry_run && self.reverted() == 0 && self.plan.leased.contains(&request.scope.prefix) {
             return Err(RevertError::Leased(shortened_key(&request.scope.prefix)).into());
@@ -258,23 +261,29 @@ impl Revert {
 }
 
 pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppExitCode, AppError> {
-    let (RevertArgs { scope, flags, .. }, job) = (args, JobControl::default());
+    let RevertArgs { scope, flags, .. } = args;
+    let job = JobControl::default();
     let (given, context) = flags.load(global, scope)?;
     // An empty prefix usually comes from an unset shell variable.
     if scope.prefix().is_empty() && !scope.all && scope.namespace.is_none() {
         return Err(HistoryError::NotOnePrefix.into());
     }
+
     let mut writer = flags.connect(&context.config, &given, &job)?;
-    let (mut request, options) = (flags.request("revert", scope, &context, &mut writer)?, args.options());
+    let mut request = flags.request("revert", scope, &context, &mut writer)?;
+    let options = args.options();
     request.matching = options.matching(scope.prefix(), &mut writer)?;
     if flags.yes && args.to.is_none() && !flags.dry_run {
         let except = except_flags(options.except.iter().copied());
         return Err(RevertError::NoTarget { preview: request.command(&format!("{except} --dry-run")) }.into());
     }
+
     let target = block_on(target::find(&mut request, &options, context.is_archiving))??;
     let mut revert = Revert::plan(&request, args, target, &mut writer)?;
     transfer::warn(&context.config, &mut writer, &mut revert.plan);
-    let (planned, count) = (request.command(&revert.flags), revert.plan.changed_keys().count());
+
+    let planned = request.command(&revert.flags);
+    let count = revert.plan.changed_keys().count();
     if flags.dry_run || count == 0 {
         revert.plan.count_dry_run(&mut revert.summary);
         revert.summary.complete &= count > 0 || !revert.plan.leased.contains(&request.scope.prefix);
@@ -291,12 +300,14 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         }
         return revert.check_conflicts(&request, args);
     }
+
     let question = format!("Revert {}?", plural(count, "key"));
     flags.review(&revert.to_text(), &question, &writer, &revert.plan).map_err(|failure| {
         let confirmed = request.command(&format!("{} --yes", revert.flags));
         let is_usage = failure.code() == ErrorCode::Usage;
         if is_usage { RevertError::Unconfirmed { command: confirmed }.into() } else { failure }
     })?;
+
     revert.write(&request, flags.output, &mut writer)?;
     revert.check_conflicts(&request, args)
 }

@@ -28,10 +28,13 @@ diagnostic!(ArchiveOff => NoArchive(
 ));
 
 pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<AppExitCode, AppError> {
-    let (UndeleteArgs { scope, flags, .. }, job) = (args, JobControl::default());
+    let UndeleteArgs { scope, flags, .. } = args;
+    let job = JobControl::default();
     let (given, context) = flags.load(global, scope)?;
     let mut writer = flags.connect(&context.config, &given, &job)?;
-    let (request, period) = (flags.request("undelete", scope, &context, &mut writer)?, args.period.period());
+    let request = flags.request("undelete", scope, &context, &mut writer)?;
+
+    let period = args.period.period();
     let mut plan = if context.is_archiving || period.is_given() {
         let is_unattended = flags.yes && !flags.dry_run;
         let options = UndeleteOptions { period, all_deletions: args.all_deletions, is_unattended };
@@ -45,8 +48,10 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
         snapshots::plan(&request, &block_on(snapshots::candidates(&request))??, open, &mut writer)?
     };
     transfer::warn(&context.config, &mut writer, &mut plan.wanted);
+
     let mut summary = CopyBackSummary { dry_run: flags.dry_run, ..plan.wanted.summary() };
     let values = flags.values(&plan.wanted, &*plan.values, &mut writer)?;
+
     if flags.dry_run || plan.wanted.keys.is_empty() {
         plan.wanted.count_dry_run(&mut summary);
         if !output::print_structured(&to_json(&plan, &summary, &values), flags.output)? {
@@ -56,15 +61,19 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
         }
         return Ok(AppExitCode::Done);
     }
+
     let question = format!("Copy {} back?", plural(plan.wanted.keys.len(), "key"));
     flags.review(&to_text(&plan, &summary, &values), &question, &writer, &plan.wanted)?;
+
     let again = request.command(&plan.limits);
     let written = transfer::write_keys(&*plan.values, &plan.wanted, &mut writer, &mut summary, again);
     if !output::print_structured(&to_json(&plan, &summary, &values), flags.output)? && written.is_ok() {
         let raced = summary.changed.len();
         let raced = if raced == 0 { String::new() } else { format!(" Clients had already created {raced} again.") };
-        let (copied, others) = (plural(summary.copied, "key"), others_reminder(&plan));
+        let copied = plural(summary.copied, "key");
+        let others = others_reminder(&plan);
         output::print_stdout(&format!("Copied {copied}.{raced} No other key was changed.{others}\n"))?;
     }
+
     written.map(|()| AppExitCode::Done)
 }

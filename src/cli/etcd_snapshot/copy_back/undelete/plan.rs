@@ -27,20 +27,20 @@ fn format_time(ms: u64) -> String {
 
 impl DeletionItem {
     fn new(FoundDeletion { timeline, deletion, is_late }: &FoundDeletion) -> Self {
-        let [first_time, time] = [deletion.first_ms, deletion.last_ms].map(format_time);
         Self {
             timeline: timeline.clone(),
             first_revision: deletion.first_revision,
             last_revision: deletion.last_revision,
-            first_time,
-            time,
+            first_time: format_time(deletion.first_ms),
+            time: format_time(deletion.last_ms),
             is_late: *is_late,
         }
     }
 }
 
 pub(super) fn to_text(plan: &UndeletePlan, summary: &CopyBackSummary, values: &[PlannedKey]) -> String {
-    let (mut text, when) = (PlanText::new(summary.dry_run), format!("deleted {}", plan.heading));
+    let mut text = PlanText::new(summary.dry_run);
+    let when = format!("deleted {}", plan.heading);
     if plan.wanted.keys.is_empty() {
         text.row("copy back", &format!("0 keys {when}"));
     }
@@ -75,6 +75,7 @@ pub(super) fn to_json<'a>(
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         values: &'a [PlannedKey],
     }
+
     Report {
         dry_run: summary.dry_run,
         complete: summary.complete,
