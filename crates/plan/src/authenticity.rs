@@ -111,16 +111,18 @@ pub fn plan_retention(
 ) -> Vec<RetentionDecision> {
     let rows = || candidates.iter().zip(ignored.iter().copied());
     let plan_without = |is_left_out: &dyn Fn(&RetentionCandidate) -> bool| {
-        let mark = |(candidate, why): (&RetentionCandidate, Option<&'static str>)| RetentionCandidate {
-            suspect: candidate.suspect.or(why.filter(|_| is_left_out(candidate))),
-            ..candidate.clone()
+        let mark = |(candidate, why): (&RetentionCandidate, Option<&'static str>)| {
+            let why = if is_left_out(candidate) { why } else { None };
+            RetentionCandidate { suspect: candidate.suspect.or(why), ..candidate.clone() }
         };
         retention::plan(&rows().map(mark).collect::<Vec<_>>(), policy, now)
     };
+
     let trusted = plan_without(&|_| true);
     if ignored.iter().all(Option::is_none) {
         return trusted;
     }
+
     let is_kept = |((candidate, why), decision): &((&RetentionCandidate, Option<_>), &RetentionDecision)| {
         why.is_none()
             && candidate.suspect.is_none()
@@ -129,6 +131,7 @@ pub fn plan_retention(
     };
     let oldest_kept = rows().zip(&trusted).filter(is_kept).map(|((candidate, _), _)| candidate.created).min();
     let with_older = plan_without(&|candidate| oldest_kept.is_none_or(|oldest| candidate.created >= oldest));
+
     let decisions = ignored.iter().zip(trusted.into_iter().zip(with_older));
     decisions.map(|(why, (trusted, with_older))| if why.is_some() { with_older } else { trusted }).collect()
 }

@@ -53,6 +53,7 @@ pub fn plan(own_generation: u64, found: &[ObservedBootstrapKey], is_alone: bool)
             _ => None,
         })
         .max();
+
     let newest_opened = found
         .iter()
         .filter_map(|record| match record.content {
@@ -60,6 +61,7 @@ pub fn plan(own_generation: u64, found: &[ObservedBootstrapKey], is_alone: bool)
             _ => None,
         })
         .max();
+
     let own = own_generation.max(newest_opened.map_or(0, |(generation, _)| generation));
     match (newest_opened, newest_closed) {
         // A record that does not open is ignored unless it is newer, so a client cannot cause a change by putting an

@@ -132,7 +132,8 @@ pub(crate) fn refusal_problem(
             advise(&format!("install etcd {fixed_in} or later, and restart the server"), restart)
         }
         ClientRefusal::WeakToken => {
-            let (rotate, free) = (invocation.action(&["token", "rotate"]), invocation.action(&["space", "--free"]));
+            let rotate = invocation.action(&["token", "rotate"]);
+            let free = invocation.action(&["space", "--free"]);
             let text = "replace the token, and remove the CAs that the old token encrypted from etcd's history";
             Advice::new(format!("{text}: {rotate} && {free}"), [rotate, free])
         }
@@ -147,6 +148,7 @@ pub(crate) fn refusal_problem(
             advise("check the log", AdvisedAction::service(ServiceVerb::Log))
         }
     };
+
     let message = format!("the URLs in {} are not being served because {refusal}", access.option());
     Some(problem(HealthCondition::Degraded, ErrorCode::ClientUrlsNotServed, message, next))
 }

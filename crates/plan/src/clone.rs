@@ -69,6 +69,7 @@ impl Diagnostic for MemberCloned {
             (false, true) => "set a unique node-name, set `server` to the URL of a server in the cluster, ",
             (false, false) => "set `server` to the URL of a server in the cluster, ",
         };
+
         let kept = if self.may_have_unique_writes() {
             // The operator must move the data, because writes made since the copy exist nowhere else.
             let dir = shell::quote_path(files);
@@ -79,12 +80,14 @@ impl Diagnostic for MemberCloned {
         } else {
             String::new()
         };
+
         // Only suggest a reset if there are no other servers, because they would treat it as a reset of their cluster.
         let own = if *was_alone && !joins {
             format!(". To create a separate cluster from this data instead: {}", invocation.server("--cluster-reset"))
         } else {
             String::new()
         };
+
         let node = &self.original.node;
         let then = if wanted.is_empty() && kept.is_empty() { "" } else { "then " };
         Some(format!(

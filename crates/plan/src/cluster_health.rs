@@ -139,16 +139,19 @@ pub fn assess(servers: &[ObservedServer], heartbeat: Duration, invocation: &CliI
     if servers.len() < 2 {
         return Vec::new();
     }
+
     let own = servers.iter().find(|server| server.member.is_self);
     if let Some(own) =
         own.filter(|own| own.has_leader == Some(true) && servers.iter().all(|server| server.member.report.is_none()))
     {
         return vec![local_fault_problem(own, invocation)];
     }
+
     let others = || servers.iter().filter(|server| !server.member.is_self);
     let blocked = blocked_links(servers.iter().map(|server| &server.member));
     let connected = servers.iter().filter(|server| !is_cut_off_from_leader(&server.member, &blocked));
     let mut problems: Vec<_> = connected.filter_map(|server| stall_problem(server, invocation)).collect();
+
     problems.extend(blocked.into_iter().map(blocked_link_problem));
     problems.extend(quorum_problem(servers, invocation));
     problems.extend(
@@ -160,6 +163,7 @@ pub fn assess(servers: &[ObservedServer], heartbeat: Duration, invocation: &CliI
             .filter(|server| server.member.serves())
             .filter_map(|server| imminent_failure_problem(server, invocation)),
     );
+
     problems.extend(servers.iter().filter_map(|server| stuck_learner_problem(server, invocation)));
     problems.extend(duplicate_name_problem(servers));
     problems.extend(others().filter_map(clock_skew_problem));
@@ -184,6 +188,7 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
     if size.shares_database {
         return None;
     }
+
     let ClusterSize { voters, reachable, dependable, .. } = size;
     let down: Vec<&ObservedServer> = servers
         .iter()
@@ -196,6 +201,7 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
         QuorumStatus::Present if size.failures_tolerated() > 0 => return None,
         QuorumStatus::Present => {}
     }
+
     let names: Vec<&str> = down.iter().map(|server| server.node()).collect();
     let third = "if a server was left out of a restore or reset, start it. Otherwise, add another server: set \
          `server` and `token` in its configuration, and start it";
@@ -248,6 +254,7 @@ fn quorum_problem(servers: &[ObservedServer], invocation: &CliInvocation) -> Opt
             advise("check this server's log", AdvisedAction::service(ServiceVerb::Log)),
         ),
     };
+
     Some(problem(HealthCondition::Degraded, ErrorCode::NoFailureTolerated, message, next))
 }
 
@@ -258,7 +265,13 @@ fn is_cut_off_from_leader(member: &Member, blocked: &[BlockedLink<'_>]) -> bool 
 }
 
 fn stall_problem(server: &ObservedServer, invocation: &CliInvocation) -> Option<HealthProblem> {
-    let (node, stall) = (server.node(), server.member.faults.stall.filter(|_| server.member.serves())?);
+    if !server.member.serves() {
+        return None;
+    }
+
+    let node = server.node();
+    let stall = server.member.faults.stall?;
+
     let remove = invocation.action(&["member", "remove", node]).when(ActionCondition::ServersLost);
     let port = if stall == MemberStall::Raft { ", and check that the other servers reach its peer port" } else { "" };
     let text = format!(
@@ -270,7 +283,9 @@ fn stall_problem(server: &ObservedServer, invocation: &CliInvocation) -> Option<
 }
 
 fn blocked_link_problem(link: BlockedLink<'_>) -> HealthProblem {
-    let (from, to, url) = (link.from.name(), link.to.name(), escape_control(&link.failure.url));
+    let from = link.from.name();
+    let to = link.to.name();
+    let url = escape_control(&link.failure.url);
     let reason = escape_control(&link.failure.reason);
     let message = format!("{from} cannot connect to the peer port of {to} at {url}: {reason}");
     let next = format!("check the firewalls and routes between {from} and {to}");
@@ -302,9 +317,11 @@ fn split_by_launcher_reachability<'a>(down: &[&'a ObservedServer]) -> (Vec<&'a s
 /// a second incarnation of a cluster that is still serving.
 fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> HealthProblem {
     let (silent, running) = split_by_launcher_reachability(down);
-    let (names, in_words) = (listed(&silent), |one, several| singular_or_plural(&silent, one, several));
+    let names = listed(&silent);
+    let in_words = |one, several| singular_or_plural(&silent, one, several);
     let reset = invocation.action(&["restore"]).when(ActionCondition::ServersLost);
     let log = AdvisedAction::service(ServiceVerb::Log);
+
     if down.iter().any(|server| server.member.is_unmanaged) {
         let message = format!(
             "this server has no quorum and cannot serve requests: etcd has no leader, and {names} {} \
@@ -313,6 +330,7 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
         );
         return problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, unmanaged_step(down));
     }
+
     let (seen, next) = match silent.first().map(|first| format!("on {first}: {}", check_service(first))) {
         None => (
             format!("the other servers that respond ({}) have no leader either", listed(&running)),
@@ -339,6 +357,7 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
             ),
         ),
     };
+
     let message = format!("this server has no quorum and cannot serve requests: etcd has no leader, and {seen}");
     let actions = silent.iter().map(|node| check_service(node)).chain([if silent.is_empty() { log } else { reset }]);
     problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, Advice::new(next, actions))
@@ -409,6 +428,7 @@ fn unhealthy_etcd_step(server: &ObservedServer, invocation: &CliInvocation) -> A
 fn unreachable_member_problem(server: &ObservedServer, invocation: &CliInvocation) -> HealthProblem {
     let node = server.node();
     let why = server.member.reason.as_deref().unwrap_or("no response");
+
     let (message, next) = match (&server.launcher, &server.own_problem) {
         _ if server.member.is_unmanaged => (format!("{node} is unreachable: {why}"), unmanaged_step(&[server])),
         (LauncherReachability::Answers, Some(own)) => {
@@ -437,6 +457,7 @@ fn unreachable_member_problem(server: &ObservedServer, invocation: &CliInvocatio
             ),
         ),
     };
+
     problem(HealthCondition::Degraded, ErrorCode::MemberUnreachable, message, next).about(node)
 }
 
@@ -506,7 +527,8 @@ fn clock_skew_problem(server: &ObservedServer) -> Option<HealthProblem> {
     if offset.saturating_sub(error) <= MAX_CLOCK_SKEW {
         return None;
     }
-    let (node, seconds) = (server.node(), offset.as_secs_f64());
+    let node = server.node();
+    let seconds = offset.as_secs_f64();
     let direction = if millis > 0 { "ahead of" } else { "behind" };
     let found = problem(
         HealthCondition::Degraded,
@@ -528,6 +550,7 @@ fn mixed_versions_problem(servers: &[ObservedServer], invocation: &CliInvocation
     if nodes.len() < 2 {
         return None;
     }
+
     let oldest = nodes.values().next().map(|on| listed(on)).unwrap_or_default();
     let each = nodes.iter().map(|((major, minor), on)| format!("{major}.{minor} on {}", listed(on)));
     Some(problem(
@@ -549,9 +572,12 @@ fn mixed_versions_problem(servers: &[ObservedServer], invocation: &CliInvocation
 
 /// Reports a round trip that takes longer than the `heartbeat` interval or, failing that, signs of packet loss.
 fn slow_network_problem(server: &ObservedServer, heartbeat: Duration) -> Option<HealthProblem> {
-    let (node, RecentRequests { sent, late }) = (server.node(), server.requests);
+    let node = server.node();
+    let RecentRequests { sent, late } = server.requests;
+
     if let Some(taken) = server.round_trip.filter(|taken| *taken > heartbeat) {
-        let (taken, allowed) = (taken.as_millis(), heartbeat.as_millis());
+        let taken = taken.as_millis();
+        let allowed = heartbeat.as_millis();
         let found = problem(
             HealthCondition::Degraded,
             ErrorCode::PeerRoundTrip,
@@ -564,10 +590,12 @@ fn slow_network_problem(server: &ObservedServer, heartbeat: Duration) -> Option<
         );
         return Some(found.about(node));
     }
+
     // The round-trip time is the minimum over successful requests, so it does not reveal packet loss.
     if late < MIN_LATE_REQUESTS || late * LATE_REQUESTS_ONE_IN < sent {
         return None;
     }
+
     let found = problem(
         HealthCondition::Degraded,
         ErrorCode::PeerRoundTrip,

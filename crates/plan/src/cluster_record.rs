@@ -245,7 +245,8 @@ impl<'de> Deserialize<'de> for ClusterRecord {
         let mut record = Self::deserialize(deserializer)?;
         let mut number = |field: &str| record.other.remove(field).and_then(|number| number.as_u64());
         // Version 1 had no `version` field, and only stored the number of members.
-        let (version, members) = (number("version").unwrap_or(1), number("members").unwrap_or(0));
+        let version = number("version").unwrap_or(1);
+        let members = number("members").unwrap_or(0);
         if version > VERSION.into() {
             return Err(D::Error::custom(ClusterRecordError::NewerVersion {
                 found: u32::try_from(version).unwrap_or(u32::MAX),
@@ -346,7 +347,8 @@ impl ClusterRecord {
     /// because they may be serving another incarnation.
     #[must_use]
     pub fn for_rejoin(&self, joining: &str, control_urls: &[String]) -> Self {
-        let (mut servers, other) = (self.servers.clone(), self.other.clone());
+        let mut servers = self.servers.clone();
+        let other = self.other.clone();
         if !control_urls.is_empty() {
             let is_there = |server: &ServerRecord, url: &String| server.control_url.as_ref() == Some(url);
             servers.retain(|server| control_urls.iter().any(|url| is_there(server, url)));
@@ -363,7 +365,8 @@ impl ClusterRecord {
     /// Returns an entry for this server, with its member name and ID but no URLs.
     #[must_use]
     pub fn own_server(&self) -> ServerRecord {
-        let (name, member_id) = (self.member_name.clone(), self.member_id.clone());
+        let name = self.member_name.clone();
+        let member_id = self.member_id.clone();
         ServerRecord { name, member_id, ..ServerRecord::default() }
     }
 
@@ -425,10 +428,12 @@ impl ClusterRecord {
         let merge = |listed: ServerRecord| {
             let known = self.servers.iter().find(|server| server.member_id == listed.member_id);
             let known = known.cloned().unwrap_or_default();
+
             let is_same = (&known.name, &known.peer_urls, &known.client_urls)
                 == (&listed.name, &listed.peer_urls, &listed.client_urls);
             let is_recent = known.seen.is_some_and(|seen| seen <= now && now - seen < SEEN_INTERVAL_SECONDS);
             let seen = if is_same && is_recent { known.seen } else { Some(now) };
+
             let applied = match (listed.applied, known.applied) {
                 (Some(new), Some(old))
                     if new.index <= old.index || new.at.abs_diff(old.at) < APPLIED_INTERVAL_SECONDS =>
@@ -437,12 +442,15 @@ impl ClusterRecord {
                 }
                 (new, old) => new.or(old),
             };
+
             let control_url = if listed.is_unmanaged { None } else { listed.control_url.or(known.control_url) };
             ServerRecord { control_url, applied, seen, former_urls: known.former_urls, other: known.other, ..listed }
         };
+
         let mut servers: Vec<ServerRecord> = listed.into_iter().map(merge).collect();
         servers.sort_by(|one, other| one.member_id.cmp(&other.member_id));
         self.servers = servers;
+
         let present: Vec<&String> = self.servers.iter().filter_map(|server| server.control_url.as_ref()).collect();
         self.former_servers.retain(|url| !present.contains(&url));
     }

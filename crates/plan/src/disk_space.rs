@@ -33,7 +33,8 @@ pub fn quota_warning(quota: u64, disk: DiskUsage) -> Option<(String, String)> {
     // A defragmentation, the local snapshots and a restore each need further copies of the database.
     const COPIES: u64 = 10;
     (disk.size > 0 && quota > disk.size.saturating_sub(DISK_LOW_BYTES)).then(|| {
-        let (quota, size) = (format_bytes(quota), format_bytes(disk.size));
+        let quota = format_bytes(quota);
+        let size = format_bytes(disk.size);
         let fitting = ((disk.size / COPIES) >> 20).max(1);
         (
             format!(
@@ -130,10 +131,12 @@ pub(super) fn space_problem(disk: ObservedDisk<'_>, invocation: &CliInvocation) 
         ("the snapshots", HealthCondition::Degraded, SNAPSHOT_DISK_CODES)
     };
     let shown = path.display();
+
     if usage.is_read_only || last_words == Some(ErrorCode::DiskReadOnly) {
         let message = format!("the file system of {shown} is read-only, so {what} cannot be written");
         return Some(problem(worst, codes.read_only, message, read_only_repair_step(mount, has_data)));
     }
+
     // If etcd ran out of space, the disk counts as full even with some space left, because a whole WAL segment must
     // fit.
     let is_full =
@@ -142,6 +145,7 @@ pub(super) fn space_problem(disk: ObservedDisk<'_>, invocation: &CliInvocation) 
         let message = format!("no space for {what}: {} free in {shown}", format_bytes(usage.free));
         return Some(problem(worst, codes.full, message, free_space_step(disk, invocation)));
     }
+
     let inodes = || match mount {
         Some(mount) => {
             format!(
@@ -157,6 +161,7 @@ pub(super) fn space_problem(disk: ObservedDisk<'_>, invocation: &CliInvocation) 
         let message = format!("no inodes are free in {shown}, so no files can be created for {what}");
         return Some(problem(worst, codes.inodes_full, message, inodes()));
     }
+
     if usage.free < DISK_LOW_BYTES {
         let message = format!("only {} free for {what} in {shown}", format_bytes(usage.free));
         return Some(problem(HealthCondition::Degraded, codes.low, message, free_space_step(disk, invocation)));
@@ -165,6 +170,7 @@ pub(super) fn space_problem(disk: ObservedDisk<'_>, invocation: &CliInvocation) 
         let message = format!("only {free} inodes are free for {what} in {shown}");
         return Some(problem(HealthCondition::Degraded, codes.inodes_low, message, inodes()));
     }
+
     None
 }
 
@@ -174,11 +180,13 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
     let mount = contents.and_then(|contents| contents.mount.as_ref());
     let search = format!("see what is using the space: {}", du_command_for_mount(mount, path));
     let (Some(contents), Some(mount)) = (contents, mount) else { return search.into() };
+
     let old: u64 = contents.old_data.iter().map(|(_, bytes)| bytes).sum();
     let snapshots: u64 = contents.snapshots.iter().map(|group| group.bytes).sum();
     let rest = mount.used.saturating_sub(old + contents.kept + snapshots + contents.archive + contents.etcd);
     let database = contents.etcd.saturating_sub(contents.log);
     let largest = old.max(contents.kept).max(snapshots).max(contents.archive).max(database).max(rest);
+
     let size = format_bytes(largest);
     let log = format!("{} is used by etcd's write-ahead log", format_bytes(contents.log));
     if contents.log > largest.max(MIN_LOG_BYTES) {
@@ -188,6 +196,7 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
         );
         return advise(&text, AdvisedAction::service(ServiceVerb::Restart).when(ActionCondition::Reconfigured));
     }
+
     let size = if contents.log > largest { format!("{log}, which needs that much. {size}") } else { size };
     if largest == rest {
         format!("{size} is used by files that do not belong to quorate; {search}").into()
@@ -224,6 +233,7 @@ fn free_space_step(disk: ObservedDisk<'_>, invocation: &CliInvocation) -> Advice
 fn read_only_repair_step(mount: Option<&MountedFileSystem>, has_data: bool) -> String {
     let device = mount.filter(|mount| mount.source.starts_with("/dev/") && mount.point != Path::new("/"));
     let why = "check the kernel log for the cause: dmesg | tail";
+
     let Some(MountedFileSystem { point, source, .. }) = device else {
         return match mount {
             Some(mount) if mount.source.starts_with("/dev/") => {
@@ -235,13 +245,17 @@ fn read_only_repair_step(mount: Option<&MountedFileSystem>, has_data: bool) -> S
             None => format!("{why}. Then repair the file system and mount it again"),
         };
     };
-    let (point, source) = (shell::quote_path(point), quote(source));
+
+    let point = shell::quote_path(point);
+    let source = quote(source);
     let (stop, start) = if has_data {
-        let [stop, start] = [ServiceVerb::Stop, ServiceVerb::Start].map(|verb| AdvisedAction::service(verb).command);
+        let stop = AdvisedAction::service(ServiceVerb::Stop).command;
+        let start = AdvisedAction::service(ServiceVerb::Start).command;
         (format!("{stop} && "), format!(" && {start}"))
     } else {
         (String::new(), String::new())
     };
+
     format!(
         "{why}. If there was a disk error, repair the file system: {stop}umount {point} && fsck {source}; mount \
          {source} {point}{start}. If it was mounted read-only on purpose: mount -o remount,rw {point}"

@@ -139,7 +139,8 @@ pub enum VersionRefusal {
 
 diagnostic! { VersionRefusal {
     Self::OlderThanData { last, binary } if last.minor >= 6 && last.minor == binary.minor + 1 => EtcdOlderThanData(
-        { let (last, wanted) = (last.minor_text(), binary.minor_text());
+        { let last = last.minor_text();
+        let wanted = binary.minor_text();
         format!(
         "run etcd {last} again, by correcting etcd-version or etcd-binary. To downgrade, prepare the data while etcd \
          {last} is running: quorate etcdctl downgrade enable {wanted}. Start etcd {wanted} once this check passes: \
@@ -207,12 +208,16 @@ pub fn check(last: EtcdVersion, binary: EtcdVersion, data: &DataVersionFacts) ->
         }
         VersionStep::TooNew => return Err(VersionRefusal::TooNew { last, binary }),
     }
-    if let (true, Some(dir)) = (ends_v2(last, binary), &data.v2_data) {
+
+    if ends_v2(last, binary)
+        && let Some(dir) = &data.v2_data
+    {
         return Err(VersionRefusal::V2Enabled { binary, dir: dir.clone() });
     }
     if last.minor == 5 && binary.minor == 6 && !data.differences.is_empty() {
         return Err(VersionRefusal::MembersDiffer { binary, differences: data.differences.clone() });
     }
+
     match required_patch_release(last, binary) {
         Some(needed) if data.members > 1 => Err(VersionRefusal::TooEarly { last, binary, needed }),
         _ => Ok(()),

@@ -111,7 +111,8 @@ pub fn is_final_with_names(code: ErrorCode, since: Duration) -> bool {
 
 /// Checks that a joiner's settings (`own`) are compatible with the cluster's settings.
 pub fn compare(own: &CommonSettings, cluster: &CommonSettings) -> Result<(), JoinRefusal> {
-    let (ours, theirs) = (own.etcd_version, cluster.etcd_version);
+    let ours = own.etcd_version;
+    let theirs = cluster.etcd_version;
     if join_obstacle(theirs, ours).is_some() {
         return Err(JoinRefusal::EtcdVersion { own: ours, cluster: theirs });
     }

@@ -29,9 +29,11 @@ pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Membe
     if !members.iter().any(|member| is_named(member, names)) {
         return Err(KeepRefusal::NoneNamed);
     }
+
     let is_joining = |member: &Member| member.node.is_empty() && !member.votes();
     let mut surplus: Vec<&Member> =
         members.iter().filter(|member| !is_named(member, names) && !is_joining(member)).collect();
+
     let blocked = blocked_links(members);
     surplus.sort_by_key(|member| {
         let has_no_faults = member.faults.stall.is_none()
@@ -39,15 +41,18 @@ pub fn plan<'a>(members: &'a [Member], names: &[String]) -> Result<Vec<&'a Membe
             && !blocked.iter().any(|link| link.to.id() == member.id());
         (member.is_self, member.serves(), has_no_faults, member.votes(), member.id())
     });
+
     let unknown = names.iter().find(|name| !members.iter().any(|member| is_named(member, std::slice::from_ref(name))));
     if let Some((name, member)) = unknown.zip(surplus.iter().find(|member| member.serves())) {
         return Err(KeepRefusal::UnknownName { name: name.clone(), removed: member.name().to_owned() });
     }
+
     let mut remaining = members.to_vec();
     for member in &surplus {
         plan_removal(&remaining, member.id()).map_err(|refusal| KeepRefusal::Unsafe(member.id(), refusal))?;
         remaining.retain(|other| other.id() != member.id());
     }
+
     Ok(surplus)
 }
 

@@ -132,31 +132,37 @@ pub fn check(
     again: &str,
 ) -> Result<(), ResetRefusal> {
     let again = again.to_owned();
+
     // This server would not join an incarnation that its cluster has outlived, so such an incarnation does not block a
     // reset either.
     if let Some(later) = answers.iter().find(|answer| answer.end_record_of(own).is_some() && !own.has_outlived(answer))
     {
         return Err(ResetRefusal::Followed { node: later.node.clone(), again });
     }
+
     let of_ours = || answers.iter().filter(|answer| answer.cluster_id == own.cluster_id);
     let nodes: Vec<String> = of_ours().filter(|answer| answer.has_quorum).map(|answer| answer.node.clone()).collect();
     if !nodes.is_empty() {
         return Err(ResetRefusal::HasQuorum { nodes, is_restore, again });
     }
+
     let undone = answers.iter().filter(|answer| answer.has_quorum && answer.is_undone_by(own));
     let nodes: Vec<String> = undone.map(|answer| answer.node.clone()).collect();
     if !nodes.is_empty() {
         return Err(ResetRefusal::Undone { nodes });
     }
+
     if let Some(AnnouncedReset { node, at, .. }) = own.announced(answers).cloned() {
         return Err(ResetRefusal::Announced { node, at, again });
     }
+
     let newest = of_ours().max_by_key(|answer| answer.last_entry);
     if let Some(newest) = newest.filter(|newest| !is_restore && newest.last_entry > own.last_entry) {
         let index = |position: Option<LogPosition>| position.map_or(0, |at| at.index);
         let entries = index(newest.last_entry).saturating_sub(index(own.last_entry));
         return Err(ResetRefusal::Fresher { node: newest.node.clone(), entries, again });
     }
+
     Ok(())
 }
 
@@ -202,11 +208,13 @@ pub fn announced(
     match others {
         _ if request.is_withdrawn => Ok(others.cloned()),
         Some(first) if !request.is_forced => {
-            let (node, at) = (first.node.clone(), first.at.clone());
+            let node = first.node.clone();
+            let at = first.at.clone();
             Err(ResetRefusal::Announced { node, at, again: String::new() })
         }
         _ => {
-            let (node, at) = (request.node.clone(), request.at.clone());
+            let node = request.node.clone();
+            let at = request.at.clone();
             Ok(Some(AnnouncedReset { node, at, heard: None }))
         }
     }

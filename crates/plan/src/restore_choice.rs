@@ -42,7 +42,8 @@ pub fn choose(policy: SignaturePolicy, all: &[ServerMatch]) -> MatchChoice {
     let rank = |index: &usize| {
         let ServerMatch { backup, position, is_own, .. } = all[*index];
         let time = backup.created.saturating_add(if is_own { SAME_TIME_SECONDS } else { 0 });
-        (position.filter(|_| is_placed), time, is_own, position)
+        let comparable_position = if is_placed { position } else { None };
+        (comparable_position, time, is_own, position)
     };
     let counting = (0..all.len()).filter(|index| ignored[*index].is_none()).max_by_key(rank);
     let named = (0..all.len()).filter(|index| all[*index].is_named);

@@ -160,9 +160,11 @@ pub fn plan(candidates: &[RetentionCandidate], policy: &RetentionPolicy, now: u6
         let key = |index: &usize| (candidates[*index].created, &candidates[*index].name);
         key(right).cmp(&key(left))
     });
+
     let is_past_and_good =
         |candidate: &RetentionCandidate| candidate.is_good && candidate.suspect.is_none() && candidate.created <= now;
     let newest_good = order.iter().copied().find(|index| is_past_and_good(&candidates[*index]));
+
     let mut rules = RuleCounters::new(policy, now);
     let mut points: BTreeMap<&ScheduleSlot, Option<String>> = BTreeMap::new();
     let mut verdicts: Vec<Option<RetentionDecision>> = vec![None; candidates.len()];
@@ -188,6 +190,7 @@ pub fn plan(candidates: &[RetentionCandidate], policy: &RetentionPolicy, now: u6
             }
         };
     }
+
     verdicts
         .into_iter()
         .map(|verdict| verdict.unwrap_or(RetentionDecision::Keep("it was not evaluated".to_owned())))
@@ -208,13 +211,16 @@ struct RuleCounters<'a> {
 
 impl<'a> RuleCounters<'a> {
     fn new(policy: &'a RetentionPolicy, now: u64) -> Self {
-        let (days, weeks, months) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let days = BTreeSet::new();
+        let weeks = BTreeSet::new();
+        let months = BTreeSet::new();
         Self { policy, now, last: 0, hours: BTreeSet::new(), days, weeks, months, years: BTreeSet::new() }
     }
 
     /// Counts the candidate towards the rules, and describes the rules that keep it, if any.
     fn count_and_explain(&mut self, candidate: &RetentionCandidate) -> Option<String> {
         let mut reasons = Vec::new();
+
         self.last += 1;
         if self.policy.last.is_some_and(|count| self.last <= count) {
             reasons.push(match self.policy.last.unwrap_or(0) {
@@ -222,9 +228,11 @@ impl<'a> RuleCounters<'a> {
                 count => format!("one of the newest {count}"),
             });
         }
+
         if self.policy.within.is_some_and(|within| self.now - candidate.created <= within) {
             reasons.push("within the age limit".to_owned());
         }
+
         let LocalTime { year, month, day_of_year, week, hour } = candidate.local;
         let policy = self.policy;
         let mut first = |is_first: bool, what: &str| {
@@ -237,6 +245,7 @@ impl<'a> RuleCounters<'a> {
         first(claim_period(&mut self.weeks, week, policy.weekly), "week");
         first(claim_period(&mut self.months, (year, month), policy.monthly), "month");
         first(claim_period(&mut self.years, year, policy.yearly), "year");
+
         (!reasons.is_empty()).then(|| reasons.join(", "))
     }
 }

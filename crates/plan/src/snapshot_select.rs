@@ -89,6 +89,7 @@ pub fn attempts_in_history<K: Ord>(
         candidate.is_own && (is_latest || candidate.base.as_deref() == Some(word))
     };
     let mut order: Vec<usize> = (0..candidates.len()).filter(|index| is_meant(&candidates[*index])).collect();
+
     let newest =
         order.iter().map(|index| &candidates[*index]).filter(|it| it.created <= now).max_by_key(|it| it.created);
     let is_later_than = |candidate: &SelectCandidate, newest: &SelectCandidate| {
@@ -103,6 +104,7 @@ pub fn attempts_in_history<K: Ord>(
             0
         }
     };
+
     order.sort_by_key(|index| {
         let candidate = &candidates[*index];
         // Snapshots that are dated in the past have `era` 1. A snapshot that is dated in the future has `era` 2 if its
@@ -111,12 +113,14 @@ pub fn attempts_in_history<K: Ord>(
         let newest = (era(candidate), candidate.created, candidate.revision);
         std::cmp::Reverse((newest, candidate.name.clone(), candidate.is_here))
     });
+
     let slots: Vec<usize> = (0..order.len()).filter(|slot| recency(order[*slot]).is_some()).collect();
     let mut placed: Vec<usize> = slots.iter().map(|slot| order[*slot]).collect();
     placed.sort_by_cached_key(|index| std::cmp::Reverse(recency(*index)));
     for (slot, index) in slots.into_iter().zip(placed) {
         order[slot] = index;
     }
+
     let mut attempts = Vec::new();
     for index in order {
         attempts.push(match candidates[index].health {

@@ -296,18 +296,22 @@ pub fn plan(observed: &StartFacts) -> Result<StartPlan, StartRefusal> {
     // A founder that had already started to join continues with the join.
     let founds =
         observed.is_founder && remembered.is_none_or(|cluster| cluster.joining.is_none() && !cluster.was_healthy());
+
     if observed.data != DataState::Present {
         if founds && observed.new_cluster {
             let decision = StartDecision::Found;
             return Ok(StartPlan { name: made(), decision, is_alone: false, epoch: 1, notes: Vec::new() });
         }
+
         if !observed.new_cluster {
             // The other servers have the data.
             let has_others = |cluster: &&ClusterRecord| cluster.other_control_urls().next().is_some();
             if remembered.filter(has_others).is_some_and(|cluster| cluster.was_healthy() || cluster.is_rejoining()) {
-                let (name, decision) = (made(), StartDecision::Join);
+                let name = made();
+                let decision = StartDecision::Join;
                 return Ok(StartPlan { name, decision, is_alone: false, epoch: 1, notes: Vec::new() });
             }
+
             if observed.data == DataState::MissingWal {
                 return Err(StartRefusal::DataIncomplete {
                     database: observed.database.as_ref().map(|file| file.to_string_lossy().into_owned()),
@@ -315,25 +319,32 @@ pub fn plan(observed: &StartFacts) -> Result<StartPlan, StartRefusal> {
                     invocation: Box::new(observed.invocation.clone()),
                 });
             }
+
             if let Some(cluster) = remembered.filter(|cluster| cluster.was_healthy()) {
-                let (cluster, member) = (cluster.cluster_id.clone(), cluster.member_name.clone());
-                let (data_dir, newest) = (observed.data_dir.clone(), observed.newest.clone().map(Box::new));
+                let member = cluster.member_name.clone();
+                let cluster = cluster.cluster_id.clone();
+                let data_dir = observed.data_dir.clone();
+                let newest = observed.newest.clone().map(Box::new);
                 let invocation = Box::new(observed.invocation.clone());
                 return Err(StartRefusal::DataLost { data_dir, invocation, newest, cluster, member });
             }
+
             if observed.joins {
                 let decision = if founds { StartDecision::Found } else { StartDecision::Join };
                 return Ok(StartPlan { name: made(), decision, is_alone: false, epoch: 1, notes: Vec::new() });
             }
+
             if let Some(cluster) = remembered.and_then(|cluster| cluster.joining.clone()) {
                 return Err(StartRefusal::JoinUnfinished {
                     cluster,
                     invocation: Box::new(observed.invocation.clone()),
                 });
             }
+
             if observed.is_server_empty {
                 return Err(StartRefusal::ServerEmpty);
             }
+
             // Snapshots do not prevent repeating an unfinished first start, which has a record.
             if let (None, Some(newest)) = (remembered, &observed.newest) {
                 return Err(StartRefusal::SnapshotsExist {
@@ -343,10 +354,13 @@ pub fn plan(observed: &StartFacts) -> Result<StartPlan, StartRefusal> {
                 });
             }
         }
+
         if remembered.is_none() && observed.has_served && !observed.new_cluster {
-            let (data_dir, invocation) = (observed.data_dir.clone(), Box::new(observed.invocation.clone()));
+            let data_dir = observed.data_dir.clone();
+            let invocation = Box::new(observed.invocation.clone());
             return Err(StartRefusal::HasServed { data_dir, invocation });
         }
+
         return Ok(StartPlan {
             name: made(),
             decision: StartDecision::NewCluster,
@@ -355,6 +369,7 @@ pub fn plan(observed: &StartFacts) -> Result<StartPlan, StartRefusal> {
             notes: Vec::new(),
         });
     }
+
     if let (Some(found), Some(cluster)) = (&observed.name, remembered)
         && !cluster.member_name.is_empty()
         && *found != cluster.member_name
@@ -365,10 +380,12 @@ pub fn plan(observed: &StartFacts) -> Result<StartPlan, StartRefusal> {
             data_dir: observed.data_dir.clone(),
         });
     }
+
     let mut notes = Vec::new();
     if observed.new_cluster {
         notes.push("new-cluster has no effect because this server already has data, which is kept".into());
     }
+
     let name = observed
         .name
         .clone()

@@ -82,6 +82,7 @@ fn check_readiness(
     passed: impl Fn(&str) -> CheckRow,
 ) -> Vec<CheckRow> {
     let mut rows = vec![versions];
+
     // A cluster of two voters never tolerates a failure. An upgrade is no riskier than any other restart, so this is
     // only a note.
     let is_pair = seen.servers.iter().filter(|server| !server.is_learner).count() == 2;
@@ -95,6 +96,7 @@ fn check_readiness(
                 next,
             );
         }
+
         // The restart that this check prepares is how an upgrade is finished or reverted.
         if problem.code == ErrorCode::EtcdMinorsDiffer {
             let next = format!("restart the servers, so that they all run etcd {}", next.minor_text());
@@ -102,6 +104,7 @@ fn check_readiness(
         }
         CheckRow::bad("health", problem.message.clone(), problem.next.clone())
     }));
+
     let running = seen.servers.iter().filter_map(|server| server.version);
     if seen.servers.len() > 1 && running.min().is_some_and(|oldest| changes_passwords(oldest, next)) {
         rows.push(CheckRow::note(
@@ -113,6 +116,7 @@ fn check_readiness(
             format!("do not change etcd users or passwords until all servers run {}", next.minor_text()),
         ));
     }
+
     for server in &seen.servers {
         let UpgradeCandidate { node, is_learner, is_known, refusal, .. } = server;
         if *is_learner {
@@ -129,6 +133,7 @@ fn check_readiness(
             None => passed(node),
         });
     }
+
     rows.push(match seen.snapshot_age {
         None => CheckRow::bad("snapshots", "there is no good snapshot", Some(seen.save.clone())),
         Some(age) if age > MAX_SNAPSHOT_AGE_SECONDS => CheckRow::bad(
@@ -138,6 +143,7 @@ fn check_readiness(
         ),
         Some(age) => CheckRow::ok("snapshots", format!("the newest good snapshot is {} old", short_age(age))),
     });
+
     rows
 }
 

@@ -47,6 +47,7 @@ impl ObservedMember {
 /// Checks the members, and returns their minor version.
 pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal> {
     const AGAIN: &str = "run this command again";
+
     let mut minor = None;
     for member in members {
         let name = member.name();
@@ -54,6 +55,7 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
             let next = format!("promote or remove it with etcdctl, and {AGAIN}");
             return Err(AdoptionRefusal::new(format!("{name} is a learner"), next));
         }
+
         let version = member.serving.as_ref().map_err(|why| {
             let next = format!(
                 "start or repair that member, and {AGAIN}. If it is permanently lost, remove it: etcdctl member \
@@ -62,6 +64,7 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
             );
             AdoptionRefusal::new(format!("{name} is not serving, or is lagging behind: {why}"), next)
         })?;
+
         if let Some(alarm) = member.alarms.first() {
             let next = format!("fix its cause, and {AGAIN} after: etcdctl alarm disarm");
             return Err(AdoptionRefusal::new(format!("the cluster has the alarm {alarm}"), next));
@@ -71,12 +74,14 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
                 format!("check that every member has the same peer-trusted-ca-file and is reachable, and {AGAIN}");
             return Err(AdoptionRefusal::new(format!("{name} does not accept quorate as a peer: {why}"), next));
         }
+
         let first = *minor.get_or_insert(version.first_of_minor());
         if first != version.first_of_minor() {
             let why = format!("the members run both etcd {} and {}", first.minor_text(), version.minor_text());
             return Err(AdoptionRefusal::new(why, format!("finish the upgrade, and {AGAIN}")));
         }
     }
+
     minor.ok_or_else(|| AdoptionRefusal::new("etcd lists no members", AGAIN))
 }
 

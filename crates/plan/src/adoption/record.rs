@@ -148,34 +148,43 @@ impl AdoptionRecord {
     pub fn check_undo(&self, facts: &UndoFacts) -> Result<MemberIdentity, AdoptionRefusal> {
         let refuse =
             |why: String| AdoptionRefusal::new(format!("cannot give the member back, because {why}"), LEAVE_BY_HAND);
-        let Some(identity) = facts.identity.clone().filter(|_| !facts.is_outdated) else {
+
+        let usable_identity = if facts.is_outdated { None } else { facts.identity.clone() };
+        let Some(identity) = usable_identity else {
             let why = "this server has no usable etcd data to give back";
             return Err(AdoptionRefusal::new(why, "start the server, and check its state: quorate status"));
         };
+
         if identity.cluster_id != self.identity.cluster_id {
             return Err(refuse("the cluster has been reset or restored since it was adopted".into()));
         }
         if let Some(now) = facts.etcd_version.filter(|now| now.first_of_minor() != self.etcd_version.first_of_minor()) {
-            let (before, now) = (self.etcd_version.minor_text(), now.minor_text());
+            let before = self.etcd_version.minor_text();
+            let now = now.minor_text();
             return Err(refuse(format!("its service runs etcd {before}, and the data is now from etcd {now}")));
         }
+
         if facts.authorities != self.authorities {
             return Err(refuse("the cluster's CAs have been replaced".into()));
         }
+
         let authority = |url: &str| url.split_once("://").map(|(_, rest)| rest.replace("localhost:", "127.0.0.1:"));
         if let Some(now) = facts.peer_url.as_deref().filter(|now| authority(now) != authority(&self.peer_url)) {
             return Err(refuse(format!("its peer URL has changed from {} to {now}", self.peer_url)));
         }
+
         if facts.members > 1 && !self.has_peer_certificate {
             return Err(refuse("its service has no certificate for the members that have joined since".into()));
         }
         if !can_be_given_back(&self.peer_url, facts.members) {
             return Err(refuse("the other member has no quorum with which to change the peer URL back".into()));
         }
+
         if let Some(path) = facts.unusable_certificates.first() {
             let why = format!("etcd's certificate {} is missing or has expired", path.display());
             return Err(AdoptionRefusal::new(why, "renew the certificate, and run this command again"));
         }
+
         Ok(identity)
     }
 

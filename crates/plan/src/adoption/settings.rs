@@ -175,8 +175,9 @@ impl KeptMember {
 
     /// Keeps the host and port of the peer URL, and returns the address for `node-ip`.
     fn keep_peer_url(&mut self, flags: &EtcdFlags, facts: &MemberFacts) -> Result<IpAddr, AdoptionRefusal> {
-        let (listened, advertised) =
-            (peer_urls(flags)?, parse_urls(facts.listed.peer_urls.iter().map(String::as_str))?);
+        let listened = peer_urls(flags)?;
+        let advertised = parse_urls(facts.listed.peer_urls.iter().map(String::as_str))?;
+
         let refusal = || {
             let urls: Vec<String> = listened.iter().map(ToString::to_string).collect();
             let why = format!(
@@ -187,6 +188,7 @@ impl KeptMember {
             AdoptionRefusal::new(why, format!("{CHANGE_ETCD_FIRST}. Otherwise, {USE_SNAPSHOT}"))
         };
         let [url] = advertised.as_slice() else { return Err(refusal()) };
+
         let is_external = |address: &IpAddr| !address.is_loopback() && !address.is_unspecified();
         let bound: Vec<IpAddr> = listened.iter().filter_map(address_of).filter(|one| !one.is_unspecified()).collect();
         let resolved = facts.addresses.get(&url.host).into_iter().flatten().copied();
@@ -194,9 +196,11 @@ impl KeptMember {
             .or_else(|| bound.iter().copied().chain(resolved).find(is_external))
             .or_else(|| bound.first().copied())
             .unwrap_or(facts.configured_ip);
+
         if listened.iter().any(|one| one.port != url.port || !is_served(one, node_ip)) {
             return Err(refusal());
         }
+
         self.set("node-ip", node_ip);
         self.set("advertise-host", if address_of(url).is_some() { "" } else { &url.host });
         self.set("etcd-peer-port", url.port);
@@ -214,10 +218,12 @@ impl KeptMember {
         let has_ca = flags.get("trusted-ca-file").is_some() || flags.is_on("client-cert-auth");
         let needs_certificate = |url: &EtcdUrl| url.is_tls && has_ca;
         let (secure, open): (Vec<_>, Vec<_>) = client_urls(flags)?.into_iter().partition(needs_certificate);
+
         let is_open_port = |port: u16| open.iter().any(|url| url.port == port);
         let unused = [facts.configured_port].into_iter().chain((1..=SPARE_CLIENT_PORT).rev());
         let port = secure.iter().map(|url| url.port).chain(unused.filter(|port| !is_open_port(*port))).next();
         let port = port.unwrap_or(SPARE_CLIENT_PORT);
+
         let refusal = |url: &EtcdUrl| {
             let why = format!(
                 "etcd serves clients at {url}, but quorate serves clients with a certificate only on {node_ip} and \
@@ -225,6 +231,7 @@ impl KeptMember {
             );
             AdoptionRefusal::new(why, format!("move the clients of that URL. Then {CHANGE_ETCD_FIRST}"))
         };
+
         let advertised = parse_urls(facts.listed.client_urls.iter().map(String::as_str))?;
         let leads_elsewhere = |url: &&EtcdUrl| match address_of(url) {
             Some(_) => !is_served(url, node_ip),
@@ -233,16 +240,19 @@ impl KeptMember {
                 .get(&url.host)
                 .is_some_and(|all| !all.contains(&node_ip) && all.iter().any(|address| !address.is_loopback())),
         };
+
         let lost = (secure.iter().find(|url| url.port != port || !is_served(url, node_ip)))
             .or_else(|| open.iter().find(|url| url.port == port))
             .or_else(|| advertised.iter().filter(|url| needs_certificate(url)).find(leads_elsewhere));
         if let Some(url) = lost {
             return Err(refusal(url));
         }
+
         if secure.iter().filter_map(address_of).any(|address| address.is_unspecified()) {
             let message = format!("etcd will accept clients on {node_ip} and loopback, instead of on every address");
             self.warn(WarningKind::NotServed, message);
         }
+
         self.set("etcd-client-port", port);
         for url in &open {
             // Go listens on both address families if it is given 0.0.0.0.
@@ -251,6 +261,7 @@ impl KeptMember {
             let address = SocketAddr::new(address.ok_or_else(|| refusal(url))?, url.port);
             self.set("client-urls-open", format!("{}://{address}", if url.is_tls { "https" } else { "http" }));
         }
+
         if !open.is_empty() && facts.has_other_members {
             let message = format!(
                 "until the last member is adopted, the remaining members list this member with port {port}, which \
@@ -258,11 +269,13 @@ impl KeptMember {
             );
             self.warn(WarningKind::NotServed, message);
         }
+
         if !open.is_empty() {
             let message = "the URLs without a client certificate will accept at most 4,096 connections, and 1,024 from \
                            one address. They will reject WebSockets and requests from browsers";
             self.warn(WarningKind::NotServed, message);
         }
+
         Ok(())
     }
 

@@ -150,15 +150,18 @@ impl ArchiveIndex {
         let runs = self.runs(timeline);
         let mut bases: Vec<&BaseSnapshot> = self.bases_of(timeline).collect();
         bases.sort_unstable_by_key(|base| (base.revision, base.created_ms));
+
         let mut windows: Vec<ArchiveWindow> = Vec::new();
         for base in bases {
             if windows.last().is_some_and(|window| window.contains(base.revision)) {
                 continue;
             }
+
             let run = runs.get(runs.partition_point(|run| run.last <= base.revision));
             let run = run.filter(|run| run.first <= base.revision + 1);
             let (last_revision, to_ms) = run.map_or((base.revision, 0), |run| (run.last, run.last_ms));
             let to_ms = to_ms.max(base.created_ms);
+
             // A base that directly follows a window extends it, because no revision lies between them.
             match windows.last_mut().filter(|window| window.last_revision + 1 == base.revision) {
                 Some(window) => (window.last_revision, window.to_ms) = (last_revision, to_ms),
@@ -171,6 +174,7 @@ impl ArchiveIndex {
                 }),
             }
         }
+
         windows
     }
 
@@ -198,13 +202,17 @@ impl ArchiveIndex {
     pub fn cover(&self, timeline: &Timeline, first: i64, last: i64) -> SegmentCover<'_> {
         let mut sorted: Vec<&StoredSegment> = self.segments_of(timeline).collect();
         sorted.sort_unstable_by_key(|segment| segment.name.first);
-        let (mut cover, mut next) = (SegmentCover::default(), first);
-        let (mut rest, mut open) = (sorted.as_slice(), Vec::new());
+
+        let mut cover = SegmentCover::default();
+        let mut next = first;
+        let mut rest = sorted.as_slice();
+        let mut open = Vec::new();
         while next <= last {
             let (begun, later) = rest.split_at(rest.partition_point(|segment| segment.name.first <= next));
             rest = later;
             open.extend_from_slice(begun);
             open.retain(|segment: &&StoredSegment| segment.name.last >= next);
+
             match (open.iter().max_by_key(|segment| (segment.is_local, segment.name.last)), rest.first()) {
                 (Some(best), _) => {
                     cover.segments.push(*best);
@@ -217,6 +225,7 @@ impl ArchiveIndex {
                 }
             }
         }
+
         cover
     }
 

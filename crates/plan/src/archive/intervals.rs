@@ -66,13 +66,14 @@ impl BaseIntervals {
 
     fn spanning(&self, at_ms: u64) -> Vec<RangeInclusive<i64>> {
         let spans = |at: &usize| {
-            let (one, next) =
-                (&self.bases[*at].1, self.bases.get(at + 1).map_or(u64::MAX..=u64::MAX, |one| one.1.clone()));
+            let one = &self.bases[*at].1;
+            let next = self.bases.get(at + 1).map_or(u64::MAX..=u64::MAX, |one| one.1.clone());
             (*one.start().min(next.start())..=*one.end().max(next.end())).contains(&at_ms)
         };
         let mut ranges: Vec<RangeInclusive<i64>> = Vec::new();
         for at in (0..self.bases.len()).filter(spans) {
-            let (first, last) = (self.revision(at.saturating_sub(1)), self.revision(at + 2));
+            let first = self.revision(at.saturating_sub(1));
+            let last = self.revision(at + 2);
             let joined = ranges.pop_if(|previous| *previous.end() >= first);
             ranges.push(joined.map_or(first, |previous| *previous.start())..=last);
         }
@@ -92,7 +93,8 @@ impl BaseIntervals {
 pub fn unlisted(wanted: &RangeInclusive<i64>, listed: &[RangeInclusive<i64>]) -> Vec<RangeInclusive<i64>> {
     let mut sorted: Vec<_> = listed.iter().collect();
     sorted.sort_by_key(|range| *range.start());
-    let (mut missing, mut next) = (Vec::new(), *wanted.start());
+    let mut missing = Vec::new();
+    let mut next = *wanted.start();
     for range in sorted {
         missing.push(next..=(range.start() - 1).min(*wanted.end()));
         next = next.max(range.end() + 1);

@@ -93,8 +93,8 @@ impl Moment {
                 return Ok(Self { position, timeline: Some(timeline) });
             }
             // The end of a time with an offset, as in 14:03:17-10, also has the form of a timeline.
-            if let Some((time, _)) =
-                text.rsplit_once(':').filter(|_| timeline.cluster_id.len() >= MIN_CLUSTER_ID_DIGITS)
+            if timeline.cluster_id.len() >= MIN_CLUSTER_ID_DIGITS
+                && let Some((time, _)) = text.rsplit_once(':')
             {
                 return Ok(Self { position: ArchivePosition::Time(parse_time(time, now)?), timeline: Some(timeline) });
             }
@@ -157,7 +157,8 @@ pub fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, Par
         {
             MappedLocalTime::Single(time) => time.timestamp_millis(),
             MappedLocalTime::Ambiguous(one, other) => {
-                let [earlier, later] = [one.min(other), one.max(other)].map(|time| time.to_rfc3339());
+                let earlier = one.min(other).to_rfc3339();
+                let later = one.max(other).to_rfc3339();
                 return Err(ParseMomentError::Ambiguous { text: shown(), earlier, later });
             }
             MappedLocalTime::None => return Err(ParseMomentError::Skipped(shown())),
@@ -173,7 +174,8 @@ pub fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, Par
 /// Returns the error for a text that is not a time, which may only be due to the abbreviation of its zone.
 fn explain_failure<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> ParseMomentError {
     let is_zone = |word: &str| (3..=5).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_uppercase());
-    let (text, local) = (escape_control(text.trim()), text.trim().rsplit_once(' '));
+    let local = text.trim().rsplit_once(' ');
+    let text = escape_control(text.trim());
     match local.filter(|(local, zone)| is_zone(zone) && parse_date_time(&local.to_lowercase(), now).is_some()) {
         Some((local, _)) => ParseMomentError::ZoneName { text, local: escape_control(local) },
         None => ParseMomentError::NotATime(text),
@@ -208,6 +210,7 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
         "%d %B %Y %H:%M %z",
         "%d %B %Y %H:%M:%S %z",
     ];
+
     // Go repeats the offset as the name of the zone, and may add a reading of its monotonic clock.
     let mut words: Vec<&str> = text.split(' ').filter(|word| !word.starts_with("m=")).collect();
     if let [date, _, offset, _] = words[..]
@@ -217,12 +220,14 @@ fn parse_from_tool(text: &str) -> Option<MappedLocalTime<DateTime<FixedOffset>>>
     {
         words.pop();
     }
+
     let word = |word: &&str| match *word {
         "utc" | "gmt" => "+0000".to_owned(),
         word if word.ends_with(',') => word.trim_end_matches(',').to_owned(),
         word => word.strip_suffix('z').map_or_else(|| word.replace(',', "."), |time| format!("{time}+0000")),
     };
     let text = words.iter().map(word).collect::<Vec<_>>().join(" ");
+
     let parsed = FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok());
     // A year with fewer digits could also be a day or a month.
     parsed.filter(|time| time.year() >= 1000).map(MappedLocalTime::Single)
@@ -238,7 +243,8 @@ fn parse_named_date(text: &str, today: NaiveDate) -> Option<(NaiveDate, &str)> {
     let (second, rest) = rest.split_once(' ')?;
     let second = second.trim_end_matches('.');
     let (month, day) = if first.parse::<Month>().is_ok() { (first, second) } else { (second, first) };
-    let (month, day) = (month.parse::<Month>().ok()?.number_from_month(), day.parse().ok()?);
+    let month = month.parse::<Month>().ok()?.number_from_month();
+    let day = day.parse().ok()?;
     // Tomorrow's date is from another zone, and not from last year.
     let dates =
         [today.year() + 1, today.year(), today.year() - 1].map(|year| NaiveDate::from_ymd_opt(year, month, day));
@@ -251,6 +257,7 @@ fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedL
     // Python's logging, which Patroni uses, puts a comma before the milliseconds.
     let text = &*text.replace(',', ".");
     let with_dashes = text.replace('/', "-");
+
     let is_relative = text.starts_with("yesterday") || text.starts_with("today");
     let (date, rest) = if let Some(rest) = text.strip_prefix("yesterday") {
         (Some(today.pred_opt()?), rest)
@@ -261,15 +268,19 @@ fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedL
     } else {
         // A year with fewer digits could also be a day or a month.
         let has_year = text.bytes().take_while(u8::is_ascii_digit).count() == 4;
-        let parsed = NaiveDate::parse_and_remainder(&with_dashes, "%Y-%m-%d").ok().filter(|_| has_year);
-        parsed.map_or((None, text), |(date, rest)| (Some(date), rest))
+        match NaiveDate::parse_and_remainder(&with_dashes, "%Y-%m-%d") {
+            Ok((date, rest)) if has_year => (Some(date), rest),
+            _ => (None, text),
+        }
     };
+
     let rest = rest.trim_start_matches(['t', ' ', '_']);
     let (time, zone) = if rest.is_empty() && date.is_some() {
         (NaiveTime::MIN, "")
     } else {
         ["%H:%M:%S%.f", "%H:%M"].iter().find_map(|format| NaiveTime::parse_and_remainder(rest, format).ok())?
     };
+
     let offset = match zone.trim() {
         "" => {
             return Some(
@@ -281,6 +292,7 @@ fn parse_date_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedL
         offset if offset.len() <= 6 => offset.parse().ok()?,
         _ => return None,
     };
+
     // The named zone may already or still be on another day than this machine.
     let today_there = now.with_timezone(&offset).date_naive();
     let date = match date {

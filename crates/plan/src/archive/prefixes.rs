@@ -40,7 +40,8 @@ impl Default for PrefixCounts {
 impl PrefixCounts {
     pub fn add(&mut self, key: &[u8]) {
         self.shorten_to(MAX_PREFIXES - 1);
-        let (prefix, has_room) = (prefix_of(key, self.levels), self.counts.len() < MAX_PREFIXES);
+        let prefix = prefix_of(key, self.levels);
+        let has_room = self.counts.len() < MAX_PREFIXES;
         match self.counts.get_mut(prefix) {
             Some(count) => *count += 1,
             None if has_room => _ = self.counts.insert(prefix.to_vec(), 1),

@@ -130,16 +130,19 @@ pub fn base_needed(
     let runs = index.runs(timeline);
     let run = runs.iter().find(|run| (run.first..=run.last).contains(&archived));
     let reachable = run.map_or(archived, |run| run.first - 1);
+
     let newest = index.bases_of(timeline).filter(|base| base.revision >= reachable).max_by_key(|base| order(base));
     let Some(newest) = newest else { return Some(BaseReason::Missing) };
     if encrypts && !newest.is_encrypted {
         return Some(BaseReason::Unencrypted);
     }
+
     let since = index.segments_of(timeline).filter(|segment| segment.name.first > newest.revision);
     let bytes: u64 = since.map(|segment| segment.size).sum();
     if bytes > limits.max_bytes / 2 {
         return Some(BaseReason::ManyChanges);
     }
+
     let own = index.bases_of(timeline).filter(|base| base.is_archive_base && base.revision >= reachable);
     let is_old = |own: &BaseSnapshot| {
         archived > own.revision && now_ms.saturating_sub(own.created_ms) > max_base_age_ms(limits.retention_ms)

@@ -71,9 +71,14 @@ pub fn prune_for_space(
     warned_for: Duration,
 ) -> Option<ArchiveIndex> {
     let period = if disk.free < URGENT_BYTES { URGENT_WARNING_PERIOD } else { WARNING_PERIOD };
-    let shortfall = disk.shortfall().filter(|_| warned_for >= period)?;
+    let shortfall = disk.shortfall()?;
+    if warned_for < period {
+        return None;
+    }
+
     let newest_segment = index.segments_of(current).max_by_key(|segment| segment.name.last);
     let newest_base = index.bases.iter().max_by_key(|base| (base.timeline == *current, &base.timeline, order(base)));
+
     // Changes are useless without the base before them, so the archive is cut at a base, or else emptied.
     let mut starts: Vec<&BaseSnapshot> = index.bases.iter().collect();
     starts.sort_by_key(|base| (base.created_ms, base.revision));
@@ -84,12 +89,16 @@ pub fn prune_for_space(
             ended.contains(timeline)
                 || start.is_some_and(|start| start.timeline == *timeline && revision < start.revision)
         };
+
         let is_old_segment =
             |one: &&StoredSegment| Some(*one) != newest_segment && is_before(&one.name.timeline, one.name.last);
         let is_old_base = |one: &&BaseSnapshot| {
             one.is_archive_base && Some(*one) != newest_base && is_before(&one.timeline, one.revision)
         };
-        let (segments, bases) = (index.segments.iter().filter(is_old_segment), index.bases.iter().filter(is_old_base));
+
+        let segments = index.segments.iter().filter(is_old_segment);
+        let bases = index.bases.iter().filter(is_old_base);
+
         let sizes = segments.clone().map(|one| one.size).chain(bases.clone().map(|one| one.size));
         let freed =
             sizes.map(|size| size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)).fold(0, u64::saturating_add);

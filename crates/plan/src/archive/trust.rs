@@ -38,6 +38,7 @@ impl SignedFile<'_> {
 pub fn reasons_to_ignore(all: &[SignedFile<'_>]) -> Vec<Option<&'static str>> {
     let current = || all.iter().filter(|file| file.signature == SignatureState::Current);
     let last_ms = current().map(|file| file.time_ms).min().unwrap_or(u64::MAX).saturating_add(ROTATION_GRACE_MS);
+
     let mut last_positions: HashMap<&str, (u32, i64)> = HashMap::new();
     let mut segments: Vec<&SignedFile<'_>> = current().filter(|file| file.is_segment).collect();
     segments.sort_by_key(|segment| segment.time_ms);
@@ -47,11 +48,13 @@ pub fn reasons_to_ignore(all: &[SignedFile<'_>]) -> Vec<Option<&'static str>> {
             *last = segment.position().max(*last);
         }
     }
+
     // Only some of the segments may have been listed, but the manifests always are.
     for base in current().filter(|file| !file.is_segment && file.time_ms > last_ms) {
         let last = last_positions.entry(&base.timeline.cluster_id).or_insert(base.position());
         *last = base.position().min(*last);
     }
+
     let reason = |file: &SignedFile<'_>| {
         let is_ahead = |last: &(u32, i64)| file.position() > *last;
         let is_late = || file.time_ms > last_ms || last_positions.get(&*file.timeline.cluster_id).is_some_and(is_ahead);

@@ -49,17 +49,21 @@ pub fn missing_files(
     is_current: bool,
     max_base_age_ms: u64,
 ) -> MissingFiles {
-    let base = local.last_revision(timeline).filter(|_| is_current).and_then(|revision| {
+    let last_revision = if is_current { local.last_revision(timeline) } else { None };
+    let base = last_revision.and_then(|revision| {
         let end = ArchivePoint { timeline: timeline.clone(), revision };
         let ours = choose_base(local, &end)?;
+
         let segments = local.segments_of(timeline).chain(bucket.segments_of(timeline)).cloned().collect();
         // Ordinary snapshots have their own retention and storage class.
         let bases = bucket.bases.iter().filter(|base| base.is_archive_base).cloned().collect();
         let merged = ArchiveIndex { segments, bases };
+
         let is_ahead = merged.bases_of(timeline).any(|base| base.revision >= revision);
         let is_recent = |base: &BaseSnapshot| ours.created_ms.saturating_sub(base.created_ms) <= max_base_age_ms;
         (!is_ahead && !choose_base(&merged, &end).is_some_and(is_recent)).then(|| ours.clone())
     });
+
     // Segments before the oldest base would be useless, and pruning would delete them again.
     let start = bucket.bases_of(timeline).chain(&base).map(|base| base.revision).min().unwrap_or(i64::MAX);
     let runs = bucket.runs(timeline);
@@ -71,6 +75,7 @@ pub fn missing_files(
             && bucket.bases_of(timeline).any(|base| base.revision >= name.last && base.revision + 1 >= runs[0].first);
         name.last > start && !is_pruned && run.is_none_or(|run| run.first > name.first.max(start + 1))
     };
+
     let mut segments: Vec<StoredSegment> = local.segments_of(timeline).filter(is_missing).cloned().collect();
     segments.sort_by_key(|segment| segment.name.last);
     MissingFiles { segments, base }
@@ -80,7 +85,8 @@ pub fn missing_files(
 /// does not list yet. Its size is estimated from the `local` segments.
 #[must_use]
 pub fn vouched_changes(local: &ArchiveIndex, bucket: &ArchiveIndex, safe: &SafePoint) -> Option<StoredSegment> {
-    let (ArchivePoint { timeline, revision: last }, after_base) = (&safe.point, safe.base_revision? + 1);
+    let ArchivePoint { timeline, revision: last } = &safe.point;
+    let after_base = safe.base_revision? + 1;
     let run = bucket.runs(timeline).into_iter().find(|run| (run.first..=run.last).contains(&after_base));
     let first = Some(run.map_or(after_base, |run| run.last + 1)).filter(|first| first <= last)?;
     let size = local.segments_of(timeline).filter(|own| (first..=*last).contains(&own.name.last)).map(|own| own.size);

@@ -66,8 +66,12 @@ impl BucketCheck {
     /// Checks whether the bucket has lost files that `believed`, which was listed before this check, relies on.
     #[must_use]
     pub fn contradicts(&self, believed: &ArchiveIndex) -> bool {
+        if self.is_replaced {
+            return false;
+        }
+
         let windows = believed.all_windows(&self.timeline);
-        let (Some(oldest), Some(newest)) = (windows.first(), windows.last().filter(|_| !self.is_replaced)) else {
+        let (Some(oldest), Some(newest)) = (windows.first(), windows.last()) else {
             return false;
         };
         self.current_copy().is_none_or(|safe| safe.point.revision < newest.last_revision)

@@ -104,22 +104,28 @@ impl DataAtRisk {
             Ok(check) => check,
             Err(why) => return Self { reason: Some(why.clone()), ..blank },
         };
+
         let checked = Self { checked_seconds_ago: Some(check.age().as_secs()), ..blank };
         let unknown = |known: Self, why: &str| Self { reason: Some(why.to_owned()), ..known };
         if check.is_replaced {
             return unknown(checked, "a record in the bucket claims that a restore has replaced this cluster");
         }
+
         let Some(safe) = &check.safe_point else { return Self { extent: RiskExtent::Everything, ..checked } };
         let known = Self { safe_point: Some(safe.point.clone()), ..checked };
         let Some(revision) = facts.revision else { return unknown(known, "this server is not serving") };
+
         let is_same_timeline = safe.point.timeline == check.timeline;
         // This member may be lagging, or etcd may have gone back to older data.
         if is_same_timeline && revision < safe.point.revision {
             return unknown(known, "the bucket has a later revision than this server");
         }
+
         let writes = is_same_timeline.then(|| revision.abs_diff(safe.point.revision));
-        let since_ms = facts.first_write_ms.filter(|_| is_same_timeline).unwrap_or(0).max(safe.time_ms);
+        let first_write_ms = if is_same_timeline { facts.first_write_ms } else { None };
+        let since_ms = first_write_ms.unwrap_or(0).max(safe.time_ms);
         let seconds = (writes != Some(0)).then(|| facts.now_ms.saturating_sub(since_ms).div_ceil(1000).max(1));
+
         let users = facts.users.map(|users| !users.is_covered_by(safe.users));
         let extent = if seconds.is_some() || users == Some(true) { RiskExtent::Changes } else { RiskExtent::Nothing };
         Self { extent, writes, seconds, users, ..known }

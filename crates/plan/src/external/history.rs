@@ -30,7 +30,8 @@ pub struct HistoryPoint {
 /// snapshots of one cluster, oldest first.
 #[must_use]
 pub fn last_rollback(points: &[HistoryPoint]) -> Option<usize> {
-    let (mut start, mut slot_start) = (0, 0);
+    let mut start = 0;
+    let mut slot_start = 0;
     let mut highest = EtcdProgress::default();
     for (index, point) in points.iter().enumerate() {
         if point.slot.is_none() || point.slot != points[slot_start].slot {

@@ -18,15 +18,20 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         let message = format!("the changes of the last {} {what}{}", short_age(*seconds), why.unwrap_or_default());
         Some(problem(Degraded, code, message, failure.as_ref().and_then(ErrorReport::advice).unwrap_or(otherwise)))
     };
+
     let log = advise("read the log", AdvisedAction::service(ServiceVerb::Log));
     let local = report(ErrorCode::ArchiveBehind, &archive.local, "have not been archived", log.clone());
+
     let check = advise("check the bucket", seen.invocation.action(&["etcd-snapshot", "s3-check"]));
     let bucket = report(ErrorCode::ArchiveBehind, &archive.bucket, "cannot be restored from the bucket", check.clone());
+
     let save = advise("take a snapshot", seen.invocation.action(&["etcd-snapshot", "save"]));
     let baseless = "cannot be restored from this server's disk, because no snapshot there reaches them";
     let base = report(ErrorCode::ArchiveGap, &archive.base, baseless, save);
+
     // A failure to record also holds back the base and the bucket, so report only the cause.
     let delays = if local.is_some() { [local, None] } else { [base, bucket] };
+
     let unpruned = |failure: &Option<ErrorReport>, what: &str, otherwise: Advice| {
         // An unusable snapshot directory is a problem of its own.
         let failure = failure.as_ref().filter(|failure| failure.code != ErrorCode::SnapshotDirUnusable)?;
@@ -39,6 +44,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         unpruned(&archive.bucket_prune_failure, "old files cannot be deleted from the archive in the bucket", check),
         unpruned(&seen.prune_failure, "old snapshots cannot be deleted", log),
     ];
+
     let conflict = |one: &ErrorReport| Some(problem(Degraded, one.code, one.message.clone(), one.advice()?));
     seen.history_conflicts
         .iter()
@@ -54,7 +60,8 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
 /// Reports changes in the bucket of more than twice the size limit, which only prunes the archive on disk.
 fn large_bucket_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let archive = Some(&seen.archive).filter(|archive| archive.bucket_bytes / 2 > archive.max_bytes)?;
-    let [size, limit] = [archive.bucket_bytes, archive.max_bytes].map(format_bytes);
+    let size = format_bytes(archive.bucket_bytes);
+    let limit = format_bytes(archive.max_bytes);
     let message = format!("the bucket has {size} of archived changes, far more than etcd-archive-max-size ({limit})");
     let next = advise(
         "unless the status warns that pruning has stopped, shorten etcd-archive-retention, or raise \
@@ -66,7 +73,10 @@ fn large_bucket_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 
 fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let (dir, disk) = seen.archive.low_disk.as_ref()?;
-    let [free, reserve, wanted] = [disk.free, disk.reserve, disk.warning_level()].map(format_bytes);
+    let free = format_bytes(disk.free);
+    let reserve = format_bytes(disk.reserve);
+    let wanted = format_bytes(disk.warning_level());
+
     let consequence = if disk.shortfall().is_some() {
         format!("the archive has paused recording to leave {reserve} for etcd. It deletes")
     } else {

@@ -9,7 +9,8 @@ use crate::health::facts::ServerFacts;
 pub(super) fn assess(seen: &ServerFacts, found: &[HealthProblem]) -> Option<HealthProblem> {
     let is_explained = found.iter().any(|one| matches!(one.code, ErrorCode::UploadsFailing | ErrorCode::ArchiveBehind));
     let risk = Some(&seen.at_risk).filter(|risk| risk.is_overdue && !is_explained)?;
-    let (check, save) = (seen.invocation.action(&["etcd-snapshot", "s3-check"]), seen.invocation.action(&["backup"]));
+    let check = seen.invocation.action(&["etcd-snapshot", "s3-check"]);
+    let save = seen.invocation.action(&["backup"]);
     let next = Advice::new(format!("check the bucket: {check}. Then upload a snapshot: {save}"), [check, save]);
     let message = match &risk.reason {
         Some(why) => format!("the backups in the bucket cannot be confirmed: {why}"),

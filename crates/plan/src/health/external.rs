@@ -13,11 +13,13 @@ use crate::health::facts::ServerFacts;
 pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<HealthProblem> {
     let etcdctl = seen.invocation.command("etcdctl");
     let mut problems = Vec::new();
+
     if let Some(failure) = &external.failure {
         problems.push(problem(Unhealthy, failure.code, failure.message.clone(), failure.advice().unwrap_or_default()));
     } else if let Some(why) = &seen.not_serving {
         problems.push(problem(Unhealthy, ErrorCode::EtcdNotServing, why.clone(), ""));
     }
+
     problems.extend(seen.alarms.iter().map(|alarm| {
         let (code, next) = match alarm.as_str() {
             "NOSPACE" => (
@@ -39,18 +41,22 @@ pub(super) fn assess(external: &ExternalFacts, seen: &ServerFacts) -> Vec<Health
         };
         problem(Unhealthy, code, format!("etcd has raised an alarm: {alarm}"), next)
     }));
+
     if let Some(rollback) = &external.rollback {
         let next = rollback.next_step(&seen.invocation);
         problems.push(problem(Degraded, ErrorCode::EtcdWentBack, rollback.message(), next));
     }
+
     problems.extend(external.failed_endpoints.iter().map(|FailedEndpoint { url, why }| {
         let next = "check that member. If it was removed, remove its URL from datastore-endpoint".to_owned();
         problem(Degraded, ErrorCode::MemberUnreachable, format!("etcd at {url} is not serving: {why}"), next).about(url)
     }));
+
     if let Some(days) = external.certificate_days_left.filter(|days| *days < EXPIRY_WARNING_DAYS) {
         let next = "renew it with the tool that manages this etcd. quorate uses the new file without a restart";
         let message = format!("the client certificate in datastore-certfile expires in {days} days");
         problems.push(problem(Degraded, ErrorCode::CertificateExpiring, message, next.to_owned()));
     }
+
     problems
 }

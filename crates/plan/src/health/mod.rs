@@ -118,11 +118,13 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     problems.extend(lost_address_problem(seen));
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
+
     let reported =
         [&seen.separate_cluster, &seen.copied, &seen.unapplied_change, &seen.root_setup_failure].into_iter().flatten();
     problems.extend(reported.map(|why| {
         problem(HealthCondition::Degraded, why.code, why.message.clone(), why.advice().unwrap_or_default())
     }));
+
     let of_cluster = cluster_health::assess(&seen.servers, seen.heartbeat, &seen.invocation);
     // A lost quorum already explains why etcd is not serving.
     let is_explained = seen.is_running && of_cluster.iter().any(|problem| problem.code == ErrorCode::NoQuorum);
@@ -132,21 +134,25 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
         ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, actions: Vec::new(), ..found },
         _ => found,
     }));
+
     if let Some(absent) = seen.absent_servers.as_ref().map(AbsentServers::problem) {
         problems.retain(|found| !found.is_same(&absent));
         problems.push(absent);
     }
+
     if let Some(facts) = &seen.external {
         problems.extend(external::assess(facts, seen));
     } else if !is_explained {
         problems.extend(serving_problems(seen));
     }
+
     problems.extend(seen.incident_problems.iter().cloned());
     problems.extend(degraded_problems(seen));
     problems.extend(archive::assess(seen));
     problems.extend(backup_keys::assess(seen));
     problems.extend(at_risk::assess(seen, &problems));
     problems.extend(drill::assess(seen));
+
     // The sort is stable, so causes stay ahead of their consequences among problems of equal severity.
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.condition));
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);
@@ -181,7 +187,11 @@ fn diverged_cluster_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 
 /// Reports a missing certificate file. Connected clients keep working, but etcd rejects new clients.
 fn lost_certificate_problem(seen: &ServerFacts) -> Option<HealthProblem> {
-    let path = seen.lost_certificate.as_ref().filter(|_| seen.is_running)?;
+    if !seen.is_running {
+        return None;
+    }
+
+    let path = seen.lost_certificate.as_ref()?;
     let message = format!("{} is missing, so etcd rejects all new clients", path.display());
     Some(problem(
         HealthCondition::Unhealthy,
@@ -241,6 +251,7 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         };
         return vec![problem(HealthCondition::Unhealthy, ErrorCode::EtcdNotServing, why.clone(), next)];
     }
+
     let alarm = |alarm: &String| {
         let (code, what, next) = match alarm.as_str() {
             "NOSPACE" => (
@@ -259,6 +270,7 @@ fn serving_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             ),
             other => (ErrorCode::AlarmOther, other, seen.invocation.etcdctl_action(&["alarm", "list"]).into()),
         };
+
         let postponed = if code == ErrorCode::AlarmNoSpace { quota::obstacle_sentence(seen) } else { String::new() };
         let message = format!("etcd has raised an alarm: {what}{postponed}");
         problem(HealthCondition::Unhealthy, code, message, next)
@@ -282,7 +294,9 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             advise("check the log", AdvisedAction::service(ServiceVerb::Log)),
         ));
     }
+
     problems.extend(quota::assess(seen));
+
     if seen.snapshot_failures >= SNAPSHOT_FAILURE_THRESHOLD {
         let why = seen.snapshot_failure.as_deref().unwrap_or("see the log");
         problems.push(problem(
@@ -292,8 +306,11 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             advise("try saving a snapshot manually", seen.invocation.action(&["etcd-snapshot", "save"])),
         ));
     }
+
     problems.extend(upload_problem(seen));
-    if let Some(why) = seen.snapshots_unusable.as_ref().filter(|_| seen.storage.snapshots_unanswered.is_none()) {
+    if let Some(why) = &seen.snapshots_unusable
+        && seen.storage.snapshots_unanswered.is_none()
+    {
         problems.push(problem(
             HealthCondition::Degraded,
             ErrorCode::SnapshotsUnlisted,
@@ -301,11 +318,13 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             why.advice().unwrap_or_else(|| "check the kernel log (dmesg) and the permissions of the directory".into()),
         ));
     }
+
     problems.extend(overdue_problems(seen));
     problems.extend(differing_copies_problem(seen));
     problems.extend(duplicate_member_id_problem(seen));
     problems.extend(retired_writes_problems(seen));
     problems.extend(client_certificate_problems(seen));
+
     problems.extend(seen.client_over_limit.map(|address| {
         let message = format!(
             "new connections from {address} are rejected, because too many clients without a certificate are connected"
@@ -313,6 +332,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         let next = "make the clients reuse their connections, spread them over more servers, or give them certificates";
         problem(HealthCondition::Degraded, ErrorCode::ClientsRefused, message, next)
     }));
+
     let unserved = seen.unserved_client_urls.iter();
     problems.extend(unserved.filter_map(|(access, refusal)| refusal_problem(*access, refusal, &seen.invocation)));
     problems
@@ -323,8 +343,8 @@ fn upload_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let check = seen.invocation.action(&["etcd-snapshot", "s3-check"]);
     let (message, next) = match (&seen.s3_unusable, &seen.upload_failure) {
         (Some(why), _) => {
-            let [reload, check] =
-                [AdvisedAction::service(ServiceVerb::Reload), check].map(|one| one.when(ActionCondition::Reconfigured));
+            let reload = AdvisedAction::service(ServiceVerb::Reload).when(ActionCondition::Reconfigured);
+            let check = check.when(ActionCondition::Reconfigured);
             let next = Advice::new(
                 format!("fix the problem, then reload and test the settings: {reload} && {check}"),
                 [reload, check],
@@ -353,6 +373,7 @@ fn upload_problem(seen: &ServerFacts) -> Option<HealthProblem> {
             }
         }
     };
+
     Some(problem(HealthCondition::Degraded, ErrorCode::UploadsFailing, message, next))
 }
 
@@ -370,6 +391,7 @@ fn client_certificate_problems(seen: &ServerFacts) -> impl Iterator<Item = Healt
             .map_or_else(|| advise("check the log", AdvisedAction::service(ServiceVerb::Log)), Advice::from);
         problem(HealthCondition::Degraded, ErrorCode::ClientCertificateFailing, message, next)
     });
+
     let refused = (!seen.refused_clients.is_empty()).then(|| {
         let clients: Vec<&str> = seen.refused_clients.iter().map(String::as_str).collect();
         let message = format!("etcd is rejecting clients whose certificates have expired: {}", listed(&clients));
@@ -381,6 +403,7 @@ fn client_certificate_problems(seen: &ServerFacts) -> impl Iterator<Item = Healt
             format!("issue new client certificates: {make}"),
         )
     });
+
     failing.chain(refused)
 }
 
@@ -396,6 +419,7 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
         let next = advise("save a snapshot manually", seen.invocation.action(&["etcd-snapshot", "save"]));
         problem(HealthCondition::Degraded, ErrorCode::SnapshotOverdue, message, next)
     });
+
     let certificate = seen.certificate.as_ref().filter(|(_, days)| *days < EXPIRY_WARNING_DAYS).map(|(name, days)| {
         let next = match name.ends_with("-ca") {
             true => seen.invocation.action(&["certificate", "rotate-ca"]).into(),
@@ -411,6 +435,7 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
             next,
         )
     });
+
     snapshot.into_iter().chain(certificate)
 }
 
@@ -442,7 +467,8 @@ fn duplicate_member_id_problem(seen: &ServerFacts) -> Option<HealthProblem> {
 /// Reports retired data that has writes missing from the cluster. Only an operator may delete it.
 fn retired_writes_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> + '_ {
     seen.kept.iter().map(|(path, writes)| {
-        let (old, invocation) = (&path.to_string_lossy(), &seen.invocation);
+        let old = &path.to_string_lossy();
+        let invocation = &seen.invocation;
         let save = invocation.action(&["etcd-snapshot", "save"]);
         let diff = invocation.action(&["etcd-snapshot", "diff", "latest", old]);
         let copy = invocation.action(&["etcd-snapshot", "copy-back", old, "--all", "--skip-leased"]);

@@ -21,6 +21,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
     if seen.alarms.iter().any(|alarm| alarm == "NOSPACE") {
         return None;
     }
+
     let used = seen.db_size.saturating_sub(seen.db_reusable);
     let fills_within =
         |seconds, share| seen.db_size >= seen.db_quota / share && seen.db_full_in.is_some_and(|left| left < seconds);
@@ -32,6 +33,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
     } else {
         return None;
     };
+
     let forecast = seen.db_full_in.map(|seconds| format!(", and will be full in about {}", rough_duration(seconds)));
     let message = format!(
         "the database is using {} of its {} quota{}; etcd rejects writes once the quota is reached{}",
@@ -51,7 +53,8 @@ pub(super) fn obstacle_sentence(seen: &ServerFacts) -> String {
 
 /// Returns the next step for a database that has reached, or is close to, its quota.
 pub(super) fn reclaim_space_step(seen: &ServerFacts) -> Advice {
-    let (look, free) = (seen.invocation.action(&["space"]), seen.invocation.action(&["space", "--free"]));
+    let look = seen.invocation.action(&["space"]);
+    let free = seen.invocation.action(&["space", "--free"]);
     if seen.external.is_some() {
         return advise("see what is using the space, and how to reclaim it", look);
     }

@@ -17,7 +17,8 @@ const MAX_SAMPLE_DRIFT_BYTES: u64 = 64 << 20;
 /// Reports a database or WAL that was deleted, moved or replaced while etcd is running.
 pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     let member = seen.etcd_dir.join("member");
-    let (database, log) = (&seen.storage.database, &seen.storage.log);
+    let database = &seen.storage.database;
+    let log = &seen.storage.log;
     let [of_database, of_log] = seen.storage.places.clone();
     let named = if database == log {
         vec![([ErrorCode::DataMissing, ErrorCode::DataMoved, ErrorCode::DataReplaced], "data", member, database)]
@@ -32,6 +33,7 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
             ([ErrorCode::LogMissing, ErrorCode::LogMoved, ErrorCode::LogReplaced], "write-ahead log", of_log, log),
         ]
     };
+
     let rescue = rescue_step(seen);
     let lost = if seen.shares_database {
         "no data is lost, because it is only a copy of the shared database"
@@ -40,6 +42,7 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     } else {
         "all data will be lost when etcd stops"
     };
+
     let mut problems = Vec::new();
     for ([missing, moved, replaced], what, path, presence) in named {
         let path = path.display().to_string();
@@ -68,6 +71,7 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
                 ),
             ),
         };
+
         let next = match presence {
             FilePresence::Moved { from, to } => {
                 let above = shell::quote_path(from.parent().unwrap_or(Path::new("/")));
@@ -78,6 +82,7 @@ pub(super) fn file_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         };
         problems.push(problem(HealthCondition::Unhealthy, code, message, next));
     }
+
     problems
 }
 
@@ -129,6 +134,7 @@ pub(super) fn disk_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
         ));
         return problems;
     }
+
     if let Some(waited) = storage.snapshots_unanswered {
         problems.push(problem(
             HealthCondition::Degraded,
@@ -139,20 +145,25 @@ pub(super) fn disk_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
                 .to_owned(),
         ));
     }
+
     let usage = |disk: &Option<WatchedDisk>| disk.as_ref().and_then(|disk| disk.usage);
-    let (of_data, of_snapshots) = (usage(&storage.data_disk), usage(&storage.snapshot_disk));
+    let of_data = usage(&storage.data_disk);
+    let of_snapshots = usage(&storage.snapshot_disk);
     if let (Some(disk), Some(usage)) = (&storage.data_disk, of_data) {
-        let (contents, last_words) = (seen.data_contents.as_ref(), seen.last_words);
+        let contents = seen.data_contents.as_ref();
+        let last_words = seen.last_words;
         let disk = ObservedDisk { path: &disk.path, usage, has_data: true, contents, last_words };
         problems.extend(space_problem(disk, &seen.invocation));
     }
+
     // If the data and the snapshots share a disk, report it only once.
     let is_shared = of_data.zip(of_snapshots).is_some_and(|(data, other)| is_same_file_system(data, other));
-    if let (Some(disk), Some(usage), false) = (&storage.snapshot_disk, of_snapshots, is_shared) {
+    if !is_shared && let (Some(disk), Some(usage)) = (&storage.snapshot_disk, of_snapshots) {
         let contents = seen.snapshot_contents.as_ref();
         let disk = ObservedDisk { path: &disk.path, usage, has_data: false, contents, last_words: None };
         problems.extend(space_problem(disk, &seen.invocation));
     }
+
     problems
 }
 

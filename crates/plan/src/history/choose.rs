@@ -164,7 +164,8 @@ impl TimelineGraph {
     /// Returns the timeline that the head of `history` replaced by going back to older data, and not by a restore.
     #[must_use]
     pub fn rolled_back<'a>(&self, history: &'a History) -> Option<&'a Timeline> {
-        let (head, previous) = (self.summary(&history.head), history.past.get(1)?);
+        let head = self.summary(&history.head);
+        let previous = history.past.get(1)?;
         let before = self.summary(previous);
         let is_same_cluster = previous.cluster_id == history.head.cluster_id;
         let went_back = is_same_cluster || (head.origin.is_none() && head.last_revision < before.last_revision);

@@ -23,15 +23,20 @@ impl TimelineGraph {
         // A restore is a choice, so nothing before it counts.
         let restored = own.past.iter().position(|one| self.began_with(one, RecordReason::Restored));
         let unchosen = || own.past.iter().take(restored.map_or(usize::MAX, |at| at + 1));
+
         let conflict = |other: History| {
             let is_authentic = self.is_opened(&other.head) || !self.opens(own);
+            if !is_authentic {
+                return None;
+            }
+
             let cause = if unchosen().any(|timeline| self.has_lost(timeline, own, &other)) {
                 self.holds_keys(&other).then_some(DivergenceCause::WentBack)
             } else {
                 (other.head.cluster_id == own.head.cluster_id && !other.contains(&own.head))
                     .then_some(DivergenceCause::Copied)
             };
-            cause.filter(|_| is_authentic).map(|cause| HistoryConflict { cause, other })
+            cause.map(|cause| HistoryConflict { cause, other })
         };
         self.rivals(own).into_iter().filter_map(conflict).collect()
     }

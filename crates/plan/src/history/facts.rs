@@ -173,11 +173,13 @@ impl BackupFacts {
                 all.entry(timeline.clone()).or_default().add_snapshot(snapshot);
             }
         }
+
         let mut records: Vec<&KnownRecord> = self.records.iter().collect();
         records.sort_by_key(|known| (Reverse(known.trust), known.record.time_ms, &known.id));
         for known in records {
             all.entry(known.record.timeline.clone()).or_default().add_record(known);
         }
+
         let mut ends: BTreeMap<&Timeline, (i64, u64)> = BTreeMap::new();
         for name in self.index.segments.iter().map(|segment| &segment.name) {
             let end = ends.entry(&name.timeline).or_default();
@@ -192,11 +194,13 @@ impl BackupFacts {
                 (summary.last_revision, summary.has_backups) = (revision, true);
             }
         }
+
         let begun_ms = all.iter().map(|(timeline, summary)| (timeline.clone(), summary.first_ms)).collect();
         let placement = SnapshotPlacement { begun_ms };
         for snapshot in self.snapshots.iter().filter(|snapshot| snapshot.timeline.is_none()) {
             all.entry(placement.timeline_of(snapshot)).or_default().add_snapshot(snapshot);
         }
+
         (all, placement)
     }
 }

@@ -159,8 +159,10 @@ impl TimelineGraph {
             claims.map(|link| (link.newer.clone(), link.older.clone())).collect();
         let outliving = facts.records.iter().map(|known| &known.record).filter(|record| !record.outlived.is_empty());
         let survivors: BTreeSet<&Timeline> = outliving.map(|record| &record.timeline).collect();
+
         for (newer, of_newer) in self.summaries.iter().filter(|(_, one)| one.has_backups) {
-            let (authority, inference) = (facts.authorities.get(&newer.cluster_id), self.inference_for(facts, newer));
+            let authority = facts.authorities.get(&newer.cluster_id);
+            let inference = self.inference_for(facts, newer);
             for (older, of_older) in &self.summaries {
                 let by_lineage = of_newer.lineage.get(&older.cluster_id).copied();
                 let since_ms = match inference {
@@ -168,15 +170,23 @@ impl TimelineGraph {
                         (newer.number > older.number).then_some(of_newer.first_ms)
                     }
                     Inference::Nothing => None,
-                    Inference::AcrossGap => by_lineage.filter(|_| !survivors.contains(older)),
+                    Inference::AcrossGap => {
+                        if survivors.contains(older) {
+                            None
+                        } else {
+                            by_lineage
+                        }
+                    }
                     Inference::LineageOrAuthority => {
                         let is_same = authority.is_some() && authority == facts.authorities.get(&older.cluster_id);
                         by_lineage.or((is_same && of_older.first_ms < of_newer.first_ms).then_some(of_newer.first_ms))
                     }
                 };
-                let Some(since_ms) = since_ms.filter(|_| !claimed.contains(&(newer.clone(), older.clone()))) else {
+                let Some(since_ms) = since_ms else { continue };
+                if claimed.contains(&(newer.clone(), older.clone())) {
                     continue;
-                };
+                }
+
                 self.links.push(TimelineLink {
                     id: newer.to_string(),
                     newer: newer.clone(),
@@ -245,6 +255,7 @@ impl TimelineGraph {
     #[must_use]
     pub fn history(&self, head: &Timeline) -> History {
         let all = self.reach([head], |link| link.is_valid);
+
         let given_up = self.links.iter().filter(|link| link.is_valid && link.kind == LinkKind::Abandoned);
         // An operator who restores from an abandoned timeline has changed their mind.
         let is_revived = |link: &TimelineLink| {
@@ -252,28 +263,33 @@ impl TimelineGraph {
                 |one: &Timeline| self.summary(one).origin.as_ref().is_some_and(|it| it.time_ms > link.time_ms);
             all.iter().any(|one| self.is_parent(&link.older, one) && is_later(one))
         };
+
         let given_up = given_up.filter(|link| all.contains(&link.newer) && link.older != *head);
         let dropped: BTreeSet<&Timeline> =
             given_up.clone().filter(|link| !is_revived(link)).map(|link| &link.older).collect();
         let given_up: BTreeSet<&Timeline> = given_up.map(|link| &link.older).collect();
+
         // If the data came from a timeline that was abandoned later, that timeline is still the cluster's past.
         let is_past =
             |link: &TimelineLink| link.kind != LinkKind::Abandoned && (link.is_valid || given_up.contains(&link.older));
         let mut rest = self.reach([head], is_past);
         let abandoned = all.iter().filter(|one| dropped.contains(*one) || !rest.contains(*one));
         let abandoned: BTreeSet<Timeline> = abandoned.map(|one| (*one).clone()).collect();
+
         rest.remove(head);
         let mut past = vec![head.clone()];
         while !rest.is_empty() {
             let links = self.links.iter().filter(|link| is_past(link) && rest.contains(&link.newer));
             let replaced: BTreeSet<&Timeline> = links.map(|link| &link.older).collect();
             let next = rest.iter().copied().max_by_key(|one| {
-                let (summary, is_parent) = (self.summary(one), past.iter().any(|newer| self.is_parent(one, newer)));
+                let summary = self.summary(one);
+                let is_parent = past.iter().any(|newer| self.is_parent(one, newer));
                 (!replaced.contains(one), summary.holds_keys, is_parent, summary.last_ms)
             });
             rest.retain(|one| Some(*one) != next);
             past.extend(next.cloned());
         }
+
         let ancestry = self.ancestry(head, &past);
         past.retain(|one| ancestry.contains(one) || !abandoned.contains(one));
         History { head: head.clone(), past, abandoned }
@@ -282,7 +298,8 @@ impl TimelineGraph {
     /// Returns `head`, and the timelines in `past` that its data may have come from. `past` is sorted newest first.
     #[must_use]
     pub fn ancestry(&self, head: &Timeline, past: &[Timeline]) -> BTreeSet<Timeline> {
-        let (mut found, mut open) = (BTreeSet::from([head.clone()]), vec![head]);
+        let mut found = BTreeSet::from([head.clone()]);
+        let mut open = vec![head];
         while let Some(newer) = open.pop() {
             let summary = self.summary(newer);
             let is_known = summary.was_created() || past.iter().any(|older| self.is_parent(older, newer));
@@ -300,8 +317,9 @@ impl TimelineGraph {
             return summary.diverged_from().is_some_and(|shared| shared.timeline == *older);
         };
         // A reset keeps the data of the timeline that it replaces.
-        let kept = origin.replaces.iter().filter(|_| origin.reason == RecordReason::Reset);
-        origin.parent.iter().chain(kept).any(|parent| parent.timeline == *older)
+        let is_kept =
+            origin.reason == RecordReason::Reset && origin.replaces.iter().any(|kept| kept.timeline == *older);
+        is_kept || origin.parent.as_ref().is_some_and(|parent| parent.timeline == *older)
     }
 
     /// Returns the history of each head that has any backups.

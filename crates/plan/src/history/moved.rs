@@ -60,7 +60,8 @@ impl TimelineGraph {
         records: &[KnownRecord],
         timeline: &Timeline,
     ) -> Vec<ClusterMove<'a>> {
-        let (mut moves, mut current) = (moves_on(settings, timeline), timeline);
+        let mut moves = moves_on(settings, timeline);
+        let mut current = timeline;
         // Forged records could form a cycle.
         for _ in self.timelines() {
             let reset = self.summary(current).origin.as_ref().filter(|origin| origin.reason == RecordReason::Reset);

@@ -74,7 +74,8 @@ impl TimelineGraph {
 
     /// Checks whether the records show that `point` had been written when `timeline` began.
     fn began_after_point(&self, timeline: &Timeline, point: &ArchivePoint) -> bool {
-        let (mut open, mut seen) = (vec![timeline], BTreeSet::new());
+        let mut open = vec![timeline];
+        let mut seen = BTreeSet::new();
         while let Some(newer) = open.pop() {
             for end in self.summary(newer).origin.iter().flat_map(|origin| &origin.replaces) {
                 if end.timeline == point.timeline && end.revision >= point.revision {
@@ -100,11 +101,17 @@ impl TimelineGraph {
     pub fn restorable(&self, facts: &BackupFacts, point: &ArchivePoint) -> Option<RestorablePoint> {
         let snapshots = self.snapshots_on(facts, &point.timeline).filter(|one| one.revision == point.revision);
         let snapshot = snapshots.max_by_key(|one| (!one.is_safety_copy, recency(one), &one.name)).cloned();
+
         let is_archived = facts.index.all_windows(&point.timeline).iter().any(|one| one.contains(point.revision));
         let segments = facts.index.segments_of(&point.timeline).filter(|one| one.name.contains(point.revision));
         let bases = facts.index.bases_of(&point.timeline).filter(|one| one.revision == point.revision);
-        let archived_ms = segments.map(|one| one.name.last_ms).min().or(bases.map(|one| one.created_ms).min());
-        let time_ms = snapshot.as_ref().map(|one| one.created_ms).or(archived_ms.filter(|_| is_archived))?;
+        let archived_ms = if is_archived {
+            segments.map(|one| one.name.last_ms).min().or(bases.map(|one| one.created_ms).min())
+        } else {
+            None
+        };
+
+        let time_ms = snapshot.as_ref().map(|one| one.created_ms).or(archived_ms)?;
         Some(RestorablePoint { point: point.clone(), time_ms, snapshot, is_archived })
     }
 
@@ -125,7 +132,7 @@ impl TimelineGraph {
     fn newest_in(&self, facts: &BackupFacts, history: &History, span: &TimelineSpan) -> Option<RestorablePoint> {
         let ArchivePoint { timeline, revision: last } = &span.end;
         let is_parent = *timeline != history.head && history.past.iter().any(|one| self.parent(one) == Some(&span.end));
-        let exact = self.restorable(facts, &span.end).filter(|_| is_parent);
+        let exact = if is_parent { self.restorable(facts, &span.end) } else { None };
         if exact.is_some() || !span.is_cut {
             return exact.or_else(|| self.newest_on(facts, timeline));
         }

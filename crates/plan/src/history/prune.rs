@@ -35,9 +35,13 @@ impl TimelineGraph {
                 // Before there were records, the lineage decided.
                 || (claims().next().is_none() && !viewer.is_restore_unrecorded && viewer.lineage.contains(&timeline.cluster_id))
         };
+
+        let mut prunable = vec![own];
         // Until the head has a snapshot, the cluster's newest state is on an earlier timeline.
-        let has_own = self.summary(own).has_snapshots;
-        [own].into_iter().chain(replaced().filter(|_| has_own).filter(is_prunable)).cloned().collect()
+        if self.summary(own).has_snapshots {
+            prunable.extend(replaced().filter(is_prunable));
+        }
+        prunable.into_iter().cloned().collect()
     }
 }
 

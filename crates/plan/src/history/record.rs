@@ -111,7 +111,8 @@ impl TimelineRecord {
     #[must_use]
     pub fn new(timeline: Timeline, reason: RecordReason, node: &str, time_ms: u64) -> Self {
         let node = node.to_owned();
-        let (replaces, outlived) = (Vec::new(), BTreeSet::new());
+        let replaces = Vec::new();
+        let outlived = BTreeSet::new();
         Self {
             timeline,
             reason,

@@ -238,13 +238,16 @@ impl TimelineChange {
 
     /// Returns the final revision of each timeline that this change replaces.
     fn claims(&self, facts: &BackupFacts, graph: &TimelineGraph) -> BTreeMap<Timeline, i64> {
-        let (DataOrigin { source_end, built_ms, .. }, parent) = (&self.origin, &self.parent(graph));
+        let DataOrigin { source_end, built_ms, .. } = &self.origin;
+        let parent = &self.parent(graph);
+
         let mut replaced: BTreeSet<Timeline> = self.from.iter().cloned().collect();
         // A rollback of the disk also rolls back the memory of the timelines since then.
         let is_earlier = |one: &&Timeline| one.cluster_id == self.to.cluster_id && one.number < self.to.number;
         replaced.extend(graph.timelines().rfind(is_earlier).cloned());
+
         // A reset keeps one server's data. The operator has not chosen to discard what only other servers have written.
-        let kept = parent.as_ref().filter(|_| self.origin.reason == RecordReason::Reset);
+        let kept = if self.origin.reason == RecordReason::Reset { parent.as_ref() } else { None };
         if let Some(end) = source_end.as_ref().or(kept) {
             replaced.insert(end.timeline.clone());
         } else if let Some(parent) = parent {
@@ -255,10 +258,12 @@ impl TimelineChange {
             replaced.insert(if let [only] = heads.as_slice() { only } else { &parent.timeline }.clone());
         }
         replaced.remove(&self.to);
+
         let end_of = |timeline: &Timeline| {
             if let Some(kept) = kept.filter(|kept| kept.timeline == *timeline) {
                 return Some(kept.revision);
             }
+
             let summary = graph.summary(timeline);
             let is_unchanged = summary.last_ms <= built_ms.unwrap_or(u64::MAX);
             let named = parent.iter().chain(source_end).filter(|point| point.timeline == *timeline);

@@ -41,7 +41,10 @@ impl<'a> Participant<'a> {
 
     /// Returns the fault, exit or stop that has kept the server from taking part until the end of the term.
     fn obstacle(&self) -> Option<&'a Observation> {
-        self.last_fault().filter(|_| !self.has_noticed_exit_late()).or(self.process_end())
+        match self.last_fault() {
+            Some(fault) if !self.has_noticed_exit_late() => Some(fault),
+            _ => self.process_end(),
+        }
     }
 
     /// Checks whether etcd has exited at some time while the launcher could not run. A late timer does not show that
@@ -53,7 +56,8 @@ impl<'a> Participant<'a> {
 
     /// Returns the fault that has lasted until the end of the term.
     fn last_fault(&self) -> Option<&'a Observation> {
-        let (end_ms, timeout_ms) = (self.end_ms(), self.server.election_ms);
+        let end_ms = self.end_ms();
+        let timeout_ms = self.server.election_ms;
         // After a fault, a member needs up to two election timeouts to notice that the term is over.
         let slack_ms = if self.process_end().is_some() { MAX_NOTICE_DELAY_MS } else { timeout_ms.saturating_mul(2) };
         let is_long = |ms: u64| ms >= timeout_ms / 10 * 7;
@@ -73,7 +77,8 @@ impl<'a> Participant<'a> {
     /// Checks whether the server has noticed the end of the term by itself, without a fault anywhere near it.
     fn was_running(&self) -> bool {
         use ObservedEvent::{Leader, LeaderLost, QuorumLost};
-        let (end_ms, slack_ms) = (self.end_ms(), self.server.election_ms.saturating_mul(4));
+        let end_ms = self.end_ms();
+        let slack_ms = self.server.election_ms.saturating_mul(4);
         let is_near =
             |seen: &Observation| seen.fault() != Some(FaultKind::NotServing) && seen.is_near(end_ms, end_ms, slack_ms);
         self.end.is_some_and(|end| matches!(end.event, Leader { .. } | LeaderLost | QuorumLost))
@@ -82,7 +87,8 @@ impl<'a> Participant<'a> {
 
     /// Checks whether the member `id` has closed its connections just before this server has lost its leader.
     fn saw_close_by(&self, id: &str) -> bool {
-        let (end_ms, slack_ms) = (self.end_ms(), self.server.election_ms.saturating_mul(3));
+        let end_ms = self.end_ms();
+        let slack_ms = self.server.election_ms.saturating_mul(3);
         let is_it = |seen: &Observation| {
             matches!(&seen.event, ObservedEvent::PeerClosed { id: peer } if peer == id)
                 && (end_ms.saturating_sub(slack_ms)..end_ms).contains(&seen.from_ms)
@@ -120,7 +126,8 @@ impl<'a> TermEnd<'a> {
     pub fn is_transfer(&self) -> bool {
         let has_request = |one: &Participant<'_>| {
             // A request that has failed leaves the term running.
-            let (end_ms, slack_ms) = (one.end_ms(), one.server.election_ms.saturating_mul(2));
+            let end_ms = one.end_ms();
+            let slack_ms = one.server.election_ms.saturating_mul(2);
             one.server.observations.iter().filter(|seen| seen.is_near(end_ms, end_ms, slack_ms)).any(|seen| {
                 let ObservedEvent::Transfer { term, to } = &seen.event else { return false };
                 *term == self.leader.term
@@ -147,10 +154,12 @@ impl<'a> TermEnd<'a> {
         if self.is_transfer() {
             return plain(Finding::new(IncidentCause::Planned, "The transfer was planned."));
         }
+
         let leader = self.former_leader();
         let has_crashed = leader.is_some_and(|leader| leader.ended_with(&ObservedEvent::Start));
         let closes = self.followers().filter(|one| one.saw_close_by(self.leader.id)).count();
-        let Some(leader) = leader.filter(|_| !has_crashed) else {
+        let surviving_leader = if has_crashed { None } else { leader };
+        let Some(leader) = surviving_leader else {
             // A proxy can close a connection too, so a single follower's evidence needs confirmation.
             let running = self.followers().filter(|one| one.was_running()).count();
             let has_ended = closes >= if has_crashed { 1 } else { running.max(2) };
@@ -163,6 +172,7 @@ impl<'a> TermEnd<'a> {
                 (false, false) => Finding::unknown(", because no evidence from that server is available"),
             });
         };
+
         if leader.has_noticed_exit_late() && closes == 0 {
             return plain(Finding::unknown(", because its etcd may have exited before or after the election"));
         }
@@ -179,12 +189,14 @@ impl<'a> TermEnd<'a> {
     fn blame_followers(&self) -> Option<ElectionFinding<'a>> {
         let mut explained: Vec<_> = self.followers().filter_map(|one| Some((one.server, one.obstacle()?))).collect();
         explained.sort_by_key(|(server, _)| &server.node);
+
         let responding = self.servers.iter().filter(|server| !server.is_outdated).count();
         // If every server has responded, those without a part in this term were down, or had not joined yet.
         let voters = if responding >= self.voters { self.participants.len().min(self.voters) } else { self.voters };
         if explained.len() <= voters.saturating_sub(quorum(voters)) {
             return None;
         }
+
         let findings: Vec<_> = explained.iter().map(|(server, seen)| (&server.node, Finding::of(seen))).collect();
         let mut unplanned = findings.iter().map(|(_, one)| one.cause).filter(|cause| *cause != IncidentCause::Planned);
         let cause = match unplanned.next() {
@@ -192,6 +204,7 @@ impl<'a> TermEnd<'a> {
             Some(_) => IncidentCause::Unknown,
             None => IncidentCause::Planned,
         };
+
         let evidence = if cause == IncidentCause::Planned {
             let nodes: Vec<&str> = findings.iter().map(|(node, _)| node.as_str()).collect();
             format!("It had no quorum after the planned stop of {}.", listed(&nodes))
@@ -199,6 +212,7 @@ impl<'a> TermEnd<'a> {
             let sentences: Vec<_> = findings.iter().map(|(node, one)| format!("{node}: {}", one.evidence)).collect();
             format!("Too few followers responded. {}", sentences.join(" "))
         };
+
         let finding = Finding::new(cause, evidence);
         Some(ElectionFinding { finding, explained })
     }

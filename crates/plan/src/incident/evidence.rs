@@ -132,6 +132,7 @@ impl ServerEvidence {
                 self.observations.clear();
             }
         }
+
         let is_continued = |old: &&mut Observation| {
             new.fault().is_some()
                 && old.fault() == new.fault()
@@ -144,11 +145,13 @@ impl ServerEvidence {
             }
             return;
         }
+
         // Each peer has several connections, which all close at once.
         let is_repeated = |last: &Observation| last.event == new.event && last.is_near(new.from_ms, new.to_ms, 100);
         if self.observations.last().is_some_and(is_repeated) {
             return;
         }
+
         let expired = self.observations.iter().take_while(|old| old.to_ms.saturating_add(MAX_AGE_MS) < new.to_ms);
         // The last leader stays, because it is needed to explain the next election.
         let last_leader = self.observations.iter().rposition(|old| matches!(old.event, ObservedEvent::Leader { .. }));
@@ -156,6 +159,7 @@ impl ServerEvidence {
         if self.observations.len() >= MAX_OBSERVATIONS {
             self.observations.remove(usize::from(last_leader == Some(0)));
         }
+
         self.observations.push(new);
     }
 

@@ -59,7 +59,8 @@ pub struct Incident {
 impl Incident {
     pub(super) fn stall(at_ms: u64, node: &str, summary: String, Finding { cause, evidence }: Finding) -> Self {
         let time = clock::rfc3339(UNIX_EPOCH + Duration::from_millis(at_ms.min(MAX_TIME_MS)));
-        let (kind, node) = (IncidentKind::Stall, node.to_owned());
+        let kind = IncidentKind::Stall;
+        let node = node.to_owned();
         Self { time, kind, node, cause, term: None, summary, evidence, at_ms, is_unplanned_election: false }
     }
 
@@ -100,11 +101,13 @@ impl Finding {
             ObservedEvent::Stop => return Self::new(IncidentCause::Planned, "It was stopped or restarted."),
             _ => return Self::unknown(""),
         };
+
         let during = match activity {
             Some(DiskActivity::Snapshot) => " while a snapshot was being saved",
             Some(DiskActivity::Defragmentation) => " while the database was being defragmented",
             Some(DiskActivity::Other) | None => "",
         };
+
         let (cause, evidence) = match fault {
             FaultKind::SlowSync => (IncidentCause::Disk, format!("A disk sync took {length}{during}.")),
             FaultKind::BlockedSync => (IncidentCause::Disk, format!("A disk sync hung for at least {length}{during}.")),

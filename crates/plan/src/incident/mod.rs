@@ -53,17 +53,22 @@ pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
         let first = leaders.entry(leader.term).or_insert(leader);
         first.at_ms = first.at_ms.min(leader.at_ms);
     }
-    let (mut incidents, mut explained) = (Vec::new(), Vec::new());
+
+    let mut incidents = Vec::new();
+    let mut explained = Vec::new();
     let mut leaders = leaders.into_values().peekable();
     while let Some(leader) = leaders.next() {
         let participants = cluster.servers.iter().filter_map(|server| Participant::of(server, leader.term)).collect();
-        let (successor, servers, voters) = (leaders.peek().copied(), &cluster.servers, cluster.voters);
+        let successor = leaders.peek().copied();
+        let servers = &cluster.servers;
+        let voters = cluster.voters;
         incidents.extend(election(
             cluster,
             &TermEnd { leader, successor, participants, servers, voters },
             &mut explained,
         ));
     }
+
     for server in &cluster.servers {
         incidents.extend(stalls(cluster, server, &explained));
         incidents.extend(lost_contacts(cluster, server));
@@ -71,6 +76,7 @@ pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
         let outage = current_outage(cluster, server, is_listed);
         incidents.extend(outage);
     }
+
     incidents.sort_by_key(|incident| std::cmp::Reverse((incident.at_ms, incident.term)));
     incidents.truncate(MAX_INCIDENTS);
     incidents
@@ -79,35 +85,44 @@ pub fn explain(cluster: &ClusterEvidence) -> Vec<Incident> {
 /// Describes the end of a term, unless the term is still going on or a sole member has merely restarted.
 fn election<'a>(cluster: &ClusterEvidence, end: &TermEnd<'a>, explained: &mut ExplainedFaults<'a>) -> Option<Incident> {
     use ObservedEvent::{Exit, QuorumLost, Stop};
+
     let own_end = end.former_leader().and_then(|leader| leader.end);
     let own_end = own_end.filter(|seen| matches!(seen.event, Exit { .. } | QuorumLost | Stop));
     let at_ms = own_end.map(|seen| seen.from_ms).or(end.successor.map(|next| next.at_ms))?;
+
     let is_reelected = end.successor.is_none_or(|next| next.id == end.leader.id);
     let has_lost_quorum = own_end.is_some_and(|seen| seen.event == QuorumLost);
     if is_reelected && !has_lost_quorum && end.participants.iter().all(|one| one.is_leader) {
         return None;
     }
+
     let name = |id: &str| {
         let is_own = |server: &&ServerEvidence| server.leaders().any(|known| known.is_own && known.id == id);
         let node = cluster.servers.iter().find(is_own).map(|server| &server.node).or(cluster.nodes.get(id));
         node.cloned().unwrap_or_else(|| format!("member {id}"))
     };
-    let (node, ElectionFinding { finding, explained: faults }) = (name(end.leader.id), end.explain());
+    let node = name(end.leader.id);
+
+    let ElectionFinding { finding, explained: faults } = end.explain();
     explained.extend(faults);
     let finding =
         if cluster.is_external { Finding::unknown(", because quorate does not run this etcd") } else { finding };
+
     let is_unplanned = match finding.cause {
         IncidentCause::Planned => false,
         IncidentCause::Unknown => end.has_successor_reported(),
         _ => true,
     };
+
     let summary = match end.successor {
         Some(next) if end.is_transfer() => format!("{node} handed leadership to {}.", name(next.id)),
         Some(next) if !is_unplanned && !is_reelected => format!("{} succeeded {node} as the leader.", name(next.id)),
         _ => format!("{node} lost leadership."),
     };
+
     let is_unplanned_election = is_unplanned && end.is_seen_locally();
-    let (kind, term) = (IncidentKind::Election, Some(end.leader.term));
+    let kind = IncidentKind::Election;
+    let term = Some(end.leader.term);
     Some(Incident { kind, term, is_unplanned_election, ..Incident::stall(at_ms, &node, summary, finding) })
 }
 
@@ -116,6 +131,7 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
     let is_explained = |seen: &Observation| {
         explained.iter().any(|(of, fault)| std::ptr::eq(*of, server) && std::ptr::eq(*fault, seen))
     };
+
     let is_stall = |seen: &&Observation| {
         let near = |slack_ms| {
             let others = server.observations.iter().filter(|other| !std::ptr::eq(*other, *seen));
@@ -139,6 +155,7 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
             }
         }
     };
+
     let describe = |seen: &Observation| {
         let node = &server.node;
         let summary = match seen.fault() {
@@ -149,6 +166,7 @@ fn stalls(cluster: &ClusterEvidence, server: &ServerEvidence, explained: &Explai
         };
         Incident::stall(seen.from_ms, node, summary, Finding::of(seen))
     };
+
     server.observations.iter().filter(is_stall).filter(|seen| !is_explained(seen)).map(describe).collect()
 }
 
@@ -181,7 +199,9 @@ fn outlasts_elections(cluster: &ClusterEvidence, from_term: u64, to_term: u64, l
 fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Incident> {
     let describe = |(before, after): (KnownLeader<'_>, KnownLeader<'_>)| {
         let lost = server.end_of(&before).filter(|end| end.event == ObservedEvent::LeaderLost)?;
-        let (length_ms, timeout_ms) = (after.at_ms.saturating_sub(lost.from_ms), server.election_ms);
+        let length_ms = after.at_ms.saturating_sub(lost.from_ms);
+        let timeout_ms = server.election_ms;
+
         let is_during = |seen: &&Observation| seen.is_near(lost.from_ms, after.at_ms, timeout_ms.saturating_mul(2));
         let has_own_cause = server.observations.iter().filter(is_during).any(|seen| match seen.fault() {
             Some(fault) => fault != FaultKind::NotServing,
@@ -191,6 +211,7 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
         if is_election || has_own_cause || length_ms < MIN_STALL_MS {
             return None;
         }
+
         // Another follower that has kept this leader throughout proves that the leader was running. The margin allows
         // for different clocks.
         let margin_ms = timeout_ms.saturating_mul(2);
@@ -202,15 +223,18 @@ fn lost_contacts(cluster: &ClusterEvidence, server: &ServerEvidence) -> Vec<Inci
                 known.at_ms.saturating_add(margin_ms) < lost.from_ms && end_ms > after.at_ms && !is_impaired
             })
         };
+
         let finding =
             if before.term == after.term && length_ms >= margin_ms && cluster.servers.iter().any(is_leader_proven) {
                 Finding::new(IncidentCause::Network, "The network cut it off, while other followers kept their leader.")
             } else {
                 Finding::unknown("")
             };
+
         let summary = format!("{} had no leader for {}.", server.node, format_length(length_ms));
         Some(Incident::stall(lost.from_ms, &server.node, summary, finding))
     };
+
     server.leaders().zip(server.leaders().skip(1)).filter_map(describe).collect()
 }
 
@@ -220,7 +244,11 @@ fn current_outage(
     server: &ServerEvidence,
     is_listed: impl Fn(u64) -> bool,
 ) -> Option<Incident> {
-    let leader = server.leaders().next_back().filter(|_| !server.is_outdated)?;
+    if server.is_outdated {
+        return None;
+    }
+
+    let leader = server.leaders().next_back()?;
     let lost = server.end_of(&leader).filter(|end| end.event == ObservedEvent::LeaderLost)?;
     let length_ms = server.taken_ms.checked_sub(lost.from_ms).filter(|length_ms| *length_ms >= MIN_STALL_MS)?;
     if is_listed(leader.term) && !outlasts_elections(cluster, leader.term, leader.term.saturating_add(1), length_ms) {

@@ -24,15 +24,20 @@ pub fn problems(
     invocation: &CliInvocation,
 ) -> Vec<HealthProblem> {
     let slow_disk = |server: &ServerEvidence| {
-        let (node, mean_ms) = (escape_control(&server.node), server.slow_sync_ms?);
+        let node = escape_control(&server.node);
+        let mean_ms = server.slow_sync_ms?;
         let message = format!("the disk of {node} is slow: etcd's syncs take {mean_ms} ms on average");
         let next = format!("check what else is using that disk. On {node}: iostat -x 5");
         Some(problem(Degraded, ErrorCode::DiskSlow, message, &next).about(&node))
     };
     let mut found: Vec<HealthProblem> = servers.iter().filter_map(slow_disk).collect();
+
     let recent: Vec<_> = incidents.iter().filter(|one| one.is_unplanned_election && one.at_ms > since_ms).collect();
-    if let Some(last) = recent.first().filter(|_| recent.len() >= MIN_FREQUENT_ELECTIONS) {
-        let (count, minutes) = (recent.len(), ELECTION_WINDOW.as_secs() / 60);
+    if recent.len() >= MIN_FREQUENT_ELECTIONS
+        && let Some(last) = recent.first()
+    {
+        let count = recent.len();
+        let minutes = ELECTION_WINDOW.as_secs() / 60;
         let message = format!(
             "there were {count} unplanned elections in the last {minutes} minutes. Most recently, {}",
             last.description().trim_end_matches('.')
@@ -40,5 +45,6 @@ pub fn problems(
         let next = advise("see their causes", invocation.action(&["status", "--verbose"]));
         found.push(problem(Degraded, ErrorCode::FrequentElections, message, next));
     }
+
     found
 }

@@ -58,6 +58,7 @@ impl DivergedCluster {
         let on_node = |node: &str, flag| {
             AdvisedAction::quorate_on(node, ["server", flag]).when(ActionCondition::KeepThisSide).while_stopped()
         };
+
         if self.later.len() > 1 {
             let text = format!(
                 "choose which of {nodes} keeps its data. On each of the remaining servers, run: {}. Then start this \
@@ -66,15 +67,18 @@ impl DivergedCluster {
             );
             return Advice::new(text, []);
         }
+
         // The server that was reset can go back with an undo, which needs no action on any other server.
         let here = if self.is_earlier && self.later.is_empty() { "--undo-reset" } else { "--rejoin" };
         let there = if self.later.is_empty() || !self.is_next { "--rejoin" } else { "--undo-reset" };
         let here = invocation.server_action(&[here]).when(ActionCondition::KeepOtherSide).while_stopped();
+
         if self.later.is_empty() && !self.is_earlier {
             let text =
                 format!("{STAGING_ADVICE}. To keep the data of {nodes}, run this on each server on this side: {here}");
             return Advice::new(text, here.actions);
         }
+
         let text = format!(
             "choose which side's data to keep; the other side's data is moved aside. To keep the data of \
              {nodes}, run this on each server on this side: {here}. \

@@ -102,6 +102,7 @@ pub fn is_decisive(own: &LocalMemberState, answer: &SurveyAnswer) -> bool {
 pub fn decide(own: &LocalMemberState, answers: &[SurveyAnswer]) -> RejoinDecision {
     let serving = || answers.iter().filter(|answer| answer.has_quorum);
     let ours = serving().find(|answer| answer.cluster_id == own.cluster_id);
+
     // A cluster that has a quorum keeps its members, even if another server has started a later incarnation.
     let has_claim = |answer: &&SurveyAnswer| match ours {
         Some(ours) => !ours.is_member && answer.end_record_of(own).is_none(),
@@ -110,6 +111,7 @@ pub fn decide(own: &LocalMemberState, answers: &[SurveyAnswer]) -> RejoinDecisio
     let is_other = |answer: &&SurveyAnswer| answer.cluster_id != own.cluster_id && !answer.is_earlier_than(own);
     let mut others: Vec<&SurveyAnswer> = serving().filter(is_other).filter(has_claim).collect();
     others.sort_by(|one, other| (one.epoch, &one.cluster_id).cmp(&(other.epoch, &other.cluster_id)));
+
     // If the cluster was reset more than once, only the latest incarnation counts.
     let is_followed = |answer: &SurveyAnswer| {
         let mut rest = others.iter().filter(|other| other.cluster_id != answer.cluster_id);
@@ -117,8 +119,10 @@ pub fn decide(own: &LocalMemberState, answers: &[SurveyAnswer]) -> RejoinDecisio
     };
     let last: Vec<&SurveyAnswer> = others.iter().copied().filter(|answer| !is_followed(answer)).collect();
     let is_one = last.windows(2).all(|pair| pair[0].cluster_id == pair[1].cluster_id);
+
     // Check all responses, because one server of that cluster may have lost its list of earlier incarnations.
     let our_end: Vec<&Incarnation> = last.iter().filter_map(|answer| answer.end_record_of(own)).collect();
+
     match ours {
         None if others.is_empty() => reason_to_wait(own, answers).map_or(RejoinDecision::Start, RejoinDecision::Wait),
         Some(answer) if others.is_empty() => decide_in_own_cluster(own, answer, entry_lost_locally(own, answers)),

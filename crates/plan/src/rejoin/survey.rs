@@ -214,7 +214,10 @@ struct ClusterHistory<'a> {
 ///
 /// After a reset has been undone, each incarnation lists the other as a predecessor, so the higher epoch decides.
 fn find_end_record<'a>(later: ClusterHistory<'a>, earlier: ClusterHistory<'_>) -> Option<&'a Incarnation> {
-    let end = |lives: &'a [Incarnation], id: &str| lives.iter().find(|life| life.cluster_id == id);
     let is_mutual = earlier.predecessors.iter().any(|life| life.cluster_id == later.cluster_id);
-    end(later.predecessors, earlier.cluster_id).filter(|_| !is_mutual || later.epoch > earlier.epoch)
+    if is_mutual && later.epoch <= earlier.epoch {
+        return None;
+    }
+
+    later.predecessors.iter().find(|life| life.cluster_id == earlier.cluster_id)
 }

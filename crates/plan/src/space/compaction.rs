@@ -55,7 +55,10 @@ impl DueCompaction {
     pub fn revision(&self, compacted: i64, archived: Option<i64>) -> Option<i64> {
         let wanted = self.newest - (self.newest - compacted.max(self.oldest)).max(0) / 8 * (8 - self.eighths);
         // The archive compares its last revision with etcd when it resumes, so that revision must stay complete.
-        let limit = archived.filter(|_| !self.is_emergency).map_or(wanted, |archived| archived - 1);
+        let limit = match archived {
+            Some(archived) if !self.is_emergency => archived - 1,
+            _ => wanted,
+        };
         Some(wanted.min(limit)).filter(|revision| *revision > compacted)
     }
 }
@@ -83,7 +86,11 @@ pub struct CompactionPacer {
 impl CompactionPacer {
     /// Evaluates the latest sample, and returns the compaction that is due.
     pub fn observe(&mut self, series: &SpaceSeries, facts: &CompactionFacts) -> Option<DueCompaction> {
-        let in_use = series.latest().filter(|_| facts.quota > 0)?.in_use;
+        if facts.quota == 0 {
+            return None;
+        }
+
+        let in_use = series.latest()?.in_use;
         let low = *self.low.insert(self.low.map_or(in_use, |low| low.min(in_use)));
         let percent_after = |bytes: u64| in_use.saturating_add(bytes).saturating_mul(100) / facts.quota;
         let rate = series.fill_rate(0);
@@ -103,7 +110,9 @@ impl CompactionPacer {
         // A database that is nearly full of live data keeps its history for as long as that fits.
         let has_grown = growth > facts.quota.saturating_sub(low + growth) / 8;
         let is_emergency = facts.is_full || percent_after(rate * EMERGENCY_LEAD_SECONDS) >= EMERGENCY_PERCENT;
-        let eighths = EIGHTHS.get(self.attempts).copied().filter(|_| !is_emergency && expected < 100).unwrap_or(8);
+
+        let eighths =
+            if is_emergency || expected >= 100 { 8 } else { EIGHTHS.get(self.attempts).copied().unwrap_or(8) };
         let newest = series.revision_aged(MIN_HISTORY_MS)?;
         let oldest = self.fruitless.and_then(|past| series.start_of_history(past.revision, facts.quota / 100));
         let due = DueCompaction { eighths, oldest: oldest.unwrap_or(0), newest, is_emergency };

@@ -59,7 +59,11 @@ pub fn busiest_prefix(series: &SpaceSeries, quota: u64) -> Option<String> {
             break;
         }
     }
-    let prefix = culprit(&traffic, |counts| counts.bytes).0.filter(|_| traffic.total.bytes >= quota / 100)?;
+    if traffic.total.bytes < quota / 100 {
+        return None;
+    }
+
+    let prefix = culprit(&traffic, |counts| counts.bytes).0?;
     Some(escape_control(&String::from_utf8_lossy(prefix)))
 }
 
@@ -78,10 +82,12 @@ fn used_trend(series: &SpaceSeries, quota: u64) -> Option<GrowthTrend> {
 fn of_used_pages(series: &SpaceSeries, facts: &ForecastFacts) -> Option<SpaceForecast> {
     let trend = used_trend(series, facts.quota)?;
     let traffic = series.traffic_after(trend.start);
+
     // Checks whether records of this size explain the growth. Pages can be more than half empty.
     let explains = |bytes: u64| {
         u128::from(bytes) * 3 * u128::from(trend.period_ms) >= u128::from(trend.bytes) * u128::from(traffic.observed_ms)
     };
+
     let outlasts_compaction = trend.period_ms / 1000 > 3 * USUAL_COMPACTION_INTERVAL;
     let is_history_a_threat = outlasts_compaction
         || if facts.reclaims_space {
@@ -92,12 +98,14 @@ fn of_used_pages(series: &SpaceSeries, facts: &ForecastFacts) -> Option<SpaceFor
     if traffic.observed_ms < MIN_OBSERVED_MS {
         return is_history_a_threat.then(|| unattributed(&trend, GrowthCause::Unknown));
     }
+
     let total = traffic.total;
     if !explains(total.bytes) {
         let lease_bytes = series.contents.last().map_or(0, |contents| contents.lease_bytes);
         let cause = if lease_bytes * 4 >= trend.bytes { GrowthCause::Leases } else { GrowthCause::Unknown };
         return Some(unattributed(&trend, cause));
     }
+
     if explains(total.gained_bytes()) && total.gained_bytes() >= total.history_bytes() * 3 {
         return Some(blame_new_keys(&trend, &traffic));
     }
@@ -114,7 +122,8 @@ fn of_contents(series: &SpaceSeries, facts: &ForecastFacts) -> Option<SpaceForec
         TrendPoint { at_ms: contents.at_ms, size, peak: size }
     };
     let mut trend = trend::find(&series.contents.iter().map(point).collect::<Vec<_>>(), facts.quota)?;
-    let (first, last) = (series.contents.get(trend.start)?, series.contents.last()?);
+    let first = series.contents.get(trend.start)?;
+    let last = series.contents.last()?;
     let age_ms = Some(series.latest()?.at_ms.saturating_sub(last.at_ms)).filter(|age| *age <= trend.period_ms / 3)?;
     trend.full_in_seconds = trend.full_in_seconds.saturating_sub(age_ms / 1000);
     if last.lease_bytes.saturating_sub(first.lease_bytes) * 3 >= trend.bytes {

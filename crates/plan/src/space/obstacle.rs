@@ -46,7 +46,8 @@ impl ReclaimObstacle {
     pub fn cause(&self) -> String {
         let node = &self.node;
         let shortage = |what, available, needed| {
-            let [available, needed] = [available, needed].map(format_bytes);
+            let available = format_bytes(available);
+            let needed = format_bytes(needed);
             format!("{node} has only {available} of {what} left, and more writes like the recent ones need {needed}")
         };
         match self.reason {
@@ -85,7 +86,9 @@ pub enum ReclaimStep {
 #[must_use]
 pub fn find(step: ReclaimStep, own: &ReclaimReadiness, others: &[ReclaimReadiness]) -> Option<ReclaimObstacle> {
     let all = || std::iter::once(own).chain(others);
-    let short = all().find_map(|server| Some((server, server.shortage?))).filter(|_| step != ReclaimStep::Defragment);
+    let short =
+        if step == ReclaimStep::Defragment { None } else { all().find_map(|server| Some((server, server.shortage?))) };
+
     let is_harmed = |server: &ReclaimReadiness| match step {
         ReclaimStep::Compact => true,
         ReclaimStep::Defragment => server == own,
@@ -94,6 +97,7 @@ pub fn find(step: ReclaimStep, own: &ReclaimReadiness, others: &[ReclaimReadines
         ReclaimStep::Disarm => false,
     };
     let reading = all().find(|server| server.has_open_snapshot && is_harmed(server));
+
     let (server, reason) = short.or(reading.map(|server| (server, ObstacleReason::OpenSnapshot)))?;
     Some(ReclaimObstacle { node: server.node.clone(), reason })
 }

@@ -92,7 +92,8 @@ impl SpaceSeries {
     /// is longer. What a compaction has freed meanwhile does not count.
     #[must_use]
     pub fn fill_rate(&self, min_period_ms: u64) -> u64 {
-        let (mut bytes, mut period_ms) = (0, 0);
+        let mut bytes = 0;
+        let mut period_ms = 0;
         for (later, earlier) in self.samples.iter().rev().zip(self.samples.iter().rev().skip(1)) {
             bytes += later.reading.in_use.saturating_sub(earlier.reading.in_use).max(later.traffic.total.bytes);
             period_ms += later.reading.at_ms.saturating_sub(earlier.reading.at_ms);
@@ -143,7 +144,8 @@ impl SpaceSeries {
     /// Returns the last sampled revision up to which less than `bytes` of history was observed after `revision`.
     /// Returns `None` if that is true of all samples.
     pub(super) fn start_of_history(&self, revision: i64, bytes: u64) -> Option<i64> {
-        let (mut start, mut history) = (revision, 0);
+        let mut start = revision;
+        let mut history = 0;
         for sample in self.samples.iter().filter(|sample| sample.reading.revision > revision) {
             history += sample.traffic.total.history_bytes();
             if history >= bytes {

@@ -45,7 +45,8 @@ pub(super) fn find(points: &[TrendPoint], quota: u64) -> Option<GrowthTrend> {
 }
 
 fn since(points: &[TrendPoint], start: usize, quota: u64) -> Option<GrowthTrend> {
-    let (first, last) = (points.get(start)?, points.last()?);
+    let first = points.get(start)?;
+    let last = points.last()?;
     let period_ms = last.at_ms.checked_sub(first.at_ms).filter(|period| *period >= MIN_PERIOD_MS)?;
     if last.size.saturating_sub(first.size) <= quota.saturating_sub(last.size) / MAX_EXTRAPOLATION {
         return None;
@@ -78,7 +79,9 @@ fn since(points: &[TrendPoint], start: usize, quota: u64) -> Option<GrowthTrend>
 
 /// Checks whether the size has gone without a new high for much longer than at any time before.
 fn has_stopped(points: &[TrendPoint], period_ms: u64) -> bool {
-    let (mut high, mut pause_ms, mut longest_ms) = (0, 0, 0);
+    let mut high = 0;
+    let mut pause_ms = 0;
+    let mut longest_ms = 0;
     for (earlier, point) in points.iter().zip(points.iter().skip(1)) {
         if point.peak > high {
             // The time before the growth began is no pause.
