@@ -45,28 +45,37 @@ pub(super) fn build(
     let mut builder = OptionParser { resolved, problems };
     let data_dir = builder.path(&options::DATA_DIR)?;
     let node_name = node_name(&mut builder, host);
+
     let recorded_address = crate::node_address::recorded(&DataDir::new(&data_dir));
     let own_node = rke1_nodes::own_node(&resolved.rke1_nodes, host);
     let listed_address = own_node.and_then(|node| node.address.parse().ok());
     let address = crate::node_address::choose(recorded_address, listed_address, host);
     let is_automatic = resolved.all(&options::NODE_IP).is_empty();
     let node_ips = node_ips(&mut builder, host, address);
+
     let args = etcd_args(&mut builder);
+
     let token_file = builder.path(&options::TOKEN_FILE);
     // Only a starting server waits for the token file. Commands and cluster resets fail immediately.
     let waits = reader == LoadPurpose::Server && !builder.switch(&options::CLUSTER_RESET);
     let waits = waits.then(|| DataDir::new(&data_dir).etcd_member().exists());
     let token = resolve_token(&mut builder, &options::TOKEN, &options::TOKEN_FILE, token_file.as_deref(), waits);
     let rank = |spec: &OptionSpec| builder.resolved.origin(spec).rank();
-    let token_file = token_file.filter(|_| rank(&options::TOKEN_FILE) >= rank(&options::TOKEN));
-    let etcd_server = builder
-        .parse_single(&options::ETCD_SERVER, |text| text.parse().ok())
-        .filter(|_| reader == LoadPurpose::Command);
+    let token_file = if rank(&options::TOKEN_FILE) >= rank(&options::TOKEN) { token_file } else { None };
+
+    let etcd_server = if reader == LoadPurpose::Command {
+        builder.parse_single(&options::ETCD_SERVER, |text| text.parse().ok())
+    } else {
+        None
+    };
     let etcd_token_file = builder.path(&options::ETCD_TOKEN_FILE);
     // `etcd_server` is `None` for a server, so a server never reads `etcd-token-file`.
-    let etcd_token = etcd_server.as_ref().and_then(|_| {
+    let etcd_token = if etcd_server.is_some() {
         resolve_token(&mut builder, &options::ETCD_TOKEN, &options::ETCD_TOKEN_FILE, etcd_token_file.as_deref(), None)
-    });
+    } else {
+        None
+    };
+
     checks::check_distinct_ports(&mut builder);
     let user = etcd_user(&mut builder);
     if user.is_some() {
@@ -78,6 +87,7 @@ pub(super) fn build(
         // Commands skip this check, because they may read snapshots from a k3s or RKE2 data directory.
         checks::reject_foreign_data_dir(&mut builder, &data_dir);
     }
+
     let bind_address = listen_address(&mut builder, host, &options::BIND_ADDRESS);
     let is_json = builder.parse_single(&options::LOG_FORMAT, |text| Some(text == "json")) == Some(true);
     let port = builder.port(&options::SUPERVISOR_PORT);
@@ -85,6 +95,7 @@ pub(super) fn build(
     let s3 = S3Config::from_resolved(resolved, reader, builder.problems);
     let client_certificates = client_certificates(&mut builder, &data_dir);
     let revision_bump = builder.parse_single(&options::CLUSTER_RESET_BUMP_REVISION, |text| text.parse().ok());
+
     let mut config = Config {
         invocation: CliInvocation::default(),
         adopted_file: None,
@@ -94,7 +105,7 @@ pub(super) fn build(
         node_name,
         host_name: host.hostname.to_lowercase(),
         is_offline: is_automatic && address.is_none(),
-        missing_address: recorded_address.filter(|_| is_automatic && address != recorded_address),
+        missing_address: if is_automatic && address != recorded_address { recorded_address } else { None },
         node_ips,
         advertise_host: builder.parse_single(&options::ADVERTISE_HOST, |text| Some(text.to_ascii_lowercase())),
         node_external_ips: builder.list(&options::NODE_EXTERNAL_IP, |text| text.parse().ok()),
@@ -142,9 +153,11 @@ pub(super) fn build(
             retention: builder
                 .parse_single(&options::ETCD_SNAPSHOT_RETENTION, |text| text.parse().ok())
                 .unwrap_or_default(),
-            schedule: builder
-                .parse_single(&options::ETCD_SNAPSHOT_SCHEDULE_CRON, |text| text.parse().ok())
-                .filter(|_| !builder.switch(&options::ETCD_DISABLE_SNAPSHOTS)),
+            schedule: if builder.switch(&options::ETCD_DISABLE_SNAPSHOTS) {
+                None
+            } else {
+                builder.parse_single(&options::ETCD_SNAPSHOT_SCHEDULE_CRON, |text| text.parse().ok())
+            },
             base: builder.parse_single(&options::ETCD_SNAPSHOT_NAME, |text| text.parse().ok()).unwrap_or_default(),
             drill: builder.parse_single(&options::ETCD_SNAPSHOT_DRILL_CRON, |text| text.parse().ok()),
             on_failure: builder.parse_single(&options::ETCD_SNAPSHOT_ON_FAILURE, |text| Some(text.to_owned())),
@@ -183,15 +196,18 @@ pub(super) fn build(
         etcd_server,
         etcd_token,
     };
+
     let has_data = checks::is_past_first_start(&config);
     external_options::apply(&mut builder, &mut config, has_data);
     config.snapshot.archive = archive_options::read(&mut builder, &config);
     config.snapshot.encryption = encryption_options::read(&mut builder, &config, reader);
     config.snapshot.saved = crate::saved_settings::collect(resolved, &config);
+
     if reader == LoadPurpose::Server {
         checks::check_server_list(&mut builder, &config);
         checks::check_datastore_options(&mut builder, &config);
     }
+
     Some(config)
 }
 
@@ -211,7 +227,8 @@ fn client_certificates(builder: &mut OptionParser<'_>, data_dir: &Path) -> Vec<C
     for (text, origin) in builder.resolved.all(&options::CLIENT_CERTIFICATES).to_vec() {
         // Parse errors have already been reported.
         let Ok(wanted) = client_certificates::parse(&text, data_dir) else { continue };
-        let (name, dir) = (&wanted.certificate.name, &wanted.certificate.dir);
+        let name = &wanted.certificate.name;
+        let dir = &wanted.certificate.dir;
         if found.iter().any(|other| other.certificate.dir == *dir) {
             builder.problem(
                 origin,
@@ -364,6 +381,7 @@ fn etcd_user(builder: &mut OptionParser<'_>) -> Option<SystemUser> {
     let origin = builder.resolved.origin(&options::ETCD_USER);
     let us = nix::unistd::geteuid().as_raw();
     let shown = quorate_base::text::escape_control(&name);
+
     match SystemUser::find(&name) {
         Ok(Some(user)) if user.uid == us => None,
         Ok(Some(_)) if us != 0 => {
@@ -419,7 +437,12 @@ fn resolve_token(
     let given = builder.parse_single(by_value, |text| Some(text.to_owned()));
     let origin = builder.resolved.origin(by_file);
     let rank = builder.resolved.origin(by_value).rank().cmp(&origin.rank());
-    match (given.filter(|_| rank.is_ge() || file.is_none()), file.filter(|_| rank.is_le())) {
+
+    // If both options are set, only the option from the source with the higher precedence counts.
+    let given = if rank.is_ge() || file.is_none() { given } else { None };
+    let file = if rank.is_le() { file } else { None };
+
+    match (given, file) {
         (Some(_), Some(_)) => {
             builder.problem(origin, format!("`{}` and `{}` are both set; keep one", by_value.name, by_file.name));
             None

@@ -51,7 +51,8 @@ pub(super) fn reject_privileged_ports(builder: &mut OptionParser<'_>) {
     let first = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
     let first: u16 = first.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(1024);
     for spec in [&options::ETCD_CLIENT_PORT, &options::ETCD_PEER_PORT, &options::ETCD_METRICS_PORT] {
-        let (name, port) = (spec.name, builder.port(spec));
+        let name = spec.name;
+        let port = builder.port(spec);
         if port != 0 && port < first {
             let message = format!("`{name}` is {port}, but with `etcd-user` etcd cannot listen on ports below {first}");
             builder.problem(builder.resolved.origin(spec), message);
@@ -66,8 +67,8 @@ pub(super) fn check_raft_timing(builder: &mut OptionParser<'_>) {
     if heartbeat.is_none() && election.is_none() {
         return;
     }
-    let (heartbeat, election) =
-        (heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS), election.unwrap_or(DEFAULT_ELECTION_MILLIS));
+    let heartbeat = heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS);
+    let election = election.unwrap_or(DEFAULT_ELECTION_MILLIS);
     // These are etcd's own rules. See `Validate` and `maxElectionMs` in its server/embed/config.go.
     let blamed = if builder.resolved.is_set(&options::ETCD_ELECTION_TIMEOUT) {
         &options::ETCD_ELECTION_TIMEOUT
@@ -113,11 +114,13 @@ pub(super) fn check_server_list(builder: &mut OptionParser<'_>, config: &Config)
     if servers.is_empty() || is_past_first_start(config) {
         return;
     }
+
     for (index, url) in servers.iter().enumerate() {
         if servers[..index].contains(url) {
             builder.problem(origin.clone(), format!("`server` lists {url} twice"));
         }
     }
+
     let own: Vec<String> = servers.iter().filter(|url| config.has_address(url)).map(ToString::to_string).collect();
     // If a token option has an invalid value, that has already been reported, so do not also report it as missing.
     let has_token = [&options::TOKEN, &options::TOKEN_FILE].into_iter().any(|spec| builder.resolved.is_set(spec))
@@ -125,6 +128,7 @@ pub(super) fn check_server_list(builder: &mut OptionParser<'_>, config: &Config)
             .problems
             .iter()
             .any(|problem| problem.is_about(&options::TOKEN) || problem.is_about(&options::TOKEN_FILE));
+
     if own.len() > 1 {
         builder.problem(
             origin,
@@ -233,9 +237,13 @@ pub(super) fn node_name_warning(
     config: &Config,
     host: &HostFacts,
 ) -> Option<ConfigProblem> {
-    let own = rke1_nodes::own_node(&resolved.rke1_nodes, host).filter(|_| !resolved.is_set(&options::NODE_NAME))?;
-    let given = own.name.as_ref().filter(|_| own.label().is_none())?;
-    let (given, name) = (escape_control(given), &config.node_name);
+    let own = rke1_nodes::own_node(&resolved.rke1_nodes, host)?;
+    if resolved.is_set(&options::NODE_NAME) || own.label().is_some() {
+        return None;
+    }
+
+    let given = escape_control(own.name.as_ref()?);
+    let name = &config.node_name;
     let message = format!(
         "`hostname_override: {given}` does not begin with a DNS label, so this server is named {name}; set \
          `node-name` to change the name"
@@ -303,7 +311,12 @@ pub(super) fn disabled_dashboard_warning(resolved: &ResolvedOptions, config: &Co
         &options::DASHBOARD_KEY_FILE,
         &options::DASHBOARD_PORT,
     ];
-    let set = OTHERS.into_iter().find(|spec| resolved.is_set(spec)).filter(|_| config.dashboard.is_none())?;
+
+    if config.dashboard.is_some() {
+        return None;
+    }
+
+    let set = OTHERS.into_iter().find(|spec| resolved.is_set(spec))?;
     let message = format!("`{}` has no effect without `dashboard: true`", set.name);
     Some(ConfigProblem::no_effect(resolved.origin(set), message))
 }
@@ -345,7 +358,8 @@ pub(super) fn root_password_warning(resolved: &ResolvedOptions, config: &Config)
 /// Warns if `restore-if-new` is read as the name of a snapshot, but looks like a keyword.
 pub(super) fn restore_if_new_warning(resolved: &ResolvedOptions, config: &Config) -> Option<ConfigProblem> {
     let Some(InitialBackup::Named(name)) = &config.restore_if_new else { return None };
-    let (keyword, name) = (intended_keyword(name)?, escape_control(name));
+    let keyword = intended_keyword(name)?;
+    let name = escape_control(name);
     let message = format!(
         "`restore-if-new` reads `{name}` as the name of a snapshot, which must exist whenever a cluster is created; \
          did you mean `{keyword}`?"

@@ -30,10 +30,13 @@ pub(super) fn mapping_to_text(entries: &[(YamlNode, YamlNode)]) -> Result<String
     let has_name = entries
         .iter()
         .any(|(key, _)| matches!(&key.value, YamlValue::Text(key) if key.trim().eq_ignore_ascii_case("name")));
+
     for (key, value) in entries {
-        let (YamlValue::Text(key), line) = (&key.value, key.line) else {
-            return Err(SyntaxError { line: key.line, message: "a key must be a string".into() });
+        let line = key.line;
+        let YamlValue::Text(key) = &key.value else {
+            return Err(SyntaxError { line, message: "a key must be a string".into() });
         };
+
         let is_field = FIELDS.contains(&key.trim().to_lowercase().as_str());
         let value = match &value.value {
             YamlValue::Text(text) => text.clone(),
@@ -49,10 +52,12 @@ pub(super) fn mapping_to_text(entries: &[(YamlNode, YamlNode)]) -> Result<String
             YamlValue::Nothing => continue,
             _ => return Err(SyntaxError { line, message: format!("`{}` must have one value", escape_control(key)) }),
         };
+
         if fields.insert(key.clone(), value.into()).is_some() {
             return Err(SyntaxError { line, message: format!("`{}` is given twice", escape_control(key)) });
         }
     }
+
     Ok(serde_json::Value::Object(fields).to_string())
 }
 
@@ -63,6 +68,7 @@ pub(super) fn parse(text: &str, data_dir: &std::path::Path) -> Result<ClientCert
     let read = |name: &str, text: &str, parse: &dyn Fn(&str) -> Result<String, String>| {
         parse(text).map_err(|rule| format!("`{name}` {rule}, not `{}`", escape_control(text)))
     };
+
     let name = of("name").ok_or("needs the `name` of a program")?;
     let name = read("name", name, &client_cert::parse_name)?;
     let mode = of("mode")
@@ -70,6 +76,7 @@ pub(super) fn parse(text: &str, data_dir: &std::path::Path) -> Result<ClientCert
     let days = of("days").map_or(Some(DEFAULT_VALIDITY_DAYS), |text| {
         text.parse().ok().filter(|days| client_cert::VALIDITY_DAYS_RANGE.contains(days))
     });
+
     let certificate = ClientCertSpec {
         user: of("user").map(|text| read("user", text, &client_cert::parse_user)).transpose()?,
         owner: of("owner").map(str::to_owned),
@@ -96,12 +103,14 @@ fn parse_fields(text: &str) -> Result<Vec<(String, String)>, String> {
     if !text.trim_start().starts_with('{') {
         return Ok(vec![("name".into(), text.trim().to_owned())]);
     }
+
     let entries = yaml::read(text).map_err(|error| format!("is not valid YAML: {}", error.message))?;
     let mut fields = Vec::new();
     for (key, value) in entries {
-        let (YamlValue::Text(key), value) = (key.value, value.value) else {
+        let YamlValue::Text(key) = key.value else {
             return Err("must be `name: value` pairs".into());
         };
+
         let key = key.trim().to_lowercase();
         if !FIELDS.contains(&key.as_str()) {
             let meant = match key.as_str() {
@@ -114,12 +123,14 @@ fn parse_fields(text: &str) -> Result<Vec<(String, String)>, String> {
             );
             return Err(format!("has an unknown field `{}`; {hint}", escape_control(&key)));
         }
-        match value {
+
+        match value.value {
             YamlValue::Text(text) if !text.trim().is_empty() => fields.push((key, text.trim().to_owned())),
             YamlValue::Text(_) | YamlValue::Nothing => {}
             _ => return Err(format!("`{key}` must have one value")),
         }
     }
+
     Ok(fields)
 }
 

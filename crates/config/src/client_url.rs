@@ -44,7 +44,8 @@ impl ClientUrl {
     /// Checks whether the two URLs cannot both be bound.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let (own, other) = (self.address, other.address);
+        let own = self.address;
+        let other = other.address;
         own.port() == other.port()
             && (own.ip() == other.ip() || own.ip().is_unspecified() || other.ip().is_unspecified())
     }

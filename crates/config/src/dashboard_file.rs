@@ -71,7 +71,8 @@ pub fn read(path: &Path) -> Result<DashboardValues, ConfigProblem> {
 
 /// Returns the values in `text`, and the first problem in it.
 fn parse(path: &Path, text: &str) -> (DashboardValues, Option<ConfigProblem>) {
-    let (mut values, mut problems) = (FileValues::default(), Vec::new());
+    let mut values = FileValues::default();
+    let mut problems = Vec::new();
     merge_file(path, text, &mut values, &mut problems);
     let values = values.values.into_iter().map(|(name, texts)| (name, texts.into_iter().next().map(|it| it.text)));
     (values.collect(), problems.into_iter().next())

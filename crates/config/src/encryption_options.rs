@@ -21,7 +21,8 @@ use crate::value_types::parse_encryption;
 pub(super) fn read(builder: &mut OptionParser<'_>, config: &Config, reader: LoadPurpose) -> EncryptionConfig {
     let mode = builder.parse_single(&ETCD_SNAPSHOT_ENCRYPTION, parse_encryption).unwrap_or_default();
     let is_set = |spec| builder.resolved.is_set(spec);
-    let (is_on, is_server) = (mode != EncryptionMode::Off, reader == LoadPurpose::Server);
+    let is_on = mode != EncryptionMode::Off;
+    let is_server = reader == LoadPurpose::Server;
     let is_blind = mode == EncryptionMode::Recipients && !is_set(&ETCD_SNAPSHOT_IDENTITY_FILE);
     let conflicts = [
         (

@@ -59,7 +59,8 @@ impl ExternalEtcdConfig {
     /// Returns a warning if the password would cross the network unencrypted.
     #[must_use]
     pub fn plaintext_warning(&self) -> Option<String> {
-        let url = self.endpoints.iter().find(|url| !url.is_tls).filter(|_| self.login.is_some())?;
-        Some(format!("the password is sent to {url} unencrypted; use https:// if etcd offers it"))
+        let url = self.endpoints.iter().find(|url| !url.is_tls)?;
+        let has_password = self.login.is_some();
+        has_password.then(|| format!("the password is sent to {url} unencrypted; use https:// if etcd offers it"))
     }
 }

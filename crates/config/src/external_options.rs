@@ -28,7 +28,11 @@ fn endpoints(resolved: &ResolvedOptions) -> Option<Vec<EtcdUrl>> {
 /// Sets [`Config::external`] if `datastore-endpoint` names an external etcd, and clears the options that have no effect
 /// in that case. A server that has data of its own (`has_data`) keeps running on that data.
 pub(super) fn apply(builder: &mut OptionParser<'_>, config: &mut Config, has_data: bool) {
-    let Some(endpoints) = endpoints(builder.resolved).filter(|_| !has_data) else { return };
+    if has_data {
+        return;
+    }
+    let Some(endpoints) = endpoints(builder.resolved) else { return };
+
     for pair in [
         [&options::DATASTORE_CERTFILE, &options::DATASTORE_KEYFILE],
         [&options::DATASTORE_USER, &options::DATASTORE_PASSWORD_FILE],
@@ -40,6 +44,7 @@ pub(super) fn apply(builder: &mut OptionParser<'_>, config: &mut Config, has_dat
             }
         }
     }
+
     let user = builder.parse_single(&options::DATASTORE_USER, |text| Some(text.to_owned()));
     let password = builder.path(&options::DATASTORE_PASSWORD_FILE).map(PasswordSource::File);
     config.external = Some(ExternalEtcdConfig {
@@ -49,10 +54,12 @@ pub(super) fn apply(builder: &mut OptionParser<'_>, config: &mut Config, has_dat
         key_file: builder.path(&options::DATASTORE_KEYFILE),
         login: user.zip(password).map(|(user, password)| EtcdLogin { user, password }),
     });
+
     config.servers.clear();
     config.cluster_init = false;
     config.client_certificates.clear();
     config.client_urls.clear();
+
     // RKE2 may be using the default port on the same host, so only listen if something needs the port.
     config.is_remote_configured = builder.resolved.is_set(&options::SUPERVISOR_PORT)
         || config.dashboard.as_ref().is_some_and(|dashboard| dashboard.own.is_none());

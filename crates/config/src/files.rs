@@ -35,6 +35,7 @@ pub(super) fn main_file(given: &RawOptions) -> PathBuf {
 /// If `draft` is given, its text is used in place of the file at its path, which does not need to exist.
 pub fn read_files(given: &RawOptions, draft: Option<&DropInDraft>, problems: &mut Vec<ConfigProblem>) -> FileValues {
     let mut values = FileValues::default();
+
     let base = main_file(given);
     let is_main = |draft: &&DropInDraft| draft.path == base;
     match draft.filter(is_main).map_or_else(|| read_text(&base), |draft| Ok(draft.text.clone())) {
@@ -47,10 +48,12 @@ pub fn read_files(given: &RawOptions, draft: Option<&DropInDraft>, problems: &mu
         }
         Err(error) => problems.push(unreadable_problem(&base, &error)),
     }
+
     let mut paths = drop_ins(&base, problems);
     paths.extend(draft.filter(|draft| !is_main(draft)).map(|draft| draft.path.clone()));
     paths.sort_by(|left, right| left.as_os_str().as_encoded_bytes().cmp(right.as_os_str().as_encoded_bytes()));
     paths.dedup();
+
     for path in paths {
         let text = match draft.filter(|draft| draft.path == path) {
             Some(draft) => Ok(draft.text.clone()),
@@ -61,6 +64,7 @@ pub fn read_files(given: &RawOptions, draft: Option<&DropInDraft>, problems: &mu
             Err(error) => problems.push(unreadable_problem(&path, &error)),
         }
     }
+
     values
 }
 
@@ -105,8 +109,9 @@ fn drop_ins(base: &Path, problems: &mut Vec<ConfigProblem>) -> Vec<PathBuf> {
         .map(|entry| entry.path())
         .filter(|path| {
             let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-            let extension = path.extension().map(std::ffi::OsStr::to_ascii_lowercase).filter(|_| !is_hidden);
-            extension.is_some_and(|extension| extension == "yaml" || extension == "yml") && !path.is_dir()
+            let extension = path.extension().map(std::ffi::OsStr::to_ascii_lowercase);
+            let is_yaml = extension.is_some_and(|extension| extension == "yaml" || extension == "yml");
+            is_yaml && !is_hidden && !path.is_dir()
         })
         .collect()
 }

@@ -293,6 +293,7 @@ pub(super) fn file_kind(entries: &[(YamlNode, YamlNode)]) -> FileKind {
             return FileKind::Other { message: what, line: node.line };
         }
     }
+
     if let Some((key, value)) = find_entry(entries, "apiVersion") {
         let version = if let YamlValue::Text(text) = &value.value { escape_control(text) } else { String::new() };
         let group = version.split('/').next().unwrap_or_default();
@@ -311,6 +312,7 @@ pub(super) fn file_kind(entries: &[(YamlNode, YamlNode)]) -> FileKind {
             line: key.line,
         };
     }
+
     let is_rke1 = find_entry(entries, SERVICES).is_some()
         || find_entry(entries, NODES).is_some_and(|(_, value)| matches!(value.value, YamlValue::List(_)));
     if is_rke1 { FileKind::Rke1 } else { FileKind::Own }

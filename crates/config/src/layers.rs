@@ -82,6 +82,7 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
         rke1_nodes_origin: files.rke1_nodes_origin.clone(),
         ..ResolvedOptions::default()
     };
+
     let is_said = |name: &&str| {
         given.options.contains_key(*name) || files.values.get(*name).is_some_and(|texts| !texts.is_empty())
     };
@@ -92,14 +93,19 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
         let is_stray = rke1.is_retention_default && rke1::is_retention(name) && is_group_said(SCHEDULE_OPTION);
         if is_stray || is_group_said(name) { None } else { rke1.values.get(name) }
     };
+
     resolved.is_scheduled_by_rke1 = from_rke1(SCHEDULE_OPTION).is_some();
     resolved.has_cluster_yml = files.rke1.is_some();
     if let Some(rke1) = &files.rke1 {
         let is_retained_by_rke1 = [RETENTION_OPTION, POLICY_OPTION].into_iter().any(|name| from_rke1(name).is_some());
-        let schedule = rke1.schedule_note.iter().filter(|_| resolved.is_scheduled_by_rke1);
-        let retention = rke1.retention_note.iter().filter(|_| is_retained_by_rke1);
-        resolved.rke1_notes = schedule.chain(retention).cloned().collect();
+        if resolved.is_scheduled_by_rke1 {
+            resolved.rke1_notes.extend(rke1.schedule_note.clone());
+        }
+        if is_retained_by_rke1 {
+            resolved.rke1_notes.extend(rke1.retention_note.clone());
+        }
     }
+
     for spec in OPTIONS {
         let from_given = given.options.get(spec.name).and_then(|(texts, origin)| {
             let source = match origin {
@@ -109,6 +115,7 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
             let parts = texts.iter().flat_map(|text| split_values(spec, text, source));
             Some(parts.map(|text| (text, origin.clone())).collect()).filter(|parts: &Vec<_>| !parts.is_empty())
         });
+
         let from_files = || {
             let texts = files.values.get(spec.name).filter(|texts| !texts.is_empty());
             let texts = texts.or_else(|| from_rke1(spec.name))?;
@@ -119,14 +126,17 @@ pub fn resolve(given: &RawOptions, files: &FileValues, problems: &mut Vec<Config
             default => vec![(default.to_owned(), OptionOrigin::Default)],
         };
         let values: Vec<(String, OptionOrigin)> = from_given.or_else(from_files).unwrap_or_else(by_default);
+
         for (text, origin) in values.iter().filter(|(_, origin)| !matches!(origin, OptionOrigin::File { .. })) {
             check_value(spec, text, origin, problems);
         }
+
         if values.is_empty() && spec.kind == OptionKind::Snapshot {
             resolved.blank_restore_path.clone_from(&files.blank_restore_path);
         }
         resolved.values.insert(spec.name, values);
     }
+
     resolved
 }
 
@@ -229,6 +239,7 @@ impl OptionParser<'_> {
             self.problems.push(problem.with_kind(ProblemKind::SuspiciousValue));
             return None;
         }
+
         let is_typed = matches!(self.resolved.origin(spec), OptionOrigin::CommandLine(_));
         let is_standard_input = text == "-" && is_typed && secret::names_secret_file(name);
         let path = PathBuf::from(if is_standard_input { quorate_base::host::STANDARD_INPUT } else { text });
@@ -237,6 +248,7 @@ impl OptionParser<'_> {
             self.report_invalid(spec, message);
             return None;
         }
+
         match std::path::absolute(&path) {
             // Paths are passed to etcd as text.
             Ok(path) if path.to_str().is_none() => {
@@ -275,7 +287,8 @@ pub fn compare(running: &ResolvedOptions, wanted: &ResolvedOptions) -> Vec<Confi
             let texts = |resolved: &ResolvedOptions| {
                 resolved.all(spec).iter().map(|(text, _)| text.clone()).collect::<Vec<String>>().join(",")
             };
-            let (from, to) = (texts(running), texts(wanted));
+            let from = texts(running);
+            let to = texts(wanted);
             let shown = |text: String| match (spec.secret, text.is_empty()) {
                 (_, true) => "not set".into(),
                 (true, false) => "***".into(),

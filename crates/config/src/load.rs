@@ -63,10 +63,12 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
     {
         problems.push(problem::log_filter_problem(filter, &error));
     }
+
     let mut files = files::read_files(given, draft, &mut problems);
     if let Some(dir) = &host.rke1_snapshots {
         files.keep_snapshots_in(dir);
     }
+
     let mut resolved = layers::resolve(given, &files, &mut problems);
     let relative_dirs = relative_paths::resolve(&mut resolved, given.is_for_service);
     let mut built = build::build(&resolved, host, reader, &mut problems);
@@ -76,6 +78,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         let is_it = |note: &ConfigProblem| matches!(&note.origin, OptionOrigin::CommandLine(name) if name == options::SERVER.name);
         config.is_server_empty = given.notes.iter().any(|note| is_it(note) && note.kind == ProblemKind::EmptyValue);
     }
+
     let own_variables = environment::vars()
         .iter()
         .filter(|(name, value)| !foreign_variables::is_service_link(&name.to_string_lossy(), value));
@@ -84,9 +87,11 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
             built.as_ref().is_some_and(|config| config.cluster_reset) && is_about_a_reset(problem)
         });
     problems.extend(mistakes);
+
     if let Some(config) = &mut built {
         warnings.extend(shared_database::resolve(&resolved, config, reader, &mut problems));
     }
+
     let restores = built.as_ref().is_some_and(|config| config.cluster_reset_restore_path.is_some());
     for note in &given.notes {
         if restores && note.kind == ProblemKind::EmptyValue && is_about_object_storage(note) {
@@ -97,13 +102,17 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
             warnings.push(note.clone());
         }
     }
+
     warnings.extend(kubernetes::ignored_variables(environment::vars()));
     warnings.extend_from_slice(files.notes());
     warnings.extend(relative_dirs);
     warnings.extend_from_slice(&resolved.rke1_notes);
     warnings.extend(exposed_secrets(&resolved));
-    warnings.extend(built.as_ref().filter(|_| !resolved.is_set(&options::TOKEN)).and_then(quoted_token_warning));
+    if !resolved.is_set(&options::TOKEN) {
+        warnings.extend(built.as_ref().and_then(quoted_token_warning));
+    }
     warnings.extend(time_zone_problem(environment::var("TZ")));
+
     if built.as_ref().is_some_and(|config| config.new_cluster)
         && matches!(resolved.origin(&options::NEW_CLUSTER), OptionOrigin::File { .. } | OptionOrigin::Environment(_))
     {
@@ -113,6 +122,7 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
              on the command line instead, and only when you need it",
         ));
     }
+
     if let Some(config) = &built {
         let is_harmless = |problem: &ConfigProblem| {
             checks::is_harmless_with_data(problem, config, reader)
@@ -121,12 +131,14 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
         let (harmless, harmful) = problems.into_iter().partition(is_harmless);
         problems = harmful;
         warnings.extend::<Vec<ConfigProblem>>(harmless);
+
         warnings.extend(ignored_empty_values(&files, &resolved, config));
         warnings.extend(checks::init_and_server_warning(&resolved, config));
         warnings.extend(external_options::warnings(&resolved, config));
         warnings.extend(archive_options::warning(&resolved, config));
         warnings.extend(crate::encryption_options::warning(&resolved, config));
         warnings.extend(checks::disabled_dashboard_warning(&resolved, config));
+
         if reader == LoadPurpose::Server {
             warnings.extend(checks::dashboard_file_warnings(&resolved, config));
         }
@@ -137,10 +149,12 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
             warnings.extend(checks::root_password_warning(&resolved, config));
             warnings.extend(checks::restore_if_new_warning(&resolved, config));
         }
+
         warnings.extend(checks::etcd_arg_warning(&resolved, config));
         warnings.extend(checks::overridden_option_warnings(&resolved, config));
         warnings.extend(checks::node_name_warning(&resolved, config, host));
     }
+
     problems.sort_by_key(|problem| problem.origin.sort_key());
     problems.dedup();
     let config = match &built {
@@ -154,7 +168,9 @@ fn load_for(given: &RawOptions, host: &HostFacts, reader: LoadPurpose, draft: Op
 /// it reset the option.
 fn ignored_empty_values(files: &FileValues, resolved: &ResolvedOptions, config: &Config) -> Vec<ConfigProblem> {
     let warning = |(spec, origin): &(&OptionSpec, OptionOrigin)| {
-        let (name, value, source) = (spec.name, print::format_value(spec, resolved, config), resolved.origin(spec));
+        let name = spec.name;
+        let value = print::format_value(spec, resolved, config);
+        let source = resolved.origin(spec);
         let message = format!(
             "`{name}` is empty, which does not reset it. The value in effect is {} ({source}). To reset it, write `{name}: ~`",
             escape_control(&value)
@@ -167,7 +183,8 @@ fn ignored_empty_values(files: &FileValues, resolved: &ResolvedOptions, config: 
 /// Warns if the password in the token file is in quotes or follows `TOKEN=`. That text is part of the password, so it
 /// would not match the password on another server.
 fn quoted_token_warning(config: &Config) -> Option<ConfigProblem> {
-    let (path, token) = (config.token_file.clone()?, config.token.as_ref()?);
+    let path = config.token_file.clone()?;
+    let token = config.token.as_ref()?;
     let origin = OptionOrigin::File { path, line: 1 };
     let is_assignment = token.reveal().split_once('=').is_some_and(|(name, _)| name.to_lowercase().ends_with("token"));
     let message = if is_assignment {

@@ -27,11 +27,13 @@ pub(super) fn merge_file(path: &Path, text: &str, values: &mut FileValues, probl
             return;
         }
     };
+
     let kind = kubernetes::file_kind(&entries);
     if let FileKind::Other { message, line } = kind {
         problems.push(ConfigProblem::new(at(line), message));
         return;
     }
+
     let mut merge = FileMerger {
         at: &at,
         text,
@@ -42,6 +44,7 @@ pub(super) fn merge_file(path: &Path, text: &str, values: &mut FileValues, probl
         of_kubernetes: Vec::new(),
         empty: Vec::new(),
     };
+
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
     let mut services = None;
     for (key, value) in entries {
@@ -49,6 +52,7 @@ pub(super) fn merge_file(path: &Path, text: &str, values: &mut FileValues, probl
             merge.add_problem(key.line, "a key must be a string".into());
             continue;
         };
+
         let written = normalize::trim(&written).to_owned();
         if let Some(first) = seen.insert(written.clone(), key.line) {
             let message = format!("`{}` is given twice; it first appears on line {first}", escape_control(&written));
@@ -71,6 +75,7 @@ pub(super) fn merge_file(path: &Path, text: &str, values: &mut FileValues, probl
             merge.merge_entry(key.line, &written, &value);
         }
     }
+
     if merge.is_rke1 {
         // A minimal `cluster.yml` has `nodes` but no `services`.
         let (line, services) = services.unwrap_or((0, YamlNode { line: 0, value: YamlValue::Nothing }));
@@ -112,6 +117,7 @@ impl<At: Fn(usize) -> OptionOrigin> FileMerger<'_, At> {
             None => (written, false),
         };
         let Some(spec) = options::find(name) else { return self.handle_unknown_key(line, name, value) };
+
         if appends && !spec.is_list() {
             return self
                 .add_problem(line, format!("`{written}` appends, but `{name}` accepts one value: write `{name}`"));
@@ -119,6 +125,7 @@ impl<At: Fn(usize) -> OptionOrigin> FileMerger<'_, At> {
         if let Some(line) = self.dash_without_space(spec, value) {
             return self.add_problem(line, format!("`{name}`: no space after the `-` of a list item"));
         }
+
         let found = node_to_values(spec, value, self.at);
         let is_empty = spec.kind != OptionKind::Snapshot && self.is_empty(spec, line, value);
         if is_empty {
@@ -132,26 +139,32 @@ impl<At: Fn(usize) -> OptionOrigin> FileMerger<'_, At> {
                 self.empty.push((spec.name, line));
             }
         }
+
         if let Some(text) = found.iter().flatten().find(|text| normalize::has_quotes(spec, &text.text)) {
             self.values.notes.push(ConfigProblem::new(
                 text.origin.clone(),
                 format!("`{name}`: {}", normalize::QUOTED_VALUE_MESSAGE),
             ));
         }
+
         // Validate here instead of in `layers`, so that a mistake is reported even if another source overrides the
         // value.
         for text in found.iter().flatten() {
             check_value(spec, &text.text, &text.origin, self.problems);
         }
+
         if let (OptionKind::Snapshot, Ok(found)) = (spec.kind, &found) {
             self.values.blank_restore_path = found.is_empty().then(|| (self.at)(line));
         }
+
         match found {
             // An empty value often comes from a template with an undefined variable, so it does not override an earlier
             // file.
             Ok(found) if found.is_empty() && is_empty => {}
             Ok(found) if appends => self.values.values.entry(spec.name).or_default().extend(found),
-            Ok(found) => drop(self.values.values.insert(spec.name, found)),
+            Ok(found) => {
+                self.values.values.insert(spec.name, found);
+            }
             Err(problem) => self.problems.push(problem.about(spec)),
         }
     }
@@ -207,6 +220,7 @@ impl<At: Fn(usize) -> OptionOrigin> FileMerger<'_, At> {
     /// `cluster.yml`.
     fn merge_rke1_services(&mut self, line: usize, services: &YamlNode) {
         let translated = rke1::translate(line, services);
+
         let mut found = BTreeMap::new();
         for (name, (text, line)) in translated.values {
             let origin = (self.at)(line);
@@ -215,12 +229,14 @@ impl<At: Fn(usize) -> OptionOrigin> FileMerger<'_, At> {
             }
             found.insert(name, vec![FileValue { text, origin }]);
         }
+
         for (message, line) in translated.notes {
             self.add_warning(line, message);
         }
         for (message, line) in translated.problems {
             self.add_problem(line, message);
         }
+
         let note = |note: Option<(String, usize)>| note.map(|(text, line)| ConfigProblem::new((self.at)(line), text));
         self.values.rke1 = Some(Rke1Values {
             values: found,
@@ -285,6 +301,7 @@ fn node_to_values(
         client_certificates::mapping_to_text(entries)
             .map_err(|SyntaxError { line, message: why }| wrong(line, format!("`{}`: {why}", spec.name)))
     };
+
     match &node.value {
         YamlValue::Nothing => Ok(Vec::new()),
         YamlValue::Text(text) if normalize::is_blank(spec, text) && spec.kind != OptionKind::Snapshot => Ok(Vec::new()),

@@ -446,7 +446,7 @@ impl Config {
     /// Returns the server's recorded address, if it has fallen back to loopback because the host is offline.
     #[must_use]
     pub fn awaited_address(&self) -> Option<IpAddr> {
-        self.missing_address.filter(|_| self.is_offline)
+        if self.is_offline { self.missing_address } else { None }
     }
 
     /// Extends the timeout of a request to another server, according to the election timeout.

@@ -38,7 +38,7 @@ pub(super) fn normalize_value(spec: &OptionSpec, text: &str) -> String {
     }
     // Neither an etcd flag nor a list item can start with a quote, so these quotes are safe to remove.
     let is_bare = spec.kind == OptionKind::KeyValue || spec.arity == Arity::Commas;
-    unquoted(text).filter(|_| is_bare).unwrap_or(text).to_owned()
+    if is_bare { unquoted(text).unwrap_or(text).to_owned() } else { text.to_owned() }
 }
 
 /// Checks whether `text` is only whitespace, or a list without items, which `"$ONE,$TWO"` produces if both variables

@@ -42,9 +42,10 @@ pub(super) fn format_value(spec: &OptionSpec, resolved: &ResolvedOptions, config
     let found = resolved.all(spec);
     if spec.secret {
         let Some((text, _)) = found.first() else { return "~".into() };
-        let masked = datastore_endpoint::masked(text).filter(|_| spec.kind == OptionKind::Datastore);
+        let masked = if spec.kind == OptionKind::Datastore { datastore_endpoint::masked(text) } else { None };
         return masked.map_or_else(|| MASK.into(), |masked| yaml_scalar(&masked));
     }
+
     let texts: Vec<String> = match found.is_empty() {
         // These defaults depend on the host.
         _ if *spec == options::NODE_NAME => vec![config.node_name.clone()],
@@ -56,6 +57,7 @@ pub(super) fn format_value(spec: &OptionSpec, resolved: &ResolvedOptions, config
         }
         _ => found.iter().map(|(text, _)| text.clone()).collect(),
     };
+
     let is_mapping = |text: &str| spec.kind == OptionKind::ClientCertificate && text.starts_with('{');
     let shown = |text: &String| if is_mapping(text) { text.clone() } else { yaml_scalar(text) };
     let scalars: Vec<String> = texts.iter().map(shown).collect();
@@ -77,34 +79,36 @@ fn yaml_scalar(text: &str) -> String {
 
 /// Describes where the value of an option comes from.
 fn describe_origins(spec: &OptionSpec, resolved: &ResolvedOptions, config: &Config) -> String {
-    let other_sources = config.shared.iter().filter(|_| spec.kind == OptionKind::Datastore);
+    let shared = if spec.kind == OptionKind::Datastore { config.shared.as_ref() } else { None };
     let distinct: BTreeSet<String> = resolved
         .all(spec)
         .iter()
         .filter(|(_, origin)| *origin != OptionOrigin::Default)
         .map(|(_, origin)| origin.to_string())
-        .chain(other_sources.flat_map(SharedDatabaseConfig::other_sources).map(str::to_owned))
+        .chain(shared.into_iter().flat_map(SharedDatabaseConfig::other_sources).map(str::to_owned))
         .collect();
     if !distinct.is_empty() {
         return distinct.into_iter().collect::<Vec<_>>().join(", ");
     }
+
     // The servers, and possibly this server's name, may come from the nodes in RKE1's `cluster.yml`.
-    let nodes = resolved.rke1_nodes_origin.as_ref().filter(|_| {
-        let is_named = || resolved.rke1_nodes.iter().filter_map(Rke1Node::label);
-        (*spec == options::SERVER && !config.servers.is_empty())
-            || (*spec == options::NODE_NAME && is_named().any(|name| name == config.node_name))
-    });
-    if let Some(origin) = nodes {
+    let labels = || resolved.rke1_nodes.iter().filter_map(Rke1Node::label);
+    let is_from_nodes = (*spec == options::SERVER && !config.servers.is_empty())
+        || (*spec == options::NODE_NAME && labels().any(|name| name == config.node_name));
+    if is_from_nodes && let Some(origin) = &resolved.rke1_nodes_origin {
         return format!("{origin}, nodes");
     }
+
     let loopback = quorate_base::host::loopback_for(config.node_ip());
     let is_own_port = *spec == options::METRICS_PORT && config.metrics_bind_address.is_none();
     if loopback.is_ipv6() && (is_own_port || *spec == options::ETCD_METRICS_PORT) {
         return format!("default, on [{loopback}] because the first node-ip is an IPv6 address");
     }
+
     if spec.name.starts_with("etcd-s3-") && resolved.is_set(&options::ETCD_S3_CONFIG_FILE) {
         return "from etcd-s3-config-file, or default".into();
     }
+
     match (spec.default, spec.default_note) {
         ("", "") => "not set".into(),
         ("", note) => format!("default: {note}"),

@@ -75,13 +75,16 @@ impl RawOptions {
     fn from_variables(look: impl Fn(&str) -> Option<OsString>) -> Self {
         let mut given = Self::default();
         let is_set = |value: &OsString| !value.is_empty();
+
         if let Some(path) = look(CONFIG_VARIABLE).filter(is_set) {
             let origin = OptionOrigin::of_variable(CONFIG_VARIABLE);
             let path = if origin.is_file() { Path::new(WORKING_DIR).join(path) } else { path.into() };
             given.config = Some((path, origin));
         }
+
         given.log_filter =
             look(LOG_VARIABLE).and_then(|value| value.into_string().ok()).filter(|text| !text.trim().is_empty());
+
         for spec in OPTIONS {
             let variable = spec.variable();
             let Some(value) = look(&variable).filter(|value| is_set(value) || spec.kind == OptionKind::Snapshot) else {
@@ -90,6 +93,7 @@ impl RawOptions {
             if foreign_variables::is_service_link(&variable, &value) {
                 continue;
             }
+
             let origin = OptionOrigin::of_variable(&variable);
             match value.into_string() {
                 Ok(text) => given.set(spec, vec![text], origin),
@@ -98,6 +102,7 @@ impl RawOptions {
                 }
             }
         }
+
         given
     }
 
@@ -134,6 +139,7 @@ pub(super) fn check_value(spec: &OptionSpec, text: &str, origin: &OptionOrigin, 
             }
             _ => format!("`{}` {requirement}, not `{}`", spec.name, quorate_base::text::escape_control(shown)),
         };
+
         let invisible = text.chars().find_map(yaml::describe_invisible);
         let invisible = invisible.map(|name| format!("; it contains {name}")).unwrap_or_default();
         problems.push(ConfigProblem::new(origin.clone(), message + &invisible).about(spec));
@@ -187,9 +193,11 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
         }
         _ => flags.push(format!(" --{name}={}", quote(text))),
     };
+
     if let Some((path, origin)) = &given.config {
         say(options::CONFIG, &path.to_string_lossy(), origin);
     }
+
     for spec in OPTIONS.iter().filter(|spec| !spec.secret) {
         let Some((texts, origin)) = given.options.get(spec.name) else { continue };
         if spec.scope == OptionScope::Client && matches!(origin, OptionOrigin::CommandLine(_)) {
@@ -199,11 +207,13 @@ pub(super) fn print_config_command(given: &RawOptions) -> String {
             say(spec.name, text, origin);
         }
     }
+
     if let Some(filter) = &given.log_filter
         && environment::file_variable(LOG_VARIABLE).is_none()
     {
         variables.push(format!("{}={} ", options::LOG_VARIABLE, quote(filter)));
     }
+
     format!("{}quorate server --print-config{}", variables.concat(), flags.concat())
 }
 
@@ -219,10 +229,12 @@ pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
         let is_variable = matches!(origin, OptionOrigin::Environment(_));
         origin.is_file() || (is_variable && quorate_base::host::container_runtime().is_some())
     };
+
     if let Some((path, _)) = given.config.as_ref().filter(|(_, origin)| !is_inherited(origin)) {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
         let _ = write!(invocation.common, " --{}={}", options::CONFIG, quote(&path.to_string_lossy()));
     }
+
     // Skip client options, because `quorate server` does not accept them as flags.
     let is_repeated = |spec: &&OptionSpec| {
         !spec.secret
@@ -245,6 +257,7 @@ pub(super) fn invocation(given: &RawOptions) -> CliInvocation {
             }
         }
     }
+
     invocation
 }
 

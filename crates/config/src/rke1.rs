@@ -196,6 +196,7 @@ impl Rke1Translation {
                 self.add_problem(key.line, "a key must be a string");
                 continue;
             };
+
             let shown = escape_control(name);
             if seen.contains(&name.as_str()) {
                 self.add_problem(key.line, format!("`{shown}` is given twice in {}", place.name));
@@ -218,7 +219,10 @@ impl Rke1Translation {
             }
             seen.push(name);
         }
-        if let (false, Some((key, _))) = (others.is_empty(), entries.first()) {
+
+        if !others.is_empty()
+            && let Some((key, _)) = entries.first()
+        {
             self.add_warning(key.line, format!("quorate ignores these keys in {}: {}", place.name, others.join(", ")));
         }
     }
@@ -293,18 +297,22 @@ pub(super) fn translate(line: usize, services: &YamlNode) -> Rke1Translation {
 /// Translates the older keys, which specify an interval and a maximum age.
 fn translate_legacy_keys(out: &mut Rke1Translation, line: usize, etcd: &[(YamlNode, YamlNode)]) {
     let (is_on, at) = out.parse_key(etcd, "snapshot", "true or false", parse_yaml_bool).unwrap_or((true, line));
+
     let requirement = "a duration such as 5m0s or 24h";
     let creation = out.parse_key(etcd, "creation", requirement, parse_duration_seconds);
     let is_creation_default = creation.is_none();
     let (creation, creation_at) = creation.unwrap_or((DEFAULT_CREATION_SECS, at));
+
     let retention = out.parse_key(etcd, "retention", requirement, parse_duration_seconds);
     out.is_retention_default = retention.is_none();
     let (retention, retention_at) = retention.unwrap_or((DEFAULT_RETENTION_SECS, at));
+
     if !is_on {
         out.set(DISABLE_OPTION, "true", at);
         out.add_warning(at, "no scheduled snapshots: `snapshot` is false");
         return;
     }
+
     out.set(SCHEDULE_OPTION, format!("@every {}", duration::format_go(creation)), creation_at);
     if is_creation_default {
         // RKE changed this default after its documentation was written.
@@ -312,6 +320,7 @@ fn translate_legacy_keys(out: &mut Rke1Translation, line: usize, etcd: &[(YamlNo
              the 5 minutes that RKE1's documentation states, set `creation: 5m0s` in services.etcd";
         out.schedule_note = Some((what.to_owned(), creation_at));
     }
+
     // Keep the newest snapshot regardless of its age.
     out.set(POLICY_OPTION, format!("last=1,within={}", duration::format_age(retention)), retention_at);
     let what = format!(
@@ -338,17 +347,20 @@ fn s3_backup_config(out: &mut Rke1Translation, found: &YamlNode) {
 /// Translates `backup_config` (RKE 0.2 and later), which specifies an interval and a number of snapshots to keep.
 fn backup_config(out: &mut Rke1Translation, found: &YamlNode, etcd: &[(YamlNode, YamlNode)]) {
     let config = out.section_entries(&BACKUP_SECTION, found);
+
     let is_set = |name: &&str| find_value(etcd, name).is_some_and(|node| !node.is_blank());
     let older: Vec<&str> = ["snapshot", "creation", "retention"].into_iter().filter(is_set).collect();
     if !older.is_empty() {
         out.add_warning(found.line, format!("`backup_config` overrides the older etcd settings: {}", older.join(", ")));
     }
+
     let (is_on, at) = out.parse_key(config, "enabled", "true or false", parse_yaml_bool).unwrap_or((true, found.line));
     let (hours, hours_at) =
         out.parse_key(config, "interval_hours", "a number of hours", parse_positive_number).unwrap_or((12, at));
     let count = out.parse_key(config, "retention", "a number of snapshots", parse_positive_number);
     out.is_retention_default = count.is_none();
     let (count, count_at) = count.unwrap_or((6, at));
+
     // Validate the value but ignore it, because quorate's timestamps never contain colons.
     out.parse_key(config, "safe_timestamp", "true or false", parse_yaml_bool);
     if let Some((seconds, line)) = out.parse_key(config, "timeout", "a number of seconds", parse_positive_number) {
@@ -357,11 +369,13 @@ fn backup_config(out: &mut Rke1Translation, found: &YamlNode, etcd: &[(YamlNode,
     if let Some(s3) = find_value(config, "s3backupconfig") {
         s3_backup_config(out, s3);
     }
+
     if !is_on {
         out.set(DISABLE_OPTION, "true", at);
         out.add_warning(at, "no scheduled snapshots: `backup_config` is not enabled");
         return;
     }
+
     out.set(SCHEDULE_OPTION, format!("@every {hours}h"), hours_at);
     out.set(RETENTION_OPTION, count.to_string(), count_at);
     let what = format!(

@@ -39,11 +39,16 @@ fn parse_etcd_node(node: &YamlNode) -> Option<Rke1Node> {
         Some(YamlValue::Text(text)) => Some(text.trim().to_owned()).filter(|text| !text.is_empty()),
         _ => None,
     };
+
     let is_etcd = match find("role") {
         Some(YamlValue::List(roles)) => roles.iter().any(|role| role.value == YamlValue::Text("etcd".into())),
         _ => text("role").is_some_and(|roles| roles.split(',').any(|role| role.trim() == "etcd")),
     };
-    let address = text("internal_address").or_else(|| text("address")).filter(|_| is_etcd)?;
+    if !is_etcd {
+        return None;
+    }
+
+    let address = text("internal_address").or_else(|| text("address"))?;
     Some(Rke1Node { address, name: text("hostname_override") })
 }
 

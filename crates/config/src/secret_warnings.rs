@@ -17,8 +17,8 @@ use crate::raw_options::RawOptions;
 
 /// Checks whether an option's value contains a secret. A URL counts as a secret only if it contains a password.
 fn has_secret(spec: &OptionSpec, text: &str) -> bool {
-    if let Some(masked) =
-        Some(text).filter(|_| *spec == options::DATASTORE_ENDPOINT).and_then(datastore_endpoint::masked)
+    if *spec == options::DATASTORE_ENDPOINT
+        && let Some(masked) = datastore_endpoint::masked(text)
     {
         return masked != text;
     }
@@ -73,7 +73,8 @@ pub fn token_file_warning(path: &Path) -> Option<ConfigProblem> {
 
 fn exposed_file_warning(path: &Path, secrets: &[&str]) -> Option<ConfigProblem> {
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    let (mode, is_group_root) = (found.mode() & 0o7777, found.gid() == 0);
+    let mode = found.mode() & 0o7777;
+    let is_group_root = found.gid() == 0;
     let exposing = host::exposing_bits(path, mode);
     let is_exposed = exposing & 0o004 != 0 || (exposing & 0o040 != 0 && !is_group_root);
     is_exposed.then(|| {

@@ -70,6 +70,7 @@ impl FromStr for ServerUrl {
             }
             None => rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port))),
         };
+
         // Check the digits first, because `parse` accepts `+80`.
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let port = match port {
@@ -79,6 +80,7 @@ impl FromStr for ServerUrl {
             }
             Some(_) => return Err(ParseServerUrlError::Form),
         };
+
         if host.starts_with('*') || !is_host_name(host) {
             return Err(ParseServerUrlError::Form);
         }

@@ -32,8 +32,12 @@ pub(super) fn resolve(
     if !config.datastore.is_shared() {
         return Vec::new();
     }
-    let previous = read_small(&DataDir::new(&config.data_dir).shared()).ok().filter(|_| is_in_use(config));
-    let previous = previous.and_then(|text| SharedDatabaseConfig::of_json(&text));
+
+    let previous = match read_small(&DataDir::new(&config.data_dir).shared()) {
+        Ok(text) if is_in_use(config) => SharedDatabaseConfig::of_json(&text),
+        _ => None,
+    };
+
     let has_other_user = config.etcd.user.is_some();
     let Some(shared) = &mut config.shared else { return Vec::new() };
     let environment = LibpqEnvironment::observe();
@@ -42,6 +46,7 @@ pub(super) fn resolve(
     if reader == LoadPurpose::Command {
         return Vec::new();
     }
+
     let spec = &options::DATASTORE_ENDPOINT;
     let problem =
         |text: String| ConfigProblem::new(resolved.origin(spec), format!("`{}` {text}", spec.name)).about(spec);

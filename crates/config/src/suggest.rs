@@ -18,7 +18,9 @@ pub fn closest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option<
             if near.is_none_or(|(least, _)| distance < least) {
                 near = Some((distance, name));
             }
-        } else if let Some(more) = extra_word_count(&wrong, name).filter(|_| !is_destructive(name)) {
+        } else if let Some(more) = extra_word_count(&wrong, name)
+            && !is_destructive(name)
+        {
             is_tied = wider.is_some_and(|(least, _)| least == more)
                 || (is_tied && wider.is_some_and(|(least, _)| least < more));
             if wider.is_none_or(|(least, _)| more < least) {
@@ -26,7 +28,9 @@ pub fn closest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option<
             }
         }
     }
-    near.or(wider.filter(|_| !is_tied)).map(|(_, name)| name)
+
+    let wider = if is_tied { None } else { wider };
+    near.or(wider).map(|(_, name)| name)
 }
 
 /// Checks whether [`closest`] would suggest `name` for `wrong` if `name` were the only candidate.

@@ -29,6 +29,7 @@ impl OptionKind {
         if let (Self::Retention, Err(ParsePolicyError::Age { source, .. })) = (self, text.parse::<RetentionPolicy>()) {
             return Err(source.to_string());
         }
+
         let (good, requirement) = match self {
             Self::Switch => (parse_switch(text).is_some(), "must be true or false"),
             Self::Text | Self::Path => (!text.trim().is_empty(), "must have a value"),
@@ -72,6 +73,7 @@ impl OptionKind {
             }
             Self::Choice(_) => (true, ""),
         };
+
         if good { Ok(()) } else { Err(requirement.to_owned()) }
     }
 }
@@ -155,6 +157,7 @@ pub fn reserved_flag_hint(key: &str) -> Option<&'static str> {
     const NAME: &str = "use `node-name`";
     const FILE: &str = "pass individual settings instead";
     const FSYNC: &str = "without fsync, acknowledged writes can be lost";
+
     let instead = match key {
         "data-dir" | "wal-dir" => DATA,
         "name" => NAME,

@@ -88,8 +88,12 @@ pub fn read(text: &str) -> Result<Vec<(YamlNode, YamlNode)>, SyntaxError> {
         if !reader.is_syntax && !lacks_key {
             return error;
         }
-        let found = find_fault(text, error.line, lacks_key).map(|(line, message)| SyntaxError { line, message });
-        let found = found.or_else(|| find_missing_quotes(text, error.line).filter(|_| reader.is_syntax));
+
+        let mut found = find_fault(text, error.line, lacks_key).map(|(line, message)| SyntaxError { line, message });
+        if found.is_none() && reader.is_syntax {
+            found = find_missing_quotes(text, error.line);
+        }
+
         let displaced = || {
             let message = "either this key is indented more than the previous key, or a value contains `: ` and must \
                  be in quotes";
@@ -168,6 +172,7 @@ impl<'input> YamlReader<'input> {
         if self.nodes > MAX_NODES || depth > MAX_DEPTH {
             return Err(SyntaxError { line, message: "the file is too large or too deeply nested".into() });
         }
+
         let (anchor, value) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 // YAML reads `&abc` and `!abc` as an empty value with an anchor or a tag, so such a password would be
@@ -197,6 +202,7 @@ impl<'input> YamlReader<'input> {
             }
             other => return Err(SyntaxError { line, message: format!("unexpected {other:?}") }),
         };
+
         let node = YamlNode { line, value };
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());
@@ -245,15 +251,19 @@ fn find_missing_quotes(text: &str, line: usize) -> Option<SyntaxError> {
             };
             Some(value.trim_start()).filter(|value| value.starts_with(SPECIAL))
         })?;
+
         let is_in_list = content.contains('[');
-        let end = value.find(" #").into_iter().chain(value.find([',', ']']).filter(|_| is_in_list)).min();
+        let item_end = if is_in_list { value.find([',', ']']) } else { None };
+        let end = value.find(" #").into_iter().chain(item_end).min();
         let value = value[..end.unwrap_or(value.len())].trim_end();
         let quoted = quorate_base::text::escape_control(&value.replace('\'', "''"));
+
         // Keep secrets out of the message, because it is logged.
         let key = content.split(':').next().unwrap_or_default().to_lowercase();
         let is_secret =
             ["token", "secret", "key", "password", "proxy", "heartbeat-url"].iter().any(|word| key.contains(word));
         let quoted = if is_secret { "…".to_owned() } else { quoted };
+
         let begin = value.chars().next()?;
         let message = format!("a value that begins with `{begin}` must be in quotes: '{quoted}'");
         Some(SyntaxError { line: index + 1, message })
@@ -344,10 +354,12 @@ fn describe_line_mistake(line: &str, lacks_key: bool) -> Option<String> {
     if content.starts_with('\t') {
         return Some("a tab in the indentation; use spaces".into());
     }
+
     let is_item = content.starts_with("- ");
     if lacks_key && !is_item && content.starts_with('-') && content.trim_end().len() > 1 && !content.starts_with("--") {
         return Some("no space after the `-` of a list item".into());
     }
+
     let content = content.strip_prefix("- ").unwrap_or(content);
     let is_in_key = |c: char| c.is_ascii_alphanumeric() || "-_.+\"'".contains(c);
     let after = content.trim_start_matches(is_in_key);
@@ -357,6 +369,7 @@ fn describe_line_mistake(line: &str, lacks_key: bool) -> Option<String> {
     if let Some(name) = after.chars().next().and_then(describe_invisible) {
         return Some(format!("{name}; use a space"));
     }
+
     let value = after.strip_prefix(':').unwrap_or(after);
     if let Some(name) = value.chars().next().and_then(describe_invisible) {
         return Some(format!("{name} after the colon; use a space"));
@@ -365,12 +378,14 @@ fn describe_line_mistake(line: &str, lacks_key: bool) -> Option<String> {
     if is_key && value.trim_start().starts_with(['“', '”', '„', '‘', '’', '«', '＂']) {
         return Some("typographic quotes; use \" or '".into());
     }
+
     // A list item may be a URL or `host:port`, so a colon alone does not indicate a key.
     let is_value =
         after.starts_with(':') && !value.starts_with('/') && content.starts_with(|c: char| c.is_ascii_alphabetic());
     if lacks_key && is_item && !is_key && is_value {
         return Some("no `: ` after the key".into());
     }
+
     let is_flow = is_item || content.starts_with(['-', '[', '{', '"', '\'']);
     (lacks_key && !is_key && !is_flow).then(|| "no `: ` after the key".into())
 }

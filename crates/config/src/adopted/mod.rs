@@ -24,6 +24,7 @@ pub fn path(given: &RawOptions) -> PathBuf {
 pub fn parse_etcd_file(bytes: &[u8]) -> Result<BTreeMap<String, String>, String> {
     let text = encoding::decode(bytes).map_err(|why| why.to_string())?;
     let entries: Option<BTreeMap<String, Value>> = serde_yaml::from_str(&text).map_err(|why| why.to_string())?;
+
     let mut flags = BTreeMap::new();
     for (key, value) in entries.unwrap_or_default() {
         let prefix = match key.as_str() {
@@ -38,6 +39,7 @@ pub fn parse_etcd_file(bytes: &[u8]) -> Result<BTreeMap<String, String>, String>
                 continue;
             }
         };
+
         for (name, value) in value.as_mapping().into_iter().flatten() {
             let name = flag_value(name);
             let infix = if name.starts_with("allowed-") {
@@ -48,6 +50,7 @@ pub fn parse_etcd_file(bytes: &[u8]) -> Result<BTreeMap<String, String>, String>
             flags.insert(format!("{prefix}{infix}{name}"), flag_value(value));
         }
     }
+
     Ok(flags)
 }
 
@@ -64,8 +67,10 @@ fn flag_value(value: &Value) -> String {
 /// Checks whether `config` has the value of `setting`. A quota that the operator has raised counts too.
 #[must_use]
 pub fn is_in_effect(setting: &KeptSetting, config: &Config) -> bool {
-    let (value, etcd) = (setting.value.as_str(), &config.etcd);
+    let value = setting.value.as_str();
+    let etcd = &config.etcd;
     let is = |actual: &dyn ToString| actual.to_string() == value;
+
     match setting.option.as_str() {
         "node-ip" => is(&config.node_ip()),
         "advertise-host" => config.advertise_host.as_deref().unwrap_or_default() == value,

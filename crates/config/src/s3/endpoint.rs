@@ -37,6 +37,7 @@ impl S3Endpoint {
             None if insecure => ("http".to_owned(), text),
             None => ("https".to_owned(), text),
         };
+
         let is_plain = match scheme.as_str() {
             "https" if insecure => {
                 return Err(config_error(
@@ -48,14 +49,16 @@ impl S3Endpoint {
             "http" => true,
             _ => return Err(config_error(ENDPOINT_OPTION, "must be a host, or an http or https URL")),
         };
+
         let rest = rest.trim_end_matches('/');
         let url = format!("{scheme}://{rest}");
-        let parsed: Option<Uri> = url.parse().ok().filter(|_| !rest.contains(['?', '#', '@']));
+        let parsed: Option<Uri> = if rest.contains(['?', '#', '@']) { None } else { url.parse().ok() };
         let Some(authority) = parsed.as_ref().and_then(Uri::authority).filter(|found| is_valid_authority(found)) else {
             // Show only the part after `@`, because the part before it may contain a password.
             let shown = escape_control(rest.rsplit('@').next().unwrap_or_default());
             return Err(config_error(ENDPOINT_OPTION, format!("must be a host, host:port or URL, not `{shown}`")));
         };
+
         let is_aws = rest == DEFAULT_AWS_ENDPOINT && !is_plain;
         Ok(Self { host: authority.to_string(), url: (!is_aws).then_some(url), is_plain, rest: rest.to_owned() })
     }

@@ -90,10 +90,13 @@ impl S3Config {
     ) -> Self {
         let mut texts = BTreeMap::new();
         for spec in OPTIONS.iter().filter(|spec| is_ours(spec.name)) {
-            if let Some((text, _)) = resolved.one(spec).filter(|_| resolved.is_set(spec)) {
+            if resolved.is_set(spec)
+                && let Some((text, _)) = resolved.one(spec)
+            {
                 texts.insert(spec.name, Secret::new(from_here(spec.name, text)));
             }
         }
+
         // If the session token comes from a source with lower precedence than the access key, it belongs to a different
         // key.
         if resolved.origin(&options::ETCD_S3_SESSION_TOKEN).rank()
@@ -101,14 +104,19 @@ impl S3Config {
         {
             texts.remove(SESSION_TOKEN_OPTION);
         }
+
         let config = Self::from_texts(texts);
         let is_asked = config.is_on && matches!(resolved.origin(&options::ETCD_S3), OptionOrigin::CommandLine(_));
         let config = Self { is_asked, ..config };
-        let file = config.texts.get(options::ETCD_S3_CONFIG_FILE.name).filter(|_| config.is_on);
-        if let Some(Err(error)) = file.map(|path| settings::check_shell_syntax(Path::new(path.reveal()))) {
+
+        if config.is_on
+            && let Some(path) = config.texts.get(options::ETCD_S3_CONFIG_FILE.name)
+            && let Err(error) = settings::check_shell_syntax(Path::new(path.reveal()))
+        {
             let problem = ConfigProblem::new(resolved.origin(&options::ETCD_S3_CONFIG_FILE), error.to_string());
             problems.push(problem.about(&options::ETCD_S3_CONFIG_FILE).with_kind(ProblemKind::SuspiciousValue));
         }
+
         // Incomplete options are accepted while S3 is disabled. They are also accepted for commands, because the
         // running server may have more options from its own command line or environment. The complete set is validated
         // when it is used.
@@ -123,6 +131,7 @@ impl S3Config {
                 ..problem.with_kind(ProblemKind::UnusableS3Setting)
             });
         }
+
         config
     }
 
@@ -205,13 +214,16 @@ impl S3Config {
                 }
             }
         }
+
         let one = |name: &str| texts.get(name).map(Secret::reveal).filter(|text| !text.is_empty());
         let is_on = |name| one(name).and_then(parse_switch).unwrap_or(false);
         let endpoint = S3Endpoint::parse(one(options::ETCD_S3_ENDPOINT.name), is_on(options::ETCD_S3_INSECURE.name))?;
+
         let bucket = one(options::ETCD_S3_BUCKET.name)
             .ok_or_else(|| config_error(options::ETCD_S3_BUCKET.name, "must be the name of a bucket"))?;
         let bucket = parse_bucket_name(bucket)?;
         endpoint.check_excludes_bucket(&bucket)?;
+
         let keys = match (one(options::ETCD_S3_ACCESS_KEY.name), one(options::ETCD_S3_SECRET_KEY.name)) {
             (Some(access), Some(secret)) => Some(AccessKeys {
                 source: if self.texts.contains_key(ACCESS_KEY_OPTION) {
@@ -232,6 +244,7 @@ impl S3Config {
             }
             (None, None) => None,
         };
+
         let seconds = one(options::ETCD_S3_TIMEOUT.name).and_then(duration::parse).unwrap_or(30);
         let ca = one(options::ETCD_S3_ENDPOINT_CA.name).map(load_certificates).transpose()?.unwrap_or_default();
         let region = one(options::ETCD_S3_REGION.name).or(endpoint.region());

@@ -33,7 +33,8 @@ fn read_private(option: &'static str, path: &Path) -> Result<Vec<u8>, S3ConfigEr
     let bytes = read_file(option, path)?;
     let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
     if quorate_base::host::exposing_bits(path, mode) != 0 {
-        let (path, advice) = (shell::quote_path(path), quorate_base::host::how_to_restrict(path));
+        let advice = quorate_base::host::how_to_restrict(path);
+        let path = shell::quote_path(path);
         return Err(config_error(option, format!("{path} is readable by users other than its owner; {advice}")));
     }
     Ok(bytes)
