@@ -45,7 +45,8 @@ impl Leaf {
     /// values of 1 KiB would leave a fifth of the file unused, and values of 2 KiB would leave half of it unused.
     fn has_room(&self, length: usize) -> bool {
         let used = HEADER_BYTES + self.used;
-        let (allocated, needed) = (used.next_multiple_of(PAGE_BYTES), used + HEADER_BYTES + length);
+        let allocated = used.next_multiple_of(PAGE_BYTES);
+        let needed = used + HEADER_BYTES + length;
         let is_wasteful = allocated - used > allocated / WASTE_RATIO;
         self.lengths.is_empty() || needed <= allocated || (is_wasteful && needed <= MAX_LEAF_PAGES * PAGE_BYTES)
     }

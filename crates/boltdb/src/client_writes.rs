@@ -127,10 +127,12 @@ impl<'a> ClientWriteCounter<'a> {
             let key = protobuf::bytes(body, KEY_FIELD).ok().flatten();
             key.is_some_and(|key| key.starts_with(self.own_prefix) || key.starts_with(WRITE_PROBE_PREFIX))
         };
+
         let field = |number| protobuf::bytes(request, number);
         if matches!(field(V2_METHOD_FIELD), Ok(Some(method)) if V2_METHODS.contains(&method)) {
             return !matches!(field(V2_PATH_FIELD), Ok(Some(path)) if !path.starts_with(V2_KEY_PREFIX));
         }
+
         match (field(PUT_FIELD), field(DELETE_RANGE_FIELD)) {
             (Ok(Some(body)), _) | (_, Ok(Some(body))) => !is_own(body),
             (Ok(None), Ok(None)) => {
@@ -141,6 +143,7 @@ impl<'a> ClientWriteCounter<'a> {
                     .and_then(|txn| protobuf::bytes(txn, COMPARE_FIELD).ok().flatten());
                 let compared = compare.and_then(|compare| protobuf::bytes(compare, COMPARED_KEY_FIELD).ok().flatten());
                 let is_own = compared.is_some_and(|key| key.starts_with(self.own_prefix));
+
                 !is_own
                     && OTHER_WRITE_FIELDS
                         .into_iter()

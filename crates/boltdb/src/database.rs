@@ -104,16 +104,16 @@ impl<'a, I: ReadAt + ?Sized> BoltDatabase<'a, I> {
     /// verify the database.
     pub fn reachable_pages(&self) -> Result<PageBitmap, ReadError> {
         let mut walk = TreeWalker::new(self.image, self.meta)?;
-        let _ =
-            walk.walk_subtree(self.meta.root, &KeyBounds::default(), 0, &mut |walk, pair, offset| match page::u64_at(
-                pair.value, 0,
-            )
-            .filter(|_| pair.is_bucket)
-            {
+
+        let _ = walk.walk_subtree(self.meta.root, &KeyBounds::default(), 0, &mut |walk, pair, offset| {
+            let root = if pair.is_bucket { page::u64_at(pair.value, 0) } else { None };
+            match root {
                 Some(0) => Ok(CONTINUE),
                 Some(root) => walk.mark_reachable_pages(root, 0).map(|()| CONTINUE),
                 None => Err(DatabaseCorruption::new(offset, "the buckets do not match etcd's schema").into()),
-            })?;
+            }
+        })?;
+
         walk.check_freelist()?;
         Ok(walk.visited)
     }

@@ -99,11 +99,14 @@ impl<'f> BoltEditor<'f> {
         if pairs.peek().is_none() {
             return Ok(());
         }
+
         let bucket = self.buckets.get(name).cloned().unwrap_or_else(|| empty_bucket(&[]));
         let RightEdge { branches, leaf } = self.database.right_edge(&bucket)?;
         let before = leaf.last_key(self.file)?;
+
         // `filled` holds the pairs of the current leaf, and `pages` holds the finished leaves.
-        let (mut filled, mut pages): (Vec<OwnedPair>, Vec<Child>) = (Vec::new(), Vec::new());
+        let mut filled: Vec<OwnedPair> = Vec::new();
+        let mut pages: Vec<Child> = Vec::new();
         match leaf.read_bytes(self.file)? {
             Some(bytes) => {
                 if let Some(header) = PageHeader::read(&bytes) {
@@ -114,6 +117,7 @@ impl<'f> BoltEditor<'f> {
             // The last leaf is too large to copy, so it stays in place and gets a sibling.
             None => pages.push((leaf.first_key(self.file)?.unwrap_or_default(), leaf_page_id(&leaf))),
         }
+
         let page_size = self.database.meta().page_size as usize;
         let length = |(key, value): &OwnedPair| HEADER_BYTES + key.len() + value.len();
         let mut used = HEADER_BYTES + filled.iter().map(length).sum::<usize>();
@@ -130,6 +134,7 @@ impl<'f> BoltEditor<'f> {
             filled.push(pair);
         }
         pages.push(self.put_pairs(&filled)?);
+
         for (bytes, header) in branches.iter().rev() {
             let children = page::children(bytes, *header).map_err(|what| DatabaseCorruption::new(0, what))?;
             let mut level: Vec<Child> = children.into_iter().map(|(key, page)| (key.to_vec(), page)).collect();
@@ -140,6 +145,7 @@ impl<'f> BoltEditor<'f> {
             level.append(&mut pages);
             pages = self.put_branches(&level)?;
         }
+
         let root = self.put_tree(pages)?;
         self.buckets.insert(name.to_vec(), encode_bucket(root, &bucket, &[]));
         Ok(())
@@ -185,10 +191,12 @@ impl<'f> BoltEditor<'f> {
             };
             self.buckets.insert(name, after);
         }
+
         let buckets = std::mem::take(&mut self.buckets);
         let pairs: Vec<LeafPair<'_>> =
             buckets.iter().map(|(key, value)| LeafPair { key, value, is_bucket: true }).collect();
         let root = self.put_leaf(&pairs)?;
+
         let before = self.database.meta();
         let meta = MetaPage {
             root,
@@ -197,16 +205,20 @@ impl<'f> BoltEditor<'f> {
             transaction: before.transaction + 1,
             ..before
         };
+
         let page_size = u64::from(meta.page_size);
         durable::write_at(self.file, path, &self.appended, before.high_water_mark * page_size)?;
         sync()?;
+
         let slot = meta.transaction % 2;
         durable::write_at(self.file, path, &meta.page(slot), slot * page_size)?;
         sync()?;
+
         let other = MetaPage { transaction: before.transaction, ..meta };
         durable::write_at(self.file, path, &other.page(1 - slot), (1 - slot) * page_size)?;
         durable::set_length(self.file, path, meta.high_water_mark * page_size)?;
         sync()?;
+
         Ok(meta)
     }
 
@@ -216,7 +228,8 @@ impl<'f> BoltEditor<'f> {
     }
 
     fn put_leaf(&mut self, pairs: &[LeafPair<'_>]) -> Result<u64, DatabaseCorruption> {
-        let (id, page_size) = (self.next_page(), self.database.meta().page_size);
+        let id = self.next_page();
+        let page_size = self.database.meta().page_size;
         let page = page::leaf(id, pairs, page_size)
             .ok_or_else(|| DatabaseCorruption::new(0, "the content does not fit into one page"))?;
         self.appended.extend_from_slice(&page);
@@ -248,7 +261,8 @@ impl<'f> BoltEditor<'f> {
         let room = self.database.meta().page_size as usize - HEADER_BYTES;
         let used: usize = children.iter().map(|(key, _)| HEADER_BYTES + key.len()).sum();
         let count = used.div_ceil(room).min(children.len() / 2).max(1);
-        let (each, larger) = (children.len() / count, children.len() % count);
+        let each = children.len() / count;
+        let larger = children.len() % count;
         let mut rest = children;
         let mut branches = Vec::with_capacity(count);
         for index in 0..count {
@@ -262,7 +276,8 @@ impl<'f> BoltEditor<'f> {
     }
 
     fn put_branch(&mut self, children: &[(&[u8], u64)]) -> Result<u64, DatabaseCorruption> {
-        let (id, page_size) = (self.next_page(), self.database.meta().page_size);
+        let id = self.next_page();
+        let page_size = self.database.meta().page_size;
         let page = page::branch(id, children, page_size);
         let page = page.ok_or_else(|| DatabaseCorruption::new(0, "the content does not fit into one page"))?;
         self.appended.extend_from_slice(&page);

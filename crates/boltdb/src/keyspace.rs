@@ -90,7 +90,8 @@ pub fn revision_key(main: i64) -> [u8; 17] {
 #[must_use]
 pub fn deletion(at: Revision, key: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let record = KeyRecord { revision: at, is_tombstone: true, key };
-    let (mut bolt_key, mut value) = (Vec::new(), Vec::new());
+    let mut bolt_key = Vec::new();
+    let mut value = Vec::new();
     encode(&KeyChange { record, create_revision: 0, version: 0, lease: 0, value: &[] }, &mut bolt_key, &mut value);
     (bolt_key, value)
 }
@@ -102,10 +103,12 @@ pub fn encode(change: &KeyChange<'_>, bolt_key: &mut Vec<u8>, value: &mut Vec<u8
     bolt_key.clear();
     bolt_key.extend_from_slice(&revision_key(revision.main)[..9]);
     bolt_key.extend_from_slice(&revision.sub.to_be_bytes());
+
     value.clear();
     if change.record.is_revision_bump() {
         return;
     }
+
     let mut message = MessageBuilder::of(std::mem::take(value)).bytes(1, key);
     if is_tombstone {
         bolt_key.push(b't');
@@ -121,6 +124,7 @@ pub fn encode(change: &KeyChange<'_>, bolt_key: &mut Vec<u8>, value: &mut Vec<u8
             message = message.number(6, change.lease.cast_unsigned());
         }
     }
+
     *value = message.encoded();
 }
 
@@ -183,12 +187,14 @@ pub struct KeyChange<'a> {
 pub fn change<'a>(bolt_key: &[u8], value: &'a [u8]) -> Result<KeyChange<'a>, &'static str> {
     let (revision, is_tombstone) = revision(bolt_key)?;
     let read = KeyValue::parse(value).map_err(|MalformedMessage| "a record is malformed")?;
+
     if revision.main < 1 {
         return Err("a record has a revision below 1");
     }
     if read.key.is_empty() && (is_tombstone || !value.is_empty() || revision.sub != 0) {
         return Err("a record has no key");
     }
+
     if is_tombstone {
         if read != (KeyValue { key: read.key, ..KeyValue::default() }) {
             return Err("a deletion record contains more than its key");
@@ -201,6 +207,7 @@ pub fn change<'a>(bolt_key: &[u8], value: &'a [u8]) -> Result<KeyChange<'a>, &'s
             return Err("a record has an invalid create_revision or version");
         }
     }
+
     Ok(KeyChange {
         record: KeyRecord { revision, is_tombstone, key: read.key },
         create_revision: read.create_revision,

@@ -67,7 +67,8 @@ impl LeaseTable {
     /// Returns the tombstones that etcd would write after revision `last` if the leases were revoked one after another.
     /// Each item is a key and a value for the bucket `key`.
     pub fn deletions(self, last: i64) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let (mut at, mut ended) = (Revision { main: last, sub: 0 }, None);
+        let mut at = Revision { main: last, sub: 0 };
+        let mut ended = None;
         self.attached.into_iter().map(move |(lease, key)| {
             at = if ended == Some(lease) {
                 Revision { sub: at.sub + 1, ..at }

@@ -50,6 +50,7 @@ impl InitialMembership {
                 return Err(MembershipError::Twice(text.clone()));
             }
         }
+
         let mut made = Vec::new();
         for (name, urls) in members {
             if urls.is_empty() {
@@ -61,12 +62,14 @@ impl InitialMembership {
             made.push(InitialMember { id, name: name.clone(), peer_urls });
         }
         made.sort_by_key(|member| member.id);
+
         if made.is_empty() {
             return Err(MembershipError::Empty);
         }
         if let Some(pair) = made.windows(2).find(|pair| pair[0].id == pair[1].id) {
             return Err(MembershipError::Twice(pair[1].peer_urls.join(",")));
         }
+
         let ids: Vec<u8> = made.iter().flat_map(|member| member.id.to_be_bytes()).collect();
         Ok(Self { cluster_id: id_from_sha1(&ids), members: made })
     }

@@ -95,7 +95,9 @@ impl MetaPage {
     pub fn read(page: &[u8], offset: u64) -> Result<Self, DatabaseCorruption> {
         let wrong = |what: &str| DatabaseCorruption::new(offset, format!("the meta page is damaged: {what}"));
         let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES).ok_or_else(|| wrong("it is truncated"))?;
-        let (word, long) = (|at| u32_at(meta, at).unwrap_or_default(), |at| u64_at(meta, at).unwrap_or_default());
+        let word = |at| u32_at(meta, at).unwrap_or_default();
+        let long = |at| u64_at(meta, at).unwrap_or_default();
+
         if word(0) != MAGIC {
             return Err(wrong("its magic number is wrong"));
         }
@@ -105,10 +107,12 @@ impl MetaPage {
         if long(56) != fnv_1a(&meta[..56]) {
             return Err(wrong("its checksum is wrong"));
         }
+
         let page_size = word(8);
         if !PAGE_SIZES.contains(&page_size) {
             return Err(wrong("its page size is invalid"));
         }
+
         Ok(Self {
             page_size,
             root: long(16),
@@ -127,7 +131,8 @@ impl MetaPage {
 
     /// Returns the error message for a file of `length` bytes that does not match this meta page.
     pub(super) fn length_mismatch_message(&self, length: u64) -> String {
-        let (pages, size) = (self.high_water_mark, self.page_size);
+        let pages = self.high_water_mark;
+        let size = self.page_size;
         format!("the database is {length} bytes long, but its meta page specifies {pages} pages of {size} bytes")
     }
 

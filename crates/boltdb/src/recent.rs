@@ -44,7 +44,8 @@ impl RecentRecords {
     /// Reads the records after `revision`. The result is empty if a compaction may have removed some of them, or if
     /// they have more than `max_bytes`.
     pub fn read<I: ReadAt + ?Sized>(image: &I, revision: i64, max_bytes: usize) -> Result<Self, ReadError> {
-        let (database, mut compacted) = (BoltDatabase::open_newest(image)?, CompactionMark(0));
+        let database = BoltDatabase::open_newest(image)?;
+        let mut compacted = CompactionMark(0);
         database.walk_bucket(b"meta", &mut compacted)?;
         if compacted.0 > revision {
             return Ok(Self::default());

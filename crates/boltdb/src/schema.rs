@@ -33,7 +33,9 @@ type Checked<T = ()> = Result<T, &'static str>;
 /// is the big-endian ID.
 pub fn lease(key: &[u8], value: &[u8]) -> Checked {
     let read = || {
-        let (mut id, mut ttl, mut remaining) = (0, 0, 0);
+        let mut id = 0;
+        let mut ttl = 0;
+        let mut remaining = 0;
         for field in FieldReader::of(value) {
             let (number, value) = field?;
             match number {
@@ -45,6 +47,7 @@ pub fn lease(key: &[u8], value: &[u8]) -> Checked {
         }
         Ok((id, ttl, remaining))
     };
+
     let (id, ttl, remaining) = read().map_err(|MalformedMessage| "a lease is malformed")?;
     if key != id.to_be_bytes() {
         return Err("a lease's ID does not match its key");
@@ -116,6 +119,7 @@ pub fn user(key: &[u8], value: &[u8], is_utf8: bool) -> Checked {
         }
         Ok(name)
     };
+
     match read() {
         Err(MalformedMessage) => Err("a user is malformed"),
         Ok(name) if name != key => Err("a user's name does not match its key"),
@@ -145,6 +149,7 @@ pub fn role(key: &[u8], value: &[u8]) -> Checked {
         }
         Ok(name)
     };
+
     match read() {
         Err(MalformedMessage) => Err("a role is malformed"),
         Ok(name) if name != key => Err("a role's name does not match its key"),

@@ -141,7 +141,8 @@ pub fn next_entry(segment: &mut impl Read) -> io::Result<Option<WalEntry>> {
         }
         let entry = protobuf::bytes(&record, RECORD_DATA).map_err(malformed)?.unwrap_or_default();
         let is_normal = protobuf::number(entry, ENTRY_TYPE).map_err(malformed)?.unwrap_or_default() == 0;
-        let data = protobuf::bytes(entry, ENTRY_DATA).map_err(malformed)?.filter(|_| is_normal).unwrap_or_default();
+        let data = protobuf::bytes(entry, ENTRY_DATA).map_err(malformed)?;
+        let data = if is_normal { data.unwrap_or_default() } else { &[] };
         let position = decode_position(entry, ENTRY_TERM, ENTRY_INDEX).map_err(malformed)?;
         return Ok(Some(WalEntry { position, data: data.to_vec() }));
     }
@@ -265,6 +266,7 @@ impl WalTail {
         let mut end = Self { identity: None, at: 0, state: None, last_entry: None, last_snapshot: None, crc: 0 };
         loop {
             let Some(record) = next_record(&mut segment)? else { return Ok(end) };
+
             let malformed = |_| damaged_log_error();
             let number = |field| protobuf::number(&record, field).map_err(malformed);
             let read_value = || Ok::<_, io::Error>((number(RECORD_TYPE)?, number(RECORD_CRC)?));
@@ -275,6 +277,7 @@ impl WalTail {
                 _ if torn() => return Ok(end),
                 (Err(error), _) | (_, Err(error)) => return Err(error),
             };
+
             if kind == Some(CRC_RECORD) {
                 end.crc = crc.and_then(|crc| u32::try_from(crc).ok()).ok_or_else(damaged_log_error)?;
             } else {
@@ -284,6 +287,7 @@ impl WalTail {
                 }
                 end.crc = sum;
             }
+
             match kind {
                 Some(METADATA_RECORD) => {
                     let id = |field| protobuf::number(data, field).map(Option::unwrap_or_default).map_err(malformed);
@@ -298,6 +302,7 @@ impl WalTail {
                 }
                 _ => {}
             }
+
             end.at += 8 + (record.len() as u64).next_multiple_of(8);
         }
     }

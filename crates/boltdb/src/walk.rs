@@ -164,6 +164,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
         let cut_off = || DatabaseCorruption::new(offset, "a bucket is truncated");
         let root = page::u64_at(value, 0).ok_or_else(cut_off)?;
         let inline = value.get(BUCKET_HEADER_BYTES..).ok_or_else(cut_off)?;
+
         let mut reported = 0;
         let mut pass_on = |walk: &mut Self, pair: LeafPair<'_>, offset: u64| {
             if pair.is_bucket {
@@ -179,9 +180,11 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             }
             Ok(visitor.pair(pair.key, pair.value, offset)?)
         };
+
         if root != 0 {
             return self.walk_subtree(root, &KeyBounds::default(), 0, &mut pass_on);
         }
+
         let header = PageHeader::read(inline).ok_or_else(cut_off)?;
         let page = OpenPage { header, offset, length: inline.len() as u64 };
         if header.kind != Some(PageKind::Leaf) || header.overflow != 0 {
@@ -200,6 +203,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
     ) -> Result<WalkFlow, ReadError> {
         let mut buffer = self.buffers.pop().unwrap_or_default();
         let page = self.open_page(id, depth, &mut buffer)?;
+
         let flow = match page.header.kind {
             Some(PageKind::Leaf) if page.length > MAX_WHOLE_LEAF_BYTES as u64 => {
                 self.walk_large_leaf(&page, bounds, each)?
@@ -214,6 +218,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             }
             _ => return Err(page.corruption(format!("page {id} is neither a branch nor a leaf page"))),
         };
+
         self.buffers.push(buffer);
         Ok(flow)
     }
@@ -302,7 +307,9 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
         each: &mut impl FnMut(&mut Self, LeafPair<'_>, u64) -> Result<WalkFlow, ReadError>,
     ) -> Result<WalkFlow, ReadError> {
         let mut pairs = LeafPairReader::new(bytes, page.header);
-        let (mut first, mut last): (Option<&[u8]>, Option<&[u8]>) = (None, None);
+        let mut first: Option<&[u8]> = None;
+        let mut last: Option<&[u8]> = None;
+
         while let Some(pair) = pairs.pair().map_err(|what| page.corruption(what))? {
             check_ascending(last, pair.key, page)?;
             if first.is_none() {
@@ -310,10 +317,12 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             }
             first = first.or(Some(pair.key));
             last = Some(pair.key);
+
             if each(self, pair, page.offset)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
+
         self.check_no_spare_overflow(page, pairs.used())?;
         if let (Some(first), Some(last)) = (first, last) {
             bounds.check(first, last, page)?;
@@ -331,6 +340,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
         let mut head = vec![0; ElementTable::length(usize::from(page.header.count))];
         read(self.image, &mut head, page.offset)?;
         let mut table = ElementTable::new(&head, PageKind::Leaf, page.header.count);
+
         let mut last: Option<Vec<u8>> = None;
         let mut body = self.buffers.pop().unwrap_or_default();
         while let Some(entry) = table.entry().map_err(|what| page.corruption(what))? {
@@ -342,9 +352,11 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             if entry.end() > page.length {
                 return Err(page.corruption("an element of a leaf page extends past the end of the page"));
             }
+
             body.resize(length, 0);
             read(self.image, &mut body, page.offset + entry.start)?;
             let (key, value) = body.split_at(entry.key as usize);
+
             check_ascending(last.as_deref(), key, page)?;
             bounds.check(key, key, page)?;
             last = Some(key.to_vec());
@@ -352,6 +364,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
                 return Ok(ControlFlow::Break(()));
             }
         }
+
         self.buffers.push(body);
         self.check_no_spare_overflow(page, table.used())?;
         Ok(CONTINUE)
@@ -377,20 +390,24 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
     ) -> Result<WalkFlow, ReadError> {
         let children = page::children(bytes, page.header).map_err(|what| page.corruption(what))?;
         self.single_child_branches += u64::from(children.len() == 1);
+
         let mut last = None;
         for (index, (key, child)) in children.iter().enumerate() {
             check_ascending(last, key, page)?;
             bounds.check(key, key, page)?;
             last = Some(key);
+
             let to = children.get(index + 1).map(|(next, _)| next.to_vec()).or_else(|| bounds.to.clone());
             if to.as_deref().is_some_and(|to| to < self.first_key) {
                 continue;
             }
+
             let inside = KeyBounds { from: Some(key.to_vec()), to };
             if self.walk_subtree(*child, &inside, depth + 1, each)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
+
         Ok(CONTINUE)
     }
 
@@ -400,11 +417,13 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
         if self.meta.freelist == NO_FREELIST {
             return Ok(());
         }
+
         let mut buffer = Vec::new();
         let page = self.open_page(self.meta.freelist, 0, &mut buffer)?;
         if page.header.kind != Some(PageKind::Freelist) {
             return Err(page.corruption("the freelist page has the wrong type"));
         }
+
         // A count of 0xFFFF means that the real count is stored in place of the first page ID.
         let (count, skip) = match page.header.count {
             u16::MAX => (page::u64_at(&buffer, HEADER_BYTES).unwrap_or(u64::MAX), HEADER_BYTES as u64 + 8),
@@ -413,6 +432,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
         if count > (page.length - skip) / 8 {
             return Err(page.corruption("the freelist is truncated"));
         }
+
         let mut free = self.visited.cleared();
         let mut done = 0;
         while done < count {
@@ -427,6 +447,7 @@ impl<'a, I: ReadAt + ?Sized> TreeWalker<'a, I> {
             }
             done += some as u64;
         }
+
         let lost = (2..self.visited.end()).find(|id| !self.visited.is_marked(*id) && !free.is_marked(*id));
         match lost {
             Some(id) => Err(page.corruption(format!("page {id} is neither in use nor free"))),
@@ -454,9 +475,12 @@ impl PageBitmap {
     pub(super) fn new(meta: MetaPage) -> Result<Self, ReadError> {
         // This limits the allocation if a meta page claims more pages than any real file has.
         const MAX_PAGES: u64 = 1 << 34;
-        let words =
-            usize::try_from(meta.high_water_mark.div_ceil(64)).ok().filter(|_| meta.high_water_mark <= MAX_PAGES);
-        let words = words.ok_or_else(|| DatabaseCorruption::new(0, "the meta page specifies too many pages"))?;
+        let too_many = || DatabaseCorruption::new(0, "the meta page specifies too many pages");
+        if meta.high_water_mark > MAX_PAGES {
+            return Err(too_many().into());
+        }
+
+        let words = usize::try_from(meta.high_water_mark.div_ceil(64)).map_err(|_| too_many())?;
         let mut pages = Self { bits: vec![0; words], count: 0, end: meta.high_water_mark };
         for head in 0..2.min(pages.end) {
             pages.mark(head, 0, 0)?;
@@ -566,9 +590,11 @@ impl LeafLocation {
             }
             Self::Page(_, page) => page,
         };
+
         let mut head = vec![0; ElementTable::length(usize::from(page.header.count))];
         read(image, &mut head, page.offset)?;
         let mut table = ElementTable::new(&head, PageKind::Leaf, page.header.count);
+
         let mut found = None;
         while let Some(entry) = table.entry().map_err(|what| page.corruption(what))? {
             found = Some(entry);
@@ -576,10 +602,12 @@ impl LeafLocation {
                 break;
             }
         }
+
         let Some(entry) = found else { return Ok(None) };
         if entry.end() > page.length {
             return Err(page.corruption("an element of a leaf page extends past the end of the page"));
         }
+
         let mut key = vec![0; entry.key as usize];
         read(image, &mut key, page.offset + entry.start)?;
         Ok(Some(key))
