@@ -350,9 +350,11 @@ pub fn members<I: ReadAt + ?Sized>(database: &I) -> Result<Vec<StoredMember>, Re
 
 /// Counts the revisions after `after` that have changed a client's key, as far as the database still has them.
 pub fn client_revisions_after<I: ReadAt + ?Sized>(database: &I, after: i64) -> Result<u64, ReadError> {
-    let (mut count, mut last) = (0, after);
+    let mut count = 0;
+    let mut last = after;
     let see = &mut |change: &KeyChange<'_>| {
-        let (key, revision) = (change.record.key, change.record.revision.main);
+        let key = change.record.key;
+        let revision = change.record.revision.main;
         if revision > last && !key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) && !key.starts_with(WRITE_PROBE_PREFIX) {
             (count, last) = (count + 1, revision);
         }

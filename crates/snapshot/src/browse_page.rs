@@ -58,14 +58,16 @@ pub struct FolderCounts {
 
 /// Counts the keys with `prefix`. This needs a few dozen bytes for each key.
 pub fn count_by_folder(snapshot: &SnapshotFile, prefix: &[u8]) -> Result<FolderCounts, BrowseError> {
-    let (mut existing, mut folders) = (HashSet::new(), BTreeMap::<Vec<u8>, u64>::new());
+    let mut existing = HashSet::new();
+    let mut folders = BTreeMap::<Vec<u8>, u64>::new();
     for_each_change(snapshot, None, |change| {
-        let (key, is_deletion) = (change.record.key, change.record.is_tombstone);
+        let key = change.record.key;
+        let is_deletion = change.record.is_tombstone;
         if !key.starts_with(prefix) {
             return;
         }
         let is_change = if is_deletion { existing.remove(&key_hash(key)) } else { existing.insert(key_hash(key)) };
-        if let Some(folder) = folder_of(key, prefix).filter(|_| is_change) {
+        if is_change && let Some(folder) = folder_of(key, prefix) {
             let count = folders.entry(folder.to_vec()).or_default();
             *count = count.saturating_add_signed(if is_deletion { -1 } else { 1 });
         }
@@ -111,7 +113,8 @@ fn key_hash(key: &[u8]) -> [u8; 16] {
 
 impl<T> KeyWindow<T> {
     fn new(limit: usize) -> Self {
-        let (keys, last_deletions) = (BTreeMap::new(), HashMap::new());
+        let keys = BTreeMap::new();
+        let last_deletions = HashMap::new();
         Self { keys, limit, position: 0, last_deletions, has_dropped_keys: false, is_incomplete: false }
     }
 

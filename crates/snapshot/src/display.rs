@@ -91,7 +91,8 @@ fn short_name(name: &[u8]) -> String {
 /// backslash is only replaced if it would be mistaken for such an escape.
 #[must_use]
 pub fn escape_key(key: &[u8]) -> String {
-    let (mut text, mut offset) = (String::with_capacity(key.len()), 0);
+    let mut text = String::with_capacity(key.len());
+    let mut offset = 0;
     for chunk in key.utf8_chunks() {
         for c in chunk.valid().chars() {
             let is_at_either_end = offset == 0 || offset + c.len_utf8() == key.len();
@@ -119,7 +120,8 @@ pub fn shortened_key(key: &[u8]) -> String {
 /// Converts text to a key, and replaces each `\xNN` with that byte. All other characters stand for themselves.
 #[must_use]
 pub fn unescape_key(text: &str) -> Vec<u8> {
-    let (mut key, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
+    let mut key = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
         let (byte, tail) = parse_escape(rest).unwrap_or((*first, tail));
         key.push(byte);

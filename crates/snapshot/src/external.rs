@@ -45,6 +45,7 @@ async fn save_once(
     progress: impl FnMut(u64, u64),
 ) -> Result<Manifest, AppError> {
     let mut source = etcd.source().await?;
+
     // etcd 3.6 may not list the members without a quorum. A restore then reads them from the snapshot.
     let listed = match etcd.members(&source.url).await {
         Err(_) if !source.has_quorum => Vec::new(),
@@ -60,11 +61,13 @@ async fn save_once(
     if !source.has_quorum {
         request.labels.insert(NO_QUORUM_LABEL.to_owned(), "true".to_owned());
     }
+
     let facts = source.facts();
     let failure = match save::save(&request, &mut source.client, &facts, progress).await {
         Ok(manifest) => return Ok(manifest),
         Err(failure) => failure,
     };
+
     // Some versions of etcd check the user's role only when the stream is opened.
     if failure.to_report().because.iter().any(|cause| cause.ends_with("permission denied")) {
         return Err(ExternalError::lacks_root(source.url).into());
@@ -119,7 +122,8 @@ impl<'a> ExternalHistory<'a> {
     /// Describes the last time that etcd went back.
     #[must_use]
     pub fn rollback(&self) -> Option<Rollback> {
-        let (before, after) = (self.before_rollback().last()?, self.first_after_rollback()?);
+        let before = self.before_rollback().last()?;
+        let after = self.first_after_rollback()?;
         Some(Rollback {
             at: clock::unix_seconds(clock::now()),
             revision_before: before.manifest.as_ref()?.revision,
@@ -140,7 +144,8 @@ pub async fn hold_before_rollback(
     elsewhere: &[ListedSnapshot],
     saved: &Manifest,
 ) -> Result<Option<Rollback>, AppError> {
-    let (all, elsewhere) = (&signature::trusted(all.to_vec()), &signature::trusted(elsewhere.to_vec()));
+    let all = &signature::trusted(all.to_vec());
+    let elsewhere = &signature::trusted(elsewhere.to_vec());
     let history = ExternalHistory::of(all.iter().chain(elsewhere), &saved.cluster_id);
     let earlier: HashSet<&str> = history.before_rollback().iter().map(|listed| listed.name.as_str()).collect();
     let here = ExternalHistory::of(all, &saved.cluster_id).snapshots;

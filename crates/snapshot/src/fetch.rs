@@ -110,7 +110,8 @@ impl FetchedBackup {
     /// Describes a file that is in none of this server's stores.
     #[must_use]
     pub fn unlisted(path: PathBuf, shown: String, scratch: ScratchDir) -> Self {
-        let (source, scratch) = (SnapshotSource::Unlisted, Some(scratch));
+        let source = SnapshotSource::Unlisted;
+        let scratch = Some(scratch);
         Self { path, manifest: None, shown, summary: None, notes: Vec::new(), open: None, source, scratch }
     }
 }
@@ -194,7 +195,8 @@ impl BackupOrigin {
     /// Returns what is lost if this backup replaces the data of the cluster `cluster_id`, which is at `revision`.
     #[must_use]
     pub fn loss(&self, cluster_id: &str, revision: i64, keeps_leases: bool) -> RestoreLoss {
-        let own = self.shared_revision.or(self.revision).filter(|_| self.cluster_id.as_deref() == Some(cluster_id));
+        let is_same_cluster = self.cluster_id.as_deref() == Some(cluster_id);
+        let own = if is_same_cluster { self.shared_revision.or(self.revision) } else { None };
         RestoreLoss::new(own, revision, !keeps_leases)
     }
 
@@ -233,7 +235,9 @@ impl Provenance {
                 found.discarded = catalog.shortfall(&history, &point, "the data in the newest snapshot");
                 found.notes.extend(found.discarded.as_ref().map(|report| report.message.clone()));
             }
-            found.notes.extend(catalog.newer_point_note(&history, &point).filter(|_| is_latest));
+            if is_latest {
+                found.notes.extend(catalog.newer_point_note(&history, &point));
+            }
         }
         Self { shared_revision: catalog.shared_revision(&point), point: Some(point), ..found }
     }
@@ -273,8 +277,10 @@ impl SnapshotLocator {
         named: &str,
         flush: impl Future<Output = ArchiveFreshness>,
     ) -> Result<ResolvedBackup, AppError> {
-        let (shown, mut log) = (escape_control(named.trim()), SearchLog::new(self.notify));
+        let shown = escape_control(named.trim());
+        let mut log = SearchLog::new(self.notify);
         let mut pinned_time = None;
+
         let data = if is_moment(named) {
             let moment = crate::archive::local_moment::parse(named)?;
             let freshness = Box::pin(flush).await;
@@ -295,6 +301,7 @@ impl SnapshotLocator {
                 }
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
+
             if let (Some(catalog), Some(listed)) = (&mut catalog, manifest.as_ref().map(listed_from))
                 && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), &listed)
             {
@@ -303,6 +310,7 @@ impl SnapshotLocator {
             }
             ResolvedData::Snapshot { located, manifest: manifest.map(Box::new), catalog }
         };
+
         let snapshot_dir = self.snapshot_dir().to_path_buf();
         Ok(ResolvedBackup { data, named: shown, pinned_time, snapshot_dir, is_unseen: log.is_unseen, notes: log.notes })
     }
@@ -382,6 +390,7 @@ impl ResolvedBackup {
             }
             ResolvedData::Snapshot { located, manifest, .. } => (located, manifest.as_deref()),
         };
+
         let listing = async {
             match located {
                 LocatedSnapshot::Remote(there) => locator.bucket_catalog(there.bucket().clone()).await,
@@ -403,7 +412,9 @@ impl ResolvedBackup {
         options: &FetchOptions,
         scratch: impl FnOnce(FetchStep) -> Result<ScratchDir, AppError>,
     ) -> Result<FetchedBackup, AppError> {
-        let (shown, job) = (self.location(), &options.job);
+        let shown = self.location();
+        let job = &options.job;
+
         let (located, manifest) = match self.data {
             ResolvedData::Snapshot { located, manifest, .. } => (located, manifest.map(|manifest| *manifest)),
             ResolvedData::Moment { mut reader, point } => {
@@ -411,15 +422,20 @@ impl ResolvedBackup {
                 let replay = ReplayOptions::new(scratch.path.clone(), options.history, job.clone());
                 let replay = ReplayOptions { usage: options.usage, ..replay };
                 let progress = &mut |step: FetchStep, done, all| job.report(step.label(), done, all);
+
                 let ReplayedSnapshot { path, open, manifest, summary, notes, .. } = tokio::select! {
                     replayed = reader.replay_in_steps(&point, &self.named, &replay, progress) => replayed?,
                     () = job.cancelled() => return Err(ArchiveError::Cancelled.into()),
                 };
+
                 let file = FetchedBackup::unlisted(path, format!("@{}", point.revision), scratch);
-                let (manifest, summary, open) = (Some(manifest), Some(summary), Some(Box::new(open)));
+                let manifest = Some(manifest);
+                let summary = Some(summary);
+                let open = Some(Box::new(open));
                 return Ok(FetchedBackup { manifest, summary, notes, open, ..file });
             }
         };
+
         let (source, path, scratch) = match located {
             LocatedSnapshot::Local(path) => (SnapshotSource::file(&path, &self.snapshot_dir), path, None),
             LocatedSnapshot::Remote(object) => {
@@ -433,6 +449,7 @@ impl ResolvedBackup {
                 (SnapshotSource::Download { path: path.clone(), object }, path, Some(scratch))
             }
         };
+
         Ok(FetchedBackup { path, manifest, shown, summary: None, notes: Vec::new(), source, scratch, open: None })
     }
 }

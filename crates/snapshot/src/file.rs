@@ -110,7 +110,8 @@ impl OpenError {
             Compression::Raw => found.name.to_owned(),
             packing => format!("a {} archive whose content is {}", packing.word(), found.name),
         };
-        let (from, to) = (shell::quote_path(path), shell::quote_path(&unpacked_name(path)));
+        let from = shell::quote_path(path);
+        let to = shell::quote_path(&unpacked_name(path));
         let unpack = found.unpack.map(|unpack| match (unpack, packing) {
             (_, Compression::Zip) => format!("unzip {from}"),
             (UnpackCommand::Tar, _) => format!("tar -xf {from}"),
@@ -175,11 +176,13 @@ pub fn open(path: &Path) -> Result<SnapshotFile, OpenError> {
         ErrorKind::NotFound => OpenError::NotFound(path.to_path_buf()),
         _ => OpenError::Read { path: path.to_path_buf(), source },
     };
+
     // Check the file type first, because opening a pipe would block.
     let found = fs::metadata(path).map_err(read)?;
     if !found.is_file() {
         return Err(read(io::Error::new(ErrorKind::InvalidInput, "not a regular file")));
     }
+
     let stored = host::open_file(path).map_err(read)?;
     let mut head = [0; FORMAT_DETECTION_BYTES];
     let count = stored.read_at(&mut head, 0).map_err(read)?;
@@ -189,10 +192,12 @@ pub fn open(path: &Path) -> Result<SnapshotFile, OpenError> {
         Compression::Raw => (Compression::Raw, stored),
         packing => (packing, ArchiveReader::new(path)?.unpack(packing, stored)?),
     };
+
     let count = database.read_at(&mut head, 0).map_err(read)?;
     if let Some(foreign) = OpenError::detect_foreign_format(path, packing, &head[..count]) {
         return Err(foreign);
     }
+
     let size = database.metadata().map_err(read)?.len();
     let trailer = has_trailer(size).then(|| read_trailer(&database, size)).transpose().map_err(read)?;
     let database_size = size - trailer.map_or(0, |_| TRAILER_BYTES);
@@ -200,6 +205,7 @@ pub fn open(path: &Path) -> Result<SnapshotFile, OpenError> {
     if let Some(needed) = needed.filter(|needed| *needed > database_size) {
         return Err(OpenError::Truncated { path: path.to_path_buf(), has: database_size, needed });
     }
+
     Ok(SnapshotFile {
         path: path.to_path_buf(),
         stored_size: found.len(),
@@ -221,12 +227,14 @@ fn unpack_encrypted(path: &Path, stored: File) -> Result<(Compression, File), Op
     let contains = |what: &str| by_hand(format!("an encrypted file that contains {what}"), "age -d -i KEY-FILE");
     let damaged = |why| OpenError::Archive { path: path.to_path_buf(), why };
     let unreadable = |source| OpenError::Read { path: path.to_path_buf(), source };
+
     let mut plain = BufReader::new(encrypted_file::decrypt(path, stored).map_err(|error| match error {
         EncryptedFileError::KeyMissing(missing) => missing.into(),
         EncryptedFileError::NeedsPassphrase => by_hand("a file that is encrypted with a passphrase".into(), "age -d"),
         EncryptedFileError::Damaged(why) => damaged(why),
         EncryptedFileError::Read(source) => unreadable(source),
     })?);
+
     let packing = Compression::detect(plain.fill_buf().map_err(|error| match error.kind() {
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => damaged(error.to_string()),
         _ => unreadable(error),
@@ -234,6 +242,7 @@ fn unpack_encrypted(path: &Path, stored: File) -> Result<(Compression, File), Op
     if packing == Compression::Zip {
         return Err(contains("a zip archive"));
     }
+
     let (out, dir) = keyring::create_scratch_file()
         .map_err(|error| OpenError::Scratch { path: path.to_path_buf(), source: error })?;
     match ArchiveReader::with_output(path, dir, out).unpack_stream(packing, plain) {
@@ -427,10 +436,13 @@ impl<'a> ArchiveReader<'a> {
         if let Some(declared) = declared.filter(|declared| *declared > self.room) {
             return Err(self.no_space_error(declared));
         }
+
         let limit = declared.unwrap_or(self.room);
         let mut buffer = vec![0; 1 << 18];
-        let (mut total, mut most) = (0u64, u64::MAX);
+        let mut total = 0u64;
+        let mut most = u64::MAX;
         let mut begun: Vec<u8> = Vec::new();
+
         loop {
             let count = match from.read(&mut buffer) {
                 Ok(0) => break,
@@ -440,16 +452,18 @@ impl<'a> ArchiveReader<'a> {
                     return Err(self.decoder_error(&format!("unpacking failed after {total} bytes"), error));
                 }
             };
+
             if begun.len() < FORMAT_DETECTION_BYTES {
                 begun.extend(buffer[..count].iter().take(FORMAT_DETECTION_BYTES - begun.len()));
                 most = max_database_bytes(&begun);
                 // If the contents are shorter than this header, `open` checks their format instead.
                 if let Some(foreign) = OpenError::detect_foreign_format(self.path, packing, &begun)
-                    .filter(|_| begun.len() == FORMAT_DETECTION_BYTES)
+                    && begun.len() == FORMAT_DETECTION_BYTES
                 {
                     return Err(foreign);
                 }
             }
+
             total += count as u64;
             if total > most {
                 return Err(self.corruption_error(format!(
@@ -464,11 +478,13 @@ impl<'a> ArchiveReader<'a> {
                     None => self.no_space_error(total),
                 });
             }
+
             self.out.write_all(&buffer[..count]).map_err(|error| match error.kind() {
                 ErrorKind::StorageFull | ErrorKind::QuotaExceeded => self.no_space_error(total),
                 _ => OpenError::Read { path: self.path.to_path_buf(), source: error },
             })?;
         }
+
         if declared.is_some_and(|declared| declared != total) {
             return Err(self.corruption_error(format!("the archive is truncated after {total} bytes")));
         }

@@ -118,8 +118,10 @@ impl<'v> ObjectIdentity<'v> {
         let envelope = value.strip_prefix(PROTOBUF_PREFIX)?;
         let field = |message: &'v [u8], number| bytes_fields(message, number).next().unwrap_or_default();
         // The field numbers come from the messages `Unknown`, `TypeMeta` and `ObjectMeta`.
-        let (type_meta, metadata) = (field(envelope, 1), field(field(envelope, 2), 1));
-        let (api_version, kind) = (field(type_meta, 1), field(type_meta, 2));
+        let type_meta = field(envelope, 1);
+        let metadata = field(field(envelope, 2), 1);
+        let api_version = field(type_meta, 1);
+        let kind = field(type_meta, 2);
         (!kind.is_empty()).then(|| Self { api_version, kind, namespace: field(metadata, 3), name: field(metadata, 1) })
     }
 }

@@ -94,7 +94,8 @@ impl ListedSnapshot {
     #[must_use]
     pub fn is_of_same_slot(&self, manifest: &Manifest) -> bool {
         let is_same = |other: &Manifest| {
-            let (one, other) = ((&manifest.base, manifest.point()), (&other.base, other.point()));
+            let one = (&manifest.base, manifest.point());
+            let other = (&other.base, other.point());
             one.1.is_some() && one == other
         };
         self.status == SnapshotStatus::Good && self.manifest.as_ref().is_some_and(is_same)

@@ -298,14 +298,17 @@ impl Manifest {
     /// Writes this manifest for its snapshot in `dir`, preserving any fields that a newer version has added.
     pub fn write(&self, dir: &Path) -> Result<(), WriteError> {
         crate::share::check(dir)?;
+
         // A server that runs as an ordinary user must be able to read what root writes. A share may not allow that.
-        let snapshot = fs::symlink_metadata(dir.join(&self.name)).ok().filter(|_| nix::unistd::geteuid().is_root());
+        let is_root = nix::unistd::geteuid().is_root();
+        let snapshot = if is_root { fs::symlink_metadata(dir.join(&self.name)).ok() } else { None };
         let owner = snapshot
             .map(|found| found.uid())
             .filter(|uid| *uid != 0 && dir.metadata().is_ok_and(|own| own.uid() == *uid));
         if durable::create_dir(&dir.join(METADATA_DIR), PRIVATE_DIR_MODE)? && owner.is_some() {
             let _ = durable::set_owner(&dir.join(METADATA_DIR), owner, None);
         }
+
         let path = manifest_path(dir, &self.name);
         let before: Option<Map<String, Value>> =
             read_bytes(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -320,6 +323,7 @@ impl Manifest {
             fields.retain(|name, _| !CONTENT_FIELDS.contains(&name.as_str()));
         }
         fields.retain(|name, value| !(ORIGIN_FIELDS.contains(&name.as_str()) && value == ""));
+
         durable::write_stream(&path, PRIVATE_FILE_MODE, |file| {
             let _ = owner.map(|owner| std::os::unix::fs::fchown(&*file, Some(owner), None));
             std::io::Write::write_all(file, &json_file(&fields))

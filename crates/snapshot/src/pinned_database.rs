@@ -236,7 +236,9 @@ impl PinnedDatabase {
 
     /// Checks whether a running etcd has just written to its database, on the same file system as `other`.
     pub(crate) fn is_writing_beside(&self, other: &File) -> bool {
-        let (Ok(database), Ok(other)) = (self.file.metadata(), other.metadata()) else { return false };
+        let Ok(database) = self.file.metadata() else { return false };
+        let Ok(other) = other.metadata() else { return false };
+
         let is_recent = |modified| clock::now().duration_since(modified).unwrap_or_default() < WRITE_IDLE_TIMEOUT;
         self.is_pinned() && database.dev() == other.dev() && database.modified().is_ok_and(is_recent)
     }
@@ -256,8 +258,10 @@ impl PinnedDatabase {
     pub fn check(&self) -> Result<(), PinnedDatabaseError> {
         let Some((_, data)) = &self.held else { return Ok(()) };
         let unreadable = |source| PinnedDatabaseError::Read { path: self.path.clone(), source };
-        let (ours, there) = (self.file.metadata(), open_database_file(data)?.metadata());
-        let (ours, there) = (ours.map_err(unreadable)?, there.map_err(unreadable)?);
+        let ours = self.file.metadata();
+        let there = open_database_file(data)?.metadata();
+        let ours = ours.map_err(unreadable)?;
+        let there = there.map_err(unreadable)?;
         if (ours.dev(), ours.ino()) == (there.dev(), there.ino()) {
             Ok(())
         } else {

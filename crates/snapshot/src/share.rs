@@ -119,12 +119,16 @@ fn wait_for_probe(probe: &Probe, limit: Duration) -> Result<(), WriteError> {
 
 /// Starts `probe` unless it is running, and returns when it was started.
 fn start_probe(probe: &Probe) -> Option<Instant> {
-    let (mut probes, owned) = (PROBES.lock(), probe.clone());
+    let mut probes = PROBES.lock();
+    let owned = probe.clone();
     if !probes.contains_key(probe) {
         let run = move || {
             // Unlike stat(2), this is not answered from a cache.
             let _ = nix::sys::statvfs::statvfs(&owned.dir);
-            drop(owned.writes.then(|| durable::create_anonymous(&owned.dir)));
+            if owned.writes {
+                let _ = durable::create_anonymous(&owned.dir);
+            }
+
             PROBES.lock().remove(&owned);
             PROBE_ENDED.notify_all();
         };
@@ -137,9 +141,10 @@ fn start_probe(probe: &Probe) -> Option<Instant> {
 pub(crate) fn record_mount(dir: &Path) {
     let configured = CONFIGURED.lock().clone();
     let Some((_, data)) = configured.filter(|(configured, _)| configured.as_deref() == Some(dir)) else { return };
-    let (Some(mount), Some(of_data), Ok(found)) = (mount_of(dir), mount_of(&data.server()), dir.metadata()) else {
-        return;
-    };
+    let Some(mount) = mount_of(dir) else { return };
+    let Some(of_data) = mount_of(&data.server()) else { return };
+    let Ok(found) = dir.metadata() else { return };
+
     if mount.point == of_data.point || mount.point == Path::new("/") {
         return;
     }

@@ -90,6 +90,7 @@ pub fn measure_in_detail<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<D
     let database = BoltDatabase::open(image, length, LengthCheck::AtLeast)?;
     let marks = MetaBucket::read(&database)?;
     let keys = KeyHasher::default();
+
     let mut counter = UsagePass {
         marks: &marks,
         keys: &keys,
@@ -101,6 +102,7 @@ pub fn measure_in_detail<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<D
         hierarchy: PrefixTable::default(),
         last: 1,
     };
+
     let mut share = Some(KeyShard::ALL);
     while let Some(of_keys) = share {
         let newest = NewestRecords::new(limits.newest, of_keys);
@@ -110,9 +112,13 @@ pub fn measure_in_detail<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<D
         let NewestRecordPass { mut newest, mut superseded, .. } = finder;
         newest.finish(&mut superseded);
         share = newest.shard().next();
-        (counter.newest, counter.superseded, counter.place) = (newest, superseded, 0);
+
+        counter.newest = newest;
+        counter.superseded = superseded;
+        counter.place = 0;
         database.walk_bucket(b"key", &mut counter)?;
     }
+
     let compact = marks.compact_revision();
     let UsagePass { mut usage, prefixes, hierarchy, last, .. } = counter;
     usage.revision = last.max(compact.unwrap_or(1));
@@ -121,9 +127,11 @@ pub fn measure_in_detail<I: ReadAt + ?Sized>(image: &I, length: u64) -> Result<D
     usage.prefixes.sort_by(|(left_name, left), (right_name, right)| {
         right.bytes.cmp(&left.bytes).then_with(|| left_name.cmp(right_name))
     });
+
     let largest = hierarchy.dominant(|share| share.bytes).map(|(name, share)| (name.to_vec(), share.clone()));
     let mut leases = LeasePass::default();
     database.walk_bucket(b"lease", &mut leases)?;
+
     Ok(DetailedUsage { keyspace: usage, largest, leases: leases.0 })
 }
 
@@ -194,10 +202,12 @@ impl BucketVisitor for UsagePass<'_> {
         self.last = record.revision.main;
         let place = self.place;
         self.place += 1;
+
         let hash = self.keys.hash(record.key);
         if !self.newest.shard().contains(hash) {
             return Ok(CONTINUE);
         }
+
         let is_newest = if self.marks.is_compacted(record.revision.main) {
             !self.newest.contains(hash)
         } else {
@@ -207,10 +217,12 @@ impl BucketVisitor for UsagePass<'_> {
         let bytes = (key.len() + value.len()) as u64;
         let (keys, key_bytes) = if is_there { (1, bytes) } else { (0, 0) };
         let share = KeyUsage { keys, key_bytes, records: 1, bytes };
+
         self.usage.total.add(&share);
         if record.key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) {
             self.usage.own.add(&share);
         }
+
         let prefix = grouping_prefix(record.key);
         // quorate's own keys must never look like keys that an operator could delete.
         if !record.key.starts_with(QUORATE_KEY_PREFIX.as_bytes()) {
@@ -219,6 +231,7 @@ impl BucketVisitor for UsagePass<'_> {
                 self.hierarchy.add(level, &share);
             }
         }
+
         if let Some(known) = self.prefixes.get_mut(prefix) {
             known.add(&share);
             return Ok(CONTINUE);

@@ -43,7 +43,9 @@ pub fn write(
         Err(error) if error.is_damage() => (SnapshotStatus::Corrupt, Some(error.to_string())),
         Err(_) => return Ok(ManifestUpdate::Nothing),
     };
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(ManifestUpdate::Nothing) };
+
+    let Some(dir) = path.parent() else { return Ok(ManifestUpdate::Nothing) };
+    let Some(name) = path.file_name() else { return Ok(ManifestUpdate::Nothing) };
     let on_disk = fs::metadata(path).on("stat", path)?;
     if (on_disk.len(), modified(&on_disk)) != (before.len(), modified(before)) {
         return Ok(ManifestUpdate::Nothing);
@@ -51,6 +53,7 @@ pub fn write(
     let Some(listed) = list::one(dir, name).filter(|listed| listed.status != SnapshotStatus::Unreadable) else {
         return Ok(ManifestUpdate::Nothing);
     };
+
     let mut manifest: Manifest = listed.manifest_or_minimal();
     manifest.verification = Some(VerificationResult {
         status: status.keyword().into(),
@@ -59,6 +62,7 @@ pub fn write(
         modified: modified(&on_disk),
         finding,
     });
+
     let mut written = ManifestUpdate::Result;
     if let Ok(verified) = found
         && verified.sha256 != manifest.sha256
@@ -66,6 +70,7 @@ pub fn write(
         if listed.manifest.as_ref().is_some_and(|manifest| !manifest.sha256.is_empty()) {
             written = ManifestUpdate::Replaced;
         }
+
         let inspection = &verified.inspection;
         manifest.revision = inspection.revision;
         manifest.keys = inspection.keys;
@@ -75,10 +80,12 @@ pub fn write(
         manifest.hash_kv = inspection.hash_kv;
         manifest.sha256.clone_from(&verified.sha256);
         manifest.compression = verified.packing.word().into();
-        (manifest.encryption, manifest.signature) = (verified.is_encrypted.then(Default::default), None);
+        manifest.encryption = verified.is_encrypted.then(Default::default);
+        manifest.signature = None;
         // The database contains only the cluster version, so the exact version of etcd is unknown.
         manifest.etcd_version = String::new();
     }
+
     manifest.write(dir)?;
     Ok(written)
 }
@@ -89,7 +96,8 @@ pub fn write(
 /// `snapshot_dir` is recorded only if it already has a manifest. A failure to record is only logged, because it must
 /// not hide the original error.
 pub fn record_if_corrupt(path: &Path, snapshot_dir: &Path) {
-    let (Ok(before), Some(listed)) = (fs::metadata(path), list::at(path)) else { return };
+    let Ok(before) = fs::metadata(path) else { return };
+    let Some(listed) = list::at(path) else { return };
     let has_place = listed.manifest.is_some() || path.parent() == Some(snapshot_dir);
     if !has_place || listed.status == SnapshotStatus::Corrupt {
         return;
@@ -114,7 +122,8 @@ pub fn record_if_corrupt(path: &Path, snapshot_dir: &Path) {
 /// Records the snapshot at `path` as corrupt because of a `finding` that a verification does not make. A snapshot
 /// without a manifest is left alone, and a failure is only logged.
 pub(crate) fn record_finding(path: &Path, finding: String) {
-    let (Ok(on_disk), Some(dir)) = (fs::metadata(path), path.parent()) else { return };
+    let Ok(on_disk) = fs::metadata(path) else { return };
+    let Some(dir) = path.parent() else { return };
     let Some(mut manifest) = list::at(path).and_then(|listed| listed.manifest) else { return };
     manifest.verification = Some(VerificationResult {
         status: SnapshotStatus::Corrupt.keyword().into(),

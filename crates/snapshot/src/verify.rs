@@ -138,6 +138,7 @@ impl VerifiedFile {
     /// trailer if `usage` needs it.
     pub(crate) fn complete(path: &Path, usage: SnapshotUsage, job: &JobControl) -> Result<Self, AppError> {
         let SnapshotFile { database, database_size, .. } = file::open(path)?;
+
         let mut hash = (usage == SnapshotUsage::Shared).then(|| Context::new(&digest::SHA256));
         let mut hashed = Ok(());
         let inspected = std::thread::scope(|scope| {
@@ -148,9 +149,11 @@ impl VerifiedFile {
         });
         hashed.on("read", path)?;
         let inspection = inspected.map_err(|error| VerifyError::of(error, path, None))?;
+
         if job.is_cancelled() {
             return Err(VerifyError::Cancelled.into());
         }
+
         let mut sha256 = String::new();
         if let Some(mut hash) = hash {
             let trailer = hash.clone().finish();
@@ -158,6 +161,7 @@ impl VerifiedFile {
             hash.update(trailer.as_ref());
             sha256 = hex::encode(hash.finish());
         }
+
         let file = file::open(path)?;
         Ok(Self { verified: VerifiedSnapshot::new(&file, sha256, inspection), file })
     }
@@ -213,8 +217,10 @@ pub(crate) fn verify_while<T>(
     if snapshot.trailer.is_none() && !demands.skip_hash {
         return Err(VerifyError::NoHash(path.to_path_buf()));
     }
+
     let unreadable = |source| VerifyError::Read { path: path.to_path_buf(), source };
-    let (hashed, is_cancelled) = (AtomicU64::new(0), AtomicBool::new(false));
+    let hashed = AtomicU64::new(0);
+    let is_cancelled = AtomicBool::new(false);
     let (hashes, inspected) = std::thread::scope(|scope| {
         let hashes = scope.spawn(|| compute_hashes(snapshot, known, &hashed, &is_cancelled));
         let length = if snapshot.trailer.is_some() { LengthCheck::Exact } else { LengthCheck::AtLeast };
@@ -229,9 +235,11 @@ pub(crate) fn verify_while<T>(
         let inspected = inspected.map(|inspection| (work(&inspection), inspection));
         (hashes.join(), inspected)
     });
+
     if matches!(inspected, Err(ReadError::Cancelled)) {
         return Err(VerifyError::Cancelled);
     }
+
     let hashes = hashes.unwrap_or_else(|_| Err(io::Error::other("cannot compute the hash"))).map_err(unreadable)?;
     let hash_is_right = snapshot.trailer.map(|trailer| hashes.database.as_ref() == trailer);
     let (result, inspection) = inspected.map_err(|error| VerifyError::of(error, path, hash_is_right))?;
@@ -240,6 +248,7 @@ pub(crate) fn verify_while<T>(
             DatabaseCorruption::new(snapshot.database_size, "the trailing SHA-256 does not match the database");
         return Err(VerifyError::Corrupt { path: path.to_path_buf(), finding, hash_is_right: None });
     }
+
     let sha256 = hex::encode(hashes.stored.as_ref());
     check_signed_sha256(path, || Ok(sha256.clone()))?;
     Ok((VerifiedSnapshot::new(snapshot, sha256, inspection), result))
@@ -271,16 +280,20 @@ fn compute_hashes(
     done: &AtomicU64,
     is_cancelled: &AtomicBool,
 ) -> io::Result<Hashes> {
-    if let Some(FileHashes { body, whole }) = known.filter(|_| !snapshot.is_unpacked()) {
+    if let Some(FileHashes { body, whole }) = known
+        && !snapshot.is_unpacked()
+    {
         done.store(snapshot.database_size, Ordering::Relaxed);
         return Ok(Hashes { database: if snapshot.trailer.is_some() { body } else { whole }, stored: whole });
     }
+
     let mut context = Context::new(&digest::SHA256);
     trailer::feed(&mut context, &snapshot.database, snapshot.database_size, |at| {
         done.store(at, Ordering::Relaxed);
         !is_cancelled.load(Ordering::Relaxed)
     })?;
     let database = context.clone().finish();
+
     let stored = if let Some(known) = known {
         known.whole
     } else if !snapshot.is_unpacked() {
@@ -293,5 +306,6 @@ fn compute_hashes(
         })?;
         context.finish()
     };
+
     Ok(Hashes { database, stored })
 }

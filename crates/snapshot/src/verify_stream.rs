@@ -167,6 +167,7 @@ fn verify_database(mut from: impl Read, is_packed: bool) -> Result<(u64, u32), S
     let mut crc = Crc32::new();
     let mut buffer = vec![0; 1 << 18];
     let mut begun = Vec::with_capacity(FORMAT_DETECTION_BYTES);
+
     loop {
         let total = check.total();
         let bytes = match from.read(&mut buffer) {
@@ -175,6 +176,7 @@ fn verify_database(mut from: impl Read, is_packed: bool) -> Result<(u64, u32), S
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(corrupt(format!("unpacking failed after {total} bytes: {error}"))),
         };
+
         crc.update(bytes);
         if begun.len() < FORMAT_DETECTION_BYTES {
             begun.extend(bytes.iter().take(FORMAT_DETECTION_BYTES - begun.len()));
@@ -184,6 +186,7 @@ fn verify_database(mut from: impl Read, is_packed: bool) -> Result<(u64, u32), S
                 return Err(StreamError::Foreign(foreign));
             }
         }
+
         check.update(bytes);
         // An archive of a few megabytes can expand to terabytes of zeros.
         let most = file::max_database_bytes(&begun);
@@ -191,14 +194,17 @@ fn verify_database(mut from: impl Read, is_packed: bool) -> Result<(u64, u32), S
             return Err(corrupt(format!("it unpacks to more than {most} bytes, the maximum size for its database")));
         }
     }
+
     let total = check.total();
     if let Some(foreign) = ForeignFormat::detect(&begun) {
         return Err(StreamError::Foreign(foreign));
     }
+
     let needed = MetaPage::read(&begun, 0).ok().and_then(|head| head.length());
     if let Some(needed) = needed.filter(|needed| *needed > total) {
         return Err(corrupt(format!("truncated: it has {} of {}", format_bytes(total), format_bytes(needed))));
     }
+
     match check.finish() {
         Ok(_) => Ok((total - TRAILER_BYTES, crc.value())),
         Err(TrailerError::Missing) => {
@@ -253,17 +259,21 @@ impl ZipEntry {
     fn read(stored: &mut impl BufRead) -> Result<Option<Self>, StreamError> {
         let mut header = [0; 30];
         let cut_off = |error: io::Error| corrupt(format!("the archive is truncated: {error}"));
+
         stored.read_exact(&mut header[..4]).map_err(cut_off)?;
         if header[..4] != LOCAL_HEADER_SIGNATURE {
             return Ok(None);
         }
+
         stored.read_exact(&mut header[4..]).map_err(cut_off)?;
         let short = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
         let long = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+
         let mut name = vec![0; usize::from(short(26))];
         stored.read_exact(&mut name).map_err(cut_off)?;
         let mut extra = vec![0; usize::from(short(28))];
         stored.read_exact(&mut extra).map_err(cut_off)?;
+
         let entry = Self {
             name,
             flags: short(6),
@@ -271,6 +281,7 @@ impl ZipEntry {
             crc: long(14),
             size: zip64_compressed_size(&extra, long(18), long(22)),
         };
+
         if entry.flags & FLAG_ENCRYPTED != 0 {
             return Err(corrupt("the archive is encrypted"));
         }

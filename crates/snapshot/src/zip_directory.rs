@@ -21,25 +21,28 @@ pub fn count_entries(file: &File) -> io::Result<Option<u64>> {
     let from = size.saturating_sub(END_RECORD_BYTES as u64 + MAX_COMMENT_BYTES);
     let mut tail = vec![0; usize::try_from(size - from).map_err(io::Error::other)?];
     file.read_exact_at(&mut tail, from)?;
+
     let is_end = |at: &usize| {
         let comment = tail.get(at + 20..at + 22).map(|bytes| usize::from(u16::from_le_bytes([bytes[0], bytes[1]])));
         tail[*at..].starts_with(b"PK\x05\x06") && comment == Some(tail.len() - at - END_RECORD_BYTES)
     };
-    let Some(at) =
-        (0..=tail.len().saturating_sub(END_RECORD_BYTES)).rev().find(is_end).filter(|_| tail.len() >= END_RECORD_BYTES)
-    else {
+    let Some(at) = (0..=tail.len().saturating_sub(END_RECORD_BYTES)).rev().find(is_end) else { return Ok(None) };
+    if tail.len() < END_RECORD_BYTES {
         return Ok(None);
-    };
+    }
+
     let count = u16::from_le_bytes([tail[at + 10], tail[at + 11]]);
     if count != u16::MAX {
         return Ok(Some(u64::from(count)));
     }
+
     let Some(locator) = (from + at as u64).checked_sub(ZIP64_LOCATOR_BYTES as u64) else { return Ok(None) };
     let mut bytes = [0; ZIP64_LOCATOR_BYTES];
     file.read_exact_at(&mut bytes, locator)?;
     if !bytes.starts_with(b"PK\x06\x07") {
         return Ok(Some(u64::from(count)));
     }
+
     let large = bytes[8..16].try_into().map_or(u64::MAX, u64::from_le_bytes);
     let mut bytes = [0; 40];
     file.read_exact_at(&mut bytes, large)?;

@@ -120,10 +120,12 @@ impl ReplayRequest {
             |base, summary| (!self.is_satisfied_by(summary)).then(|| self.write(base, summary, to, job)),
         )?;
         let base_sha256 = base.verified.sha256.clone();
+
         match replayed {
             None => {
                 durable::rename(&self.base, to)?;
-                (base.file.path, base.verified.path) = (to.to_path_buf(), to.to_path_buf());
+                base.file.path = to.to_path_buf();
+                base.verified.path = to.to_path_buf();
                 Ok(ReplayOutcome { open: base, facts: ReplayFacts::default(), base_sha256 })
             }
             Some(Ok((open, facts))) => Ok(ReplayOutcome { open, facts, base_sha256 }),
@@ -150,6 +152,7 @@ impl ReplayRequest {
             ReplayHistory::CompactedAt(revision) => Some(revision.min(self.target)),
         };
         let compact = compact.max(summary.compact_revision);
+
         let replay = Replay {
             base,
             summary,
@@ -162,6 +165,7 @@ impl ReplayRequest {
             writes_back: self.usage == SnapshotUsage::Private,
             job,
         };
+
         durable::remove_file(to)?;
         let facts = replay.write(to)?;
         Ok((VerifiedFile::complete(to, self.usage, job)?, facts))

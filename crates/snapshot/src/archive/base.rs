@@ -81,20 +81,26 @@ impl OpenBase {
         is_wanted: &(dyn Fn(&KeyChange<'_>) -> bool + Sync),
     ) -> Result<BaseHistory, AppError> {
         let mut history = BaseHistory { revisions: VecDeque::new(), first: *range.start() };
-        let (mut bytes, mut key, mut value) = (0, Vec::new(), Vec::new());
+        let mut bytes = 0;
+        let mut key = Vec::new();
+        let mut value = Vec::new();
+
         let collect = |change: &KeyChange<'_>| {
             let revision = change.record.revision.main;
             if !range.contains(&revision) || !is_wanted(change) {
                 return;
             }
+
             if history.revisions.back().is_none_or(|(last, _)| *last != revision) {
                 while bytes > MAX_HISTORY_BYTES
                     && let Some((dropped, records)) = history.revisions.pop_front()
                 {
-                    (bytes, history.first) = (bytes - records.len(), dropped + 1);
+                    bytes -= records.len();
+                    history.first = dropped + 1;
                 }
                 history.revisions.push_back((revision, Vec::new()));
             }
+
             keyspace::encode(change, &mut key, &mut value);
             if let Some((_, records)) = history.revisions.back_mut() {
                 let before = records.len();
@@ -102,6 +108,7 @@ impl OpenBase {
                 bytes += records.len() - before;
             }
         };
+
         browse::for_each_change(&self.file, None, collect).map_err(read_error(&self.file))?;
         Ok(history)
     }

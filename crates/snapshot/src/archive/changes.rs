@@ -162,11 +162,13 @@ impl Search<'_> {
 
     fn visit(&mut self, revision: &ArchivedRevision<'_>) {
         self.next = revision.revision - 1;
+
         let filter = self.filter;
         let is_in_range = filter.revisions.contains(&revision.revision) && filter.times.contains(&revision.time.ms);
         if !is_in_range || self.found.len() > filter.limit {
             return;
         }
+
         let mut changes: BTreeMap<ChangeKind, ChangedKeys> = BTreeMap::new();
         for change in revision.changes().filter(|change| filter.selects(change)) {
             let kind = match change.version {
@@ -174,7 +176,9 @@ impl Search<'_> {
                 1 => ChangeKind::Created,
                 _ => ChangeKind::Updated,
             };
-            let (keys, key) = (changes.entry(kind).or_default(), change.record.key);
+
+            let keys = changes.entry(kind).or_default();
+            let key = change.record.key;
             if keys.count == 0 || key < keys.first.as_slice() {
                 key.clone_into(&mut keys.first);
             }
@@ -186,6 +190,7 @@ impl Search<'_> {
             }
             keys.count += 1;
         }
+
         if !changes.is_empty() {
             let point = ArchivePoint { timeline: self.timeline.clone(), revision: revision.revision };
             let is_discarded = revision.revision > self.last_current;
@@ -223,9 +228,11 @@ impl ArchiveReader {
     /// Searches one interval between two bases after the other, so that only what is read has to be listed. Returns
     /// the revisions that it has listed.
     async fn search_timeline(&mut self, search: &mut Search<'_>) -> Result<RangeInclusive<i64>, AppError> {
-        let (timeline, intervals) = (search.timeline, self.catalog.intervals(search.timeline));
+        let timeline = search.timeline;
+        let intervals = self.catalog.intervals(search.timeline);
         search.next = search.next.min(intervals.last_before(*search.filter.times.end()));
-        let (mut first, last) = (search.next, search.next);
+        let mut first = search.next;
+        let last = search.next;
         while search.next > 0 && !search.is_complete {
             let interval = intervals.ending_with(search.next);
             first = *interval.start();

@@ -97,7 +97,9 @@ impl ArchiveReader {
     /// Compares the newest base in each store with the SHA-256 in its manifest, if no key opens that base. Returns true
     /// if there is such a base.
     pub async fn check_unopened_bases(&self) -> Result<bool, AppError> {
-        let (index, mut has_unopened) = (self.index_of(&self.own_history()?), false);
+        let index = self.index_of(&self.own_history()?);
+        let mut has_unopened = false;
+
         for is_local in [true, false] {
             let newest = index.bases.iter().filter(|base| base.is_local == is_local).max_by_key(|base| base.created_ms);
             let Some((base, manifest)) = newest.and_then(|base| Some((base, self.manifest_of(base)?))) else {
@@ -106,8 +108,9 @@ impl ArchiveReader {
             if self.catalog.keys.can_open(manifest) {
                 continue;
             }
+
             has_unopened = true;
-            let (sha256, location) = if let Some(bucket) = self.catalog.bucket.as_ref().filter(|_| !is_local) {
+            let (sha256, location) = if !is_local && let Some(bucket) = &self.catalog.bucket {
                 let object = RemoteSnapshot::head(bucket.store_of(base), &base.name).await?;
                 (object.stream_sha256().await?, object.url())
             } else {
@@ -115,11 +118,13 @@ impl ArchiveReader {
                 let location = path.display().to_string();
                 (blocking(move || file_sha256(&path).on("read", &path)).await??, location)
             };
+
             if sha256 != manifest.sha256 {
                 let why = format!("{} does not match the SHA-256 in its manifest", escape_control(&location));
                 return Err(ArchiveError::Damaged(vec![why]).into());
             }
         }
+
         Ok(has_unopened)
     }
 
@@ -138,6 +143,7 @@ impl ArchiveReader {
                 tally.checked.signatures.add(state, escape_control(&base.name))?;
                 ends.insert(base.revision);
             }
+
             let mut first = 0;
             for last in ends {
                 self.catalog.list_range(timeline, &(first..=last)).await?;
@@ -149,11 +155,18 @@ impl ArchiveReader {
                 first = last + 1;
             }
         }
+
         for (segment, why) in &tally.damaged {
             self.discard(segment, why)?;
         }
         tally.checked.signatures.ignored = self.ignored().len();
-        self.unusable_files().filter(|_| !tally.damaged.is_empty()).map_or(Ok(tally.checked), |error| Err(error.into()))
+
+        if !tally.damaged.is_empty()
+            && let Some(error) = self.unusable_files()
+        {
+            return Err(error.into());
+        }
+        Ok(tally.checked)
     }
 
     async fn check_each(
@@ -165,12 +178,14 @@ impl ArchiveReader {
         segments.sort_by(|one, other| one.name.cmp(&other.name));
         let fetches = stream::iter(segments).map(|stored| async move { (self.fetch(&stored).await, stored) });
         let mut fetches = fetches.buffered(MAX_CONCURRENT_READS);
+
         while let Some((file, stored)) = fetches.next().await {
             let name = &stored.name;
             tally.checked.signatures.add(self.catalog.keys.check_segment_signature(name), self.location(&stored))?;
             tally.checked.count += 1;
             tally.done += stored.size;
             progress(tally.done);
+
             let previous = tally.previous.as_ref().filter(|(point, _)| point.timeline == name.timeline);
             let read = self.try_decode(&stored, file?).await?.and_then(|segment| match previous {
                 Some((point, digest)) if segment.digest(point.revision).is_some_and(|one| one != *digest) => {
@@ -182,6 +197,7 @@ impl ArchiveReader {
                 }
                 _ => Ok(segment.digest(name.last)),
             });
+
             let end = ArchivePoint { timeline: name.timeline.clone(), revision: name.last };
             match read {
                 Ok(digest) => tally.previous = digest.map(|digest| (end, digest)),
@@ -189,18 +205,24 @@ impl ArchiveReader {
                 Err(SegmentOpenError::KeyMissing) => tally.checked.unopened += 1,
             }
         }
+
         Ok(())
     }
 
     /// Checks that each store can restore its own newest change without the other store, and returns the larger
     /// number of gaps. A store without segments is skipped, because the archive may not be sent there.
     pub fn check_each_store(&self, outline: &ArchiveIndex) -> Result<usize, AppError> {
-        let (history, mut gaps) = (self.own_history()?, 0);
+        let history = self.own_history()?;
+        let mut gaps = 0;
         for (is_local, store) in [(true, "on this server"), (false, "in the bucket")] {
             let mut index = outline.clone();
             index.segments.retain(|segment| segment.is_local == is_local);
             index.bases.retain(|base| base.is_local == is_local);
-            let Some(point) = end_of(&index, &history).filter(|_| !index.segments.is_empty()) else { continue };
+            if index.segments.is_empty() {
+                continue;
+            }
+
+            let Some(point) = end_of(&index, &history) else { continue };
             if choose_base(&index, &point).is_none() {
                 let nearest = nearest_to_revision(&index.all_windows(&point.timeline), point.revision);
                 let why = "a snapshot or some of the changes before it are missing there";
@@ -223,13 +245,15 @@ impl ArchiveReader {
         let manifest = self.manifest_of(&newer).cloned().unwrap_or_default();
         let history = manifest.compact_revision.map_or(ReplayHistory::Kept, ReplayHistory::CompactedAt);
         let point = ArchivePoint { timeline: newer.timeline.clone(), revision: newer.revision };
-        let (snapshot, all_bases) = (escape_control(&newer.name), self.catalog.facts.index.bases.clone());
+        let snapshot = escape_control(&newer.name);
+        let all_bases = self.catalog.facts.index.bases.clone();
         self.catalog.facts.index.bases.retain(|base| base.revision < newer.revision);
         let replayed = self.replay(&point, &snapshot, &ReplayOptions { history, ..options.clone() }, progress).await;
         self.catalog.facts.index.bases = all_bases;
         let replayed = replayed?;
         quorate_base::durable::remove_file(&replayed.path)?;
-        let (found, expected) = (replayed.manifest.hash_kv, manifest.hash_kv);
+        let found = replayed.manifest.hash_kv;
+        let expected = manifest.hash_kv;
         if found != expected {
             return Err(ArchiveError::Mismatch { snapshot, found, expected }.into());
         }

@@ -248,16 +248,20 @@ impl DeletionSearch<'_> {
 
     /// `began_ms` is when the chunk's timeline began.
     fn visit(&mut self, chunk: &ChangeChunk, began_ms: u64, archived: &ArchivedRevision<'_>) -> Result<(), AppError> {
-        let (ArchivedRevision { revision, time, .. }, timeline) = (*archived, &chunk.timeline);
+        let ArchivedRevision { revision, time, .. } = *archived;
+        let timeline = &chunk.timeline;
         if let Some(run) = self.late.last_mut().filter(|run| run.is_open && !time.is_late) {
-            (run.gap.from_ms, run.is_open) = (run.gap.from_ms.max(time.ms), false);
+            run.gap.from_ms = run.gap.from_ms.max(time.ms);
+            run.is_open = false;
         }
+
         let is_in_range = self.filter.revisions.contains(&revision) && self.last_write.is_none();
         let is_in_period = is_in_range && self.filter.times.contains(&time.ms);
         let is_tracked = is_in_period && (!self.is_closed || self.counts(time.ms));
         let may_be_namespace =
             self.goal == SearchGoal::LastDeletion && (self.revisions.is_empty() || self.filter.namespace.is_some());
         let found = || FoundChange { point: ArchivePoint { timeline: timeline.clone(), revision }, time };
+
         for change in archived.changes() {
             let is_selected = is_selected(self.filter, &change);
             let is_deletion = is_selected && change.record.is_tombstone;
@@ -265,6 +269,7 @@ impl DeletionSearch<'_> {
             if is_deletion && is_in_range && time.is_late {
                 self.add_late(chunk, began_ms, revision, time.ms);
             }
+
             if is_deletion && is_tracked {
                 self.add_deletion(timeline, &change, time);
             } else if is_selected && change.record.is_put() {
@@ -282,13 +287,15 @@ impl DeletionSearch<'_> {
                 self.add_write(&change, LastWrite::Pending)?;
             }
         }
+
         self.advance();
         Ok(())
     }
 
     fn add_late(&mut self, chunk: &ChangeChunk, began_ms: u64, revision: i64, ms: u64) {
         if self.late.last().is_none_or(|run| !run.is_open) {
-            let (kind, timeline) = (GapKind::Late, chunk.timeline.clone());
+            let kind = GapKind::Late;
+            let timeline = chunk.timeline.clone();
             let gap = HistoryGap { kind, timeline, first: None, last: revision, from_ms: 0, to_ms: ms };
             self.late.push(LateRun { gap, is_open: true });
         }
@@ -310,7 +317,9 @@ impl DeletionSearch<'_> {
         if self.timelines.last().is_none_or(|(last, _)| last != timeline) {
             self.timelines.push((timeline.clone(), revision));
         }
-        let (at, id) = (self.revisions.len() - 1, self.id(change));
+
+        let at = self.revisions.len() - 1;
+        let id = self.id(change);
         match self.keys.get(&id) {
             None => {
                 self.keys.insert(id, (u32::try_from(at).unwrap_or(u32::MAX), LastWrite::Pending));
@@ -325,7 +334,8 @@ impl DeletionSearch<'_> {
 
     /// Takes `change` as the last write to its key, if that is in the state `expected`.
     fn add_write(&mut self, change: &KeyChange<'_>, expected: LastWrite) -> Result<(), AppError> {
-        let (id, is_leased) = (self.id(change), change.lease != 0);
+        let id = self.id(change);
+        let is_leased = change.lease != 0;
         let Some((at, state)) = self.keys.get_mut(&id).filter(|(_, state)| *state == expected) else { return Ok(()) };
         *state = LastWrite::Found { is_leased };
         let deleting = &mut self.revisions[*at as usize];
@@ -353,6 +363,7 @@ impl DeletionSearch<'_> {
         };
         let changes = chunk.revisions().flat_map(|revision| revision.changes());
         let keys: Vec<&[u8]> = changes.filter(is_pending).map(|change| change.record.key).collect();
+
         for batch in keys.chunks(KEYS_PER_REQUEST) {
             let Some(pairs) = live.keys_at(before, batch).await else {
                 self.live_keys_left = 0;
@@ -361,6 +372,7 @@ impl DeletionSearch<'_> {
             pairs.iter().try_for_each(|pair| self.add_write(&as_change(pair), LastWrite::Pending))?;
             self.live_keys_left = self.live_keys_left.saturating_sub(batch.len());
         }
+
         self.advance();
         Ok(())
     }
@@ -368,7 +380,8 @@ impl DeletionSearch<'_> {
     /// Looks up the pending keys in `base`. The walk must have delivered every revision between it and the deletions.
     fn add_base(&mut self, base: &OpenBase) -> Result<(), AppError> {
         let find = |change: &KeyChange<'_>| {
-            let (id, revision) = (self.id(change), change.record.revision.main);
+            let id = self.id(change);
+            let revision = change.record.revision.main;
             if let Some((at, state @ (LastWrite::Pending | LastWrite::Candidate(_)))) = self.keys.get_mut(&id) {
                 let deleted_in = self.revisions[*at as usize].revision;
                 // A compaction removes the writes before a deletion that it has passed.
@@ -378,6 +391,7 @@ impl DeletionSearch<'_> {
             }
         };
         browse::for_each_change(&base.file, None, find).map_err(read_error(&base.file))?;
+
         let mut result = Ok(());
         let take = |change: &KeyChange<'_>| {
             if result.is_ok() && change.record.is_put() {
@@ -385,10 +399,12 @@ impl DeletionSearch<'_> {
             }
         };
         browse::for_each_change(&base.file, None, take).map_err(read_error(&base.file))?;
+
         for (at, id) in std::mem::take(&mut self.repeated) {
             let is_leased = matches!(self.keys.get(&id), Some((_, LastWrite::Found { is_leased: true })));
             self.revisions[at].is_manual |= !is_leased;
         }
+
         self.advance();
         result
     }
@@ -419,23 +435,27 @@ impl DeletionSearch<'_> {
 
     fn finish(mut self, mut gaps: Vec<HistoryGap>, may_have_others: bool) -> Result<DeletedKeys, AppError> {
         self.values.finish()?;
+
         // A key whose value is lost may not have had a lease.
         let is_manual = |one: &&DeletingRevision| one.is_manual || one.pending > 0;
         let group = |part: &[DeletingRevision]| {
             deletions::group(part.iter().filter(is_manual).map(DeletingRevision::as_deletion))
         };
+
         let (open, closed) = self.revisions.split_at(if self.is_closed { self.grouped } else { self.revisions.len() });
         let mut groups = group(open);
         let mut others =
             groups.split_off(if self.goal == SearchGoal::AllDeletions { groups.len() } else { groups.len().min(1) });
         others.extend(group(closed));
         others.retain(|other| other.keys > 0 && self.counts(other.last_ms));
+
         let manual = groups.into_iter().reduce(|mut all, earlier| {
             all.extend(earlier);
             all
         });
         let expired = || deletions::group(self.revisions.iter().map(DeletingRevision::as_deletion)).first().copied();
         let selected = manual.or_else(expired);
+
         let mut listed = selected.unwrap_or_default();
         let is_adjacent = |one: &&DeletingRevision| {
             selected.is_some_and(|all| all.continues_to(one.ms) && one.ms <= all.last_ms.saturating_add(MAX_PAUSE_MS))
@@ -444,12 +464,15 @@ impl DeletionSearch<'_> {
             listed.first_revision = listed.first_revision.min(one.revision);
             listed.last_revision = listed.last_revision.max(one.revision);
         }
+
         let lost = self.revisions.iter().filter(|one| listed.contains(one.revision)).map(|one| one.pending as usize);
         let namespace = self.namespace.marked().filter(|(_, found)| listed.contains(found.last_revision));
         if let Some((_, whole)) = &namespace {
             others.retain(|other| other.last_revision < whole.first_revision);
         }
-        gaps.extend(self.late_run(selected.filter(|_| namespace.is_none())).map(|run| run.gap.clone()));
+        let selected_keys = if namespace.is_some() { None } else { selected };
+        gaps.extend(self.late_run(selected_keys).map(|run| run.gap.clone()));
+
         let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
             is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
@@ -517,16 +540,21 @@ impl ArchiveReader {
             live_keys_left: MAX_LIVE_KEYS,
             values: ValueSpool::create()?,
         };
+
         let is_wanted = &|change: &KeyChange<'_>| {
             let is_namespace = namespace_named_by(change.record.key).is_some();
             is_selected(filter, change)
                 && (change.record.is_tombstone || is_namespace || goal == SearchGoal::LastChange)
         };
-        let (progress, begun) = (&mut |done, all| progress(done, all), clock::monotonic());
+        let progress = &mut |done, all| progress(done, all);
+        let begun = clock::monotonic();
         let access = options.map(|options| BaseAccess { options, is_wanted, progress });
         let mut walk = HistoryWalk::new(self, filter, query.live, access)?;
-        let (mut gaps, mut may_have_others) = (Vec::new(), false);
-        let (mut related_bytes, mut others_from_ms) = (0, None);
+
+        let mut gaps = Vec::new();
+        let mut may_have_others = false;
+        let mut related_bytes = 0;
+        let mut others_from_ms = None;
         loop {
             let is_needed = search.needs(&walk);
             let is_done = if options.is_some() {
@@ -540,6 +568,7 @@ impl ArchiveReader {
             if is_done {
                 break;
             }
+
             let base = match walk.next().await? {
                 None => break,
                 Some(WalkStep::Upcoming(size)) => {
@@ -560,7 +589,7 @@ impl ArchiveReader {
                         Box::pin(search.add_live(live, &chunk, &walk.position)).await?;
                     }
                     // The chunk lacks the writes, so the walk must not get past them before they have been looked up.
-                    walk.opened_base().filter(|_| chunk.is_from_base())
+                    if chunk.is_from_base() { walk.opened_base() } else { None }
                 }
                 Some(WalkStep::Base) if search.pending > 0 => walk.open_base().await?,
                 Some(WalkStep::Base) => None,
@@ -576,12 +605,14 @@ impl ArchiveReader {
                     break;
                 }
             };
+
             if search.pending > 0
                 && let Some(base) = base
             {
                 search.add_base(base)?;
             }
         }
+
         Ok(DeletedKeys { others_from_ms, ..search.finish(gaps, may_have_others)? })
     }
 }

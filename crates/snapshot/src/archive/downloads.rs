@@ -86,15 +86,18 @@ impl SegmentDownloads {
         let mut responses = stream::iter(missing)
             .map(|segment| async move { (reader.fetch(&segment).await, segment) })
             .buffer_unordered(fitting.clamp(MAX_CONCURRENT_READS, MAX_CONCURRENT_DOWNLOADS));
+
         while let Some((response, segment)) = responses.next().await {
             let bytes = response?.map_err(|why| AttemptError::Segment(Box::new(segment.clone()), why.into()))?;
-            let (offset, length) = (self.size, bytes.len());
+            let offset = self.size;
+            let length = bytes.len();
             durable::write_at(&self.file, &self.dir, &bytes, offset)?;
             self.size += length as u64;
             self.locations
                 .insert(segment.name, SegmentLocation::Downloaded { file: self.file.clone(), offset, length });
             downloaded.fetch_add(segment.size, Ordering::Relaxed);
         }
+
         let locate = |StoredSegment { name, is_local, .. }: &StoredSegment| {
             let location = match self.locations.get(name) {
                 Some(download) if !is_local => download.clone(),

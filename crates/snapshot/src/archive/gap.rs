@@ -39,7 +39,8 @@ impl fmt::Display for HistoryGap {
             Some(first) => format!("revisions {first} to {}", self.last),
             None => format!("some revisions up to {}", self.last),
         };
-        let (from, to) = (zoned_second(self.from_ms), zoned_second(self.to_ms));
+        let from = zoned_second(self.from_ms);
+        let to = zoned_second(self.to_ms);
         let period = if self.from_ms == 0 { format!("before {to}") } else { format!("between {from} and {to}") };
         match self.kind {
             GapKind::Missing => write!(f, "the archive lacks {revisions}, written {period}"),

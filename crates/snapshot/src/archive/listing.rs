@@ -91,7 +91,9 @@ fn describe_segment(keys: &BackupKeys, StoredSegment { name, .. }: &StoredSegmen
 }
 
 fn base_facts(base: &BaseSnapshot, signature: SignatureState) -> SignedFile<'_> {
-    let (timeline, revision, time_ms) = (&base.timeline, base.revision, base.created_ms);
+    let timeline = &base.timeline;
+    let revision = base.revision;
+    let time_ms = base.created_ms;
     SignedFile { timeline, revision, time_ms, is_segment: false, signature }
 }
 
@@ -102,7 +104,11 @@ fn shown(name: &str, is_local: bool) -> String {
 impl UncheckedListing {
     pub(crate) fn add_snapshots(&mut self, all: Vec<ListedSnapshot>, is_local: bool, is_archive_base: bool) {
         let to_base = |listed: &ListedSnapshot| {
-            let manifest = listed.manifest.as_ref().filter(|_| is_usable(listed))?;
+            let manifest = listed.manifest.as_ref()?;
+            if !is_usable(listed) {
+                return None;
+            }
+
             Some(BaseSnapshot {
                 timeline: manifest.timeline.as_ref()?.parse().ok()?,
                 name: listed.name.clone(),
@@ -264,8 +270,10 @@ pub struct SegmentCheck {
 impl SegmentCheck {
     pub(crate) fn new(listing: &ArchiveListing, keys: Arc<BackupKeys>) -> Self {
         let is_current = |found: &&FoundSnapshot| keys.describe(&found.listed).signature == SignatureState::Current;
-        let signed = listing.snapshots.iter().filter(|_| listing.is_enforced).filter(is_current);
-        let bases = signed.filter_map(|found| found.base.clone()).collect();
+        let signed = listing.snapshots.iter().filter(is_current);
+        let bases =
+            if listing.is_enforced { signed.filter_map(|found| found.base.clone()).collect() } else { Vec::new() };
+
         let mut check = Self { keys, is_enforced: listing.is_enforced, bases, segments: Vec::new() };
         check.remember_first(&listing.index.segments);
         check

@@ -76,7 +76,8 @@ impl LiveHistory {
 
     /// Returns all keys from `first` up to `end` as they were at `point`, or `None` if any of them cannot be read.
     pub async fn range_at(&self, point: &ArchivePoint, first: &[u8], end: &[u8]) -> Option<ValueSpool> {
-        let (mut values, mut from) = (ValueSpool::create().ok()?, first.to_vec().max(vec![0]));
+        let mut values = ValueSpool::create().ok()?;
+        let mut from = first.to_vec().max(vec![0]);
         let mut limit = MIN_PAGE_KEYS;
         loop {
             let page = self.read(point, self.client.page_at(&from, end, point.revision, limit)).await?;

@@ -54,11 +54,13 @@ impl ArchiveReader {
             let is_past = moment.timeline.is_none() && moment.position != ArchivePosition::Latest;
             let history = if is_past { self.catalog.graph.with_shared_past(history) } else { history };
             let query = MomentQuery { history, is_named: moment.timeline.is_some(), shown, freshness };
+
             let point = match moment.position {
                 ArchivePosition::Revision(revision) => self.resolve_revision(&query, revision).await?,
                 ArchivePosition::Latest => self.resolve_latest(&query)?,
                 ArchivePosition::Time(at_ms) => Box::pin(self.resolve_time(&query, at_ms)).await?,
             };
+
             if let Some(shared) = self.catalog.graph.shared_before_copy(&query.history, &point)
                 && self.catalog.bucket.is_some()
             {
@@ -69,12 +71,14 @@ impl ArchiveReader {
                 let choices = vec![shared.to_string(), local];
                 return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
             }
+
             let Catalog { graph, facts, .. } = &self.catalog;
             if is_past && let Some(revision) = graph.shared_before_abandoned(facts, &query.history, &point) {
                 let why = format!("the changes after revision {revision} of {} were abandoned", point.timeline);
                 let choices = vec![ArchivePoint { revision, ..point.clone() }.to_string(), point.to_string()];
                 return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
             }
+
             if let ArchivePosition::Revision(_) = moment.position {
                 Box::pin(self.catalog.keep_branch_of(&point)).await?;
             } else {
@@ -83,12 +87,14 @@ impl ArchiveReader {
                     Box::pin(self.catalog.refuse_moved(&point)).await?;
                 }
             }
+
             if !query.is_named {
                 self.notes.extend(self.catalog.rival_notes(&query.history));
-                self.notes.extend(
-                    self.catalog.rollback_note(&query.history).filter(|_| point.timeline == query.history.head),
-                );
+                if point.timeline == query.history.head {
+                    self.notes.extend(self.catalog.rollback_note(&query.history));
+                }
             }
+
             Ok(point)
         })
     }
@@ -119,7 +125,8 @@ impl ArchiveReader {
 
     /// Returns the last archived revision of the history's newest timeline, or the point that it came from.
     fn end_of(&self, query: &MomentQuery<'_>) -> Option<ArchivePoint> {
-        let (graph, facts) = (&self.catalog.graph, &self.catalog.facts);
+        let graph = &self.catalog.graph;
+        let facts = &self.catalog.facts;
         query.history.past.iter().find_map(|timeline| {
             let end = self
                 .index()
@@ -134,6 +141,7 @@ impl ArchiveReader {
         let Some(end) = self.end_of(query) else {
             return Err(self.gap(query.shown, EARLY_REASON, NearestWindows::default()));
         };
+
         if !query.is_named {
             let newest = self.catalog.newest(&query.history).filter(|newest| !newest.is_archived);
             if let Some(snapshot) = newest.and_then(|newest| newest.snapshot) {
@@ -143,6 +151,7 @@ impl ArchiveReader {
                 self.check_no_newer_snapshot(query, &end, u64::MAX)?;
             }
         }
+
         let may_need_newer_token = |file: &IgnoredFile| {
             file.signature == SignatureState::UnknownKey
                 && query.history.past.iter().any(|timeline| timeline.cluster_id == file.timeline.cluster_id)
@@ -159,11 +168,13 @@ impl ArchiveReader {
             )),
             _ => {}
         }
+
         if end.timeline != query.history.head {
             let head = self.catalog.describe_timeline(&query.history.head);
             self.notes.push(format!("nothing has been archived yet of the newest {head}"));
             self.notes.extend(self.catalog.shortfall(&query.history, &end, "this data").map(|report| report.message));
         }
+
         Ok(end)
     }
 
@@ -200,12 +211,14 @@ impl ArchiveReader {
             let nearest = nearest_to_time(index, at_ms);
             return Err(self.gap(shown, if nearest.before.is_some() { GAP_REASON } else { EARLY_REASON }, nearest));
         };
+
         let point = lookup.at_least;
         let is_usable = |one: &&StoredSegment| one.name.first_ms <= at_ms && one.name.last >= point.revision;
         let mut copies: Vec<&StoredSegment> = index.segments_of(timeline).filter(is_usable).collect();
         if copies.is_empty() {
             return Ok(point);
         }
+
         // A segment that ends before the time cannot stand in for a segment that spans it.
         copies.retain(|one| lookup.segment.is_none() || one.name.last_ms > at_ms);
         copies.sort_by_key(|one| std::cmp::Reverse((one.name.last, one.is_local)));
@@ -247,6 +260,7 @@ impl ArchiveReader {
                 break;
             }
         }
+
         let Some((segment, what)) = conflict else { return Ok(()) };
         let mut before = index.clone();
         before.segments.retain(|one| one.name.writer == segment.name.writer && one.name.last <= segment.name.last);
@@ -261,11 +275,14 @@ impl ArchiveReader {
     }
 
     async fn resolve_time(&mut self, query: &MomentQuery<'_>, at_ms: u64) -> Result<ArchivePoint, AppError> {
-        let (timeline, shown) = (self.timeline_at(query, at_ms).await?, query.shown);
+        let timeline = self.timeline_at(query, at_ms).await?;
+        let shown = query.shown;
         self.notes.extend(self.catalog.dead_end_note(&query.history, &timeline));
+
         let index = &self.index_of(&query.history);
         let point = self.revision_at(index, &timeline, at_ms, shown).await?;
         self.check_clocks(index, &point, at_ms, shown).await?;
+
         if !is_exact(index, &point) {
             // The time of the window's base is rounded up, so it can be after the time of a later change.
             let window = index.all_windows(&timeline).into_iter().find(|window| window.contains(point.revision));
@@ -276,6 +293,7 @@ impl ArchiveReader {
             let why = if nearest.before.is_some() { GAP_REASON } else { outside_reason(&nearest) };
             return Err(self.gap(shown, why, nearest));
         }
+
         let next = point.revision + 1;
         if let Some(following) = index.segment_with(&timeline, next) {
             if is_dated_ahead(index, following) {
@@ -292,6 +310,7 @@ impl ArchiveReader {
             }
             return Ok(point);
         }
+
         self.check_no_newer_snapshot(query, &point, at_ms)?;
         let is_current = self.catalog.viewer.timeline.as_ref().is_none_or(|own| *own == timeline);
         let is_newest = is_current && self.end_of(query).is_some_and(|end| end == point);
@@ -305,8 +324,8 @@ impl ArchiveReader {
             }
             ArchiveFreshness::Current if is_newest => {}
             _ => {
-                let (end, known) =
-                    (zoned_time(index.last_written_ms(&timeline)), self.last_recorded_revision(&timeline));
+                let end = zoned_time(index.last_written_ms(&timeline));
+                let known = self.last_recorded_revision(&timeline);
                 self.is_past_end = true;
                 if known > point.revision {
                     self.doubt = Some(format!("the archive ends at {end}, and lacks revisions {next} to {known}"));
@@ -318,6 +337,7 @@ impl ArchiveReader {
                 }
             }
         }
+
         Ok(point)
     }
 
@@ -326,19 +346,23 @@ impl ArchiveReader {
     pub(crate) async fn exclude_later_users(&mut self, point: &ArchivePoint, at_ms: u64) -> Result<bool, AppError> {
         /// A base's time is rounded up by at most this many milliseconds.
         const ROUNDING_MS: u64 = 1000;
+
         let is_later = |base: &BaseSnapshot| {
             base.timeline == point.timeline && base.revision == point.revision && base.created_ms > at_ms
         };
         let is_end = self.index().last_revision(&point.timeline) == Some(point.revision);
+
         let users = |base: &BaseSnapshot| self.manifest_of(base).and_then(|manifest| manifest.auth);
         let earlier =
             self.index().bases_of(&point.timeline).filter(|one| one.revision <= point.revision && !is_later(one));
         let known = earlier.filter_map(users).max();
         let is_unchanged = |base| users(base).is_some_and(|users| users.is_initial() || Some(users) == known);
+
         let mut later: Vec<_> =
             self.index().bases.iter().filter(|base| is_later(base) && !is_unchanged(base)).cloned().collect();
         later.sort_by_key(|base| base.created_ms);
         let Some(first_ms) = later.first().map(|base| base.created_ms) else { return Ok(is_end) };
+
         self.catalog.facts.index.bases.retain(|base| !later.contains(base));
         self.catalog.list_around(point).await?;
         if choose_base(self.index(), point).is_none() {
@@ -347,6 +371,7 @@ impl ArchiveReader {
                 self.doubt = Some(format!("users and roles are only known as of {}", zoned_time(first_ms)));
             }
         }
+
         Ok(true)
     }
 
@@ -365,7 +390,10 @@ impl ArchiveReader {
         index: &ArchiveIndex,
         point: &ArchivePoint,
     ) -> Result<Option<(i64, u64)>, AppError> {
-        let (timeline, mut next, clients) = (&point.timeline, point.revision + 1, ChangeFilter::default());
+        let timeline = &point.timeline;
+        let mut next = point.revision + 1;
+        let clients = ChangeFilter::default();
+
         let found = loop {
             let Some(stored) = index.segment_with(timeline, next) else { return Ok(None) };
             let Some(segment) = self.read_times(stored).await? else { return Ok(None) };
@@ -376,12 +404,14 @@ impl ArchiveReader {
                 None => next = stored.name.last + 1,
             }
         };
+
         for copy in index.segments_of(timeline).filter(|one| one.name.contains(found.0)).take(MAX_CONCURRENT_READS) {
             let time = self.read_times(copy).await?.and_then(|segment| Some(segment.revision(found.0)?.time));
             if time.is_some_and(|time| !time.is_late) {
                 return Ok(None);
             }
         }
+
         Ok(Some(found))
     }
 

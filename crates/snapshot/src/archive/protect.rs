@@ -219,7 +219,8 @@ impl BackupKeys {
                 Some(fingerprint(key, digest) != signature.fingerprint)
             }
             (EndOf(one), EndOf(other)) => {
-                let ((_, one), (_, other)) = (self.segment_signer(one).ok()?, self.segment_signer(other).ok()?);
+                let (_, one) = self.segment_signer(one).ok()?;
+                let (_, other) = self.segment_signer(other).ok()?;
                 (one.key_id == other.key_id).then_some(one.fingerprint != other.fingerprint)
             }
         }

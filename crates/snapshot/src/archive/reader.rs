@@ -138,10 +138,12 @@ impl ArchiveReader {
             }
             (None, choice) => choice.chosen().cloned(),
         };
+
         let newest = history.as_ref().and_then(|history| self.catalog.newest(history)?.snapshot);
         if let Some(history) = history.filter(|history| has_archive(history) || !self.unusable.is_empty()) {
             return Ok(history);
         }
+
         let ignored = self.ignored();
         let error = if ignored.is_empty() || !archived.is_empty() {
             let newest_snapshot = newest.map(|snapshot| escape_control(&snapshot.name));
@@ -188,13 +190,16 @@ impl ArchiveReader {
     /// Returns the contents of a segment's file. The outer error means that the store has failed, and the inner error
     /// that only this file is unusable.
     pub(super) async fn fetch(&self, segment: &StoredSegment) -> Result<Result<Vec<u8>, SegmentFault>, AppError> {
-        if let Some(bucket) = self.catalog.bucket.as_ref().filter(|_| !segment.is_local) {
+        if !segment.is_local
+            && let Some(bucket) = &self.catalog.bucket
+        {
             return match bucket.read(segment).await {
                 Err(error) if error.is_of_one_object() => Ok(Err(SegmentFault::Unreadable(error.why().to_owned()))),
                 read => Ok(read?.ok_or_else(|| SegmentFault::Unreadable("it has been deleted".to_owned()))),
             };
         }
-        let (local, name) = (self.catalog.local.clone(), segment.name.clone());
+        let local = self.catalog.local.clone();
+        let name = segment.name.clone();
         Ok(blocking(move || local.read(&name).map_err(|error| SegmentFault::of_read(&error.source))).await?)
     }
 
@@ -204,7 +209,8 @@ impl ArchiveReader {
         segment: &StoredSegment,
         file: Result<Vec<u8>, SegmentFault>,
     ) -> Result<Result<Segment, SegmentOpenError>, AppError> {
-        let (name, keys) = (segment.name.clone(), self.catalog.keys.clone());
+        let name = segment.name.clone();
+        let keys = self.catalog.keys.clone();
         Ok(blocking(move || keys.open_segment(&name, &file?)).await?)
     }
 

@@ -41,9 +41,12 @@ impl fmt::Display for DiscardedChanges {
 impl ArchiveReader {
     /// Counts the changes after `revision`, for at most about `timeout`. It only reads segments.
     pub async fn changes_after(&mut self, revision: i64, timeout: Duration) -> Result<DiscardedChanges, AppError> {
-        let (filter, begun) = (ChangeFilter::default(), clock::monotonic());
+        let filter = ChangeFilter::default();
+        let begun = clock::monotonic();
         let mut walk = HistoryWalk::new(self, &filter, None, None)?;
-        let (mut counts, mut complete) = (PrefixCounts::default(), true);
+
+        let mut counts = PrefixCounts::default();
+        let mut complete = true;
         while walk.position.revision > revision && begun.elapsed() < timeout {
             match walk.next().await? {
                 None => break,
@@ -58,6 +61,7 @@ impl ArchiveReader {
             }
         }
         complete &= walk.position.revision <= revision;
+
         let PrefixSummary { prefixes, other_changes } = counts.summarize(MAX_PREFIXES);
         let prefixes =
             prefixes.into_iter().map(|(key, changes)| PrefixChanges { prefix: shortened_key(&key), changes });

@@ -150,13 +150,16 @@ impl Replay<'_> {
             position += 1;
             see(position - 1, &change, key, value).map(|()| change.record.revision.main)
         };
-        let (mut last, mut hasher) = (self.summary.revision, RevisionHasher::default());
+
+        let mut last = self.summary.revision;
+        let mut hasher = RevisionHasher::default();
         self.each_pair(b"key", |key, value| {
             if visit(key, value)? == last {
                 hasher.add(key, value);
             }
             self.advance(key.len() + value.len())
         })?;
+
         // A compaction may have removed some records of the base's last revision.
         let is_complete = last > 1 && self.summary.compact_revision < Some(last);
         let mut digest: Option<RevisionDigest> = is_complete.then(|| hasher.finish());
@@ -168,14 +171,17 @@ impl Replay<'_> {
             scope.spawn(move || self.segments.iter().try_for_each(send));
             for (index, read) in decoded.into_iter().enumerate() {
                 let (segment, size) = read.map_err(|why| ReplayError::Segment(index, why))?;
+
                 let differs = digest.take().zip(segment.digest(last)).is_some_and(|(ours, theirs)| ours != theirs);
                 if differs || segment.revision(last + 1).is_none() {
                     let why = format!("it does not continue the history up to revision {last}");
                     return Err(ReplayError::Segment(index, SegmentFault::Damaged(why).into()));
                 }
+
                 for revision in (last + 1..=self.target).map_while(|revision| segment.revision(revision)) {
                     revision.records().try_for_each(|(key, value)| visit(key, value).map(drop))?;
-                    (last, result.time) = (revision.revision, Some(revision.time));
+                    last = revision.revision;
+                    result.time = Some(revision.time);
                 }
                 digest = segment.digest(last);
                 result.lease_ttls.extend(segment.leases());
@@ -183,6 +189,7 @@ impl Replay<'_> {
             }
             Ok(())
         })?;
+
         if self.digest.zip(digest.as_ref()).is_some_and(|(expected, found)| expected != found) {
             let why = SegmentFault::Damaged(format!("it has a different history at revision {last}"));
             return Err(self
@@ -194,12 +201,14 @@ impl Replay<'_> {
         if last != self.target {
             return Err(ArchiveError::Damaged(vec![format!("the changes end at revision {last}")]).into());
         }
+
         Ok(result)
     }
 
     /// Finds the records that a newer record of the same key has replaced by the compact revision.
     fn find_superseded(&self) -> Result<SupersededRecords, ReplayError> {
-        let (mut superseded, hasher) = (SupersededRecords::default(), KeyHasher::default());
+        let mut superseded = SupersededRecords::default();
+        let hasher = KeyHasher::default();
         let mut shard = self.compact.map(|_| KeyShard::ALL);
         while let Some(current) = shard {
             let mut newest = NewestRecords::new(MAX_TRACKED_KEYS, current);
@@ -219,12 +228,17 @@ impl Replay<'_> {
     pub(super) fn write(&self, path: &Path) -> Result<ReplayFacts, ReplayError> {
         let superseded = self.find_superseded()?;
         let file = durable::create(path, PRIVATE_FILE_MODE)?;
-        let (writer, written_back) = (BulkWriter::new(&file).on("write", path)?, self.writes_back.then_some(&file));
+        let writer = BulkWriter::new(&file).on("write", path)?;
+        let written_back = self.writes_back.then_some(&file);
         let mut output = Output { writer, written_back, path, unchecked: SPACE_CHECK_BYTES };
+
         let stored = self.database()?.top_level().map_err(|error| self.read_error(error))?;
         let mut buckets: BTreeSet<String> = stored.keys().map(|name| String::from_utf8_lossy(name).into()).collect();
         buckets.extend(["key", "lease", "meta"].map(str::to_owned));
-        let (mut facts, mut pass, mut used_leases) = (ReplayFacts::default(), PassResult::default(), BTreeSet::new());
+
+        let mut facts = ReplayFacts::default();
+        let mut pass = PassResult::default();
+        let mut used_leases = BTreeSet::new();
         // The bucket `key` sorts before the bucket `lease`, which depends on it.
         for bucket in &buckets {
             if bucket == "key" {
@@ -240,6 +254,7 @@ impl Replay<'_> {
                     if !is_current && revision <= self.compact {
                         return Ok(());
                     }
+
                     if change.lease != 0 {
                         used_leases.insert(change.lease);
                     }
@@ -252,6 +267,7 @@ impl Replay<'_> {
                     pairs.insert(key.to_vec(), value.to_vec());
                     Ok(())
                 })?;
+
                 if bucket == "lease" {
                     facts.guessed_leases = add_leases(&mut pairs, &used_leases, &pass.lease_ttls);
                 } else if let ("meta", Some(compact)) = (bucket.as_str(), self.compact) {
@@ -260,8 +276,10 @@ impl Replay<'_> {
                 }
                 pairs.iter().try_for_each(|(key, value)| output.pair(key, value))?;
             }
+
             output.writer.end_bucket(bucket).on("write", path)?;
         }
+
         output.writer.finish().on("write", path)?;
         Ok(facts)
     }

@@ -114,13 +114,16 @@ impl ArchiveReader {
         progress: &'a mut StepProgress<'a>,
     ) -> BoxFuture<'a, Result<ReplayedSnapshot, AppError>> {
         Box::pin(async move {
-            let (mut key_missing, mut downloads) = (None, SegmentDownloads::create(&options.dir)?);
+            let mut key_missing = None;
+            let mut downloads = SegmentDownloads::create(&options.dir)?;
+
             for _ in 0..MAX_ATTEMPTS {
                 // Without a damaged base, the segments after the base before it are needed too.
                 self.catalog.list_around(point).await?;
                 let Some(base) = choose_base(self.index(), point).cloned() else {
                     return Err(key_missing.unwrap_or_else(|| self.unreachable(shown, point)));
                 };
+
                 match self.attempt(&base, point, options, &mut downloads, progress).await {
                     Ok((mut replayed, unsigned)) => {
                         self.add_signature_note(unsigned);
@@ -146,6 +149,7 @@ impl ArchiveReader {
                     Err(AttemptError::Other(failure)) => return Err(failure),
                 }
             }
+
             let unusable = self.unusable_files().map(AppError::from);
             Err(key_missing.or(unusable).unwrap_or_else(|| self.unreachable(shown, point)))
         })
@@ -158,7 +162,8 @@ impl ArchiveReader {
         options: &ReplayOptions,
         progress: &mut ReplayProgress<'_>,
     ) -> Result<BaseFile, AppError> {
-        let Some(bucket) = self.catalog.bucket.as_ref().filter(|_| !base.is_local) else {
+        let bucket = if base.is_local { None } else { self.catalog.bucket.as_ref() };
+        let Some(bucket) = bucket else {
             let path = self.catalog.local.base_path(base);
             let manifest = list::at(&path).and_then(|listed| listed.manifest).unwrap_or_default();
             return Ok(BaseFile {
@@ -223,12 +228,14 @@ impl ArchiveReader {
             if matches!(verified, Err(AttemptError::Base(_))) {
                 found.source.record_if_corrupt().await;
             }
+
             let (VerifiedFile { file, verified: VerifiedSnapshot { sha256, .. } }, ()) = verified?;
             // An open file outlives its name, so a walk only ever keeps one download. If the removal fails, as it can
             // on NFS, the caller still removes the whole directory later.
             let _ = durable::remove_dir_all(&options.dir.join(INPUT_DIR));
             Ok((file, self.unsigned_note(Some((base, &found.manifest)), &[]).or(found.replaced_note(base, &sha256))))
         };
+
         match open.await {
             Ok((file, unsigned)) => {
                 self.add_signature_note(unsigned);
@@ -262,7 +269,8 @@ impl ArchiveReader {
         let download = base_download + cover.iter().filter(|one| downloads.lacks(one)).map(|one| one.size).sum::<u64>();
         check_space(&options.dir, download)?;
         durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
-        let (of_base, of_segments) = (AtomicU64::new(0), AtomicU64::new(0));
+        let of_base = AtomicU64::new(0);
+        let of_segments = AtomicU64::new(0);
         let mut base_progress = |done, _| of_base.store(done, Ordering::Relaxed);
         // Neither download is abandoned if the other fails, because the next attempt reuses the files.
         let fetching = future::join(
@@ -271,7 +279,8 @@ impl ArchiveReader {
         );
         let downloaded = || (of_base.load(Ordering::Relaxed) + of_segments.load(Ordering::Relaxed)).min(download);
         let (found, segments) = with_progress(fetching, || progress(FetchStep::Download, downloaded(), download)).await;
-        let ((found, signed_sha256), segments) = (found?, segments?);
+        let (found, signed_sha256) = found?;
+        let segments = segments?;
         let total = found.manifest.database_size + cover.iter().map(|one| one.size).sum::<u64>();
         let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
 
@@ -291,7 +300,9 @@ impl ArchiveReader {
             prefix: options.prefix.clone(),
             usage: options.usage,
         };
-        let (to, worker_job, revision) = (path.clone(), job.0.clone(), base.revision);
+        let to = path.clone();
+        let worker_job = job.0.clone();
+        let revision = base.revision;
         let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
         // A replay reads its input twice.
         let done = with_progress(working, || progress(FetchStep::Replay, (job.0.done() / 2).min(total), total)).await?;
@@ -309,7 +320,7 @@ impl ArchiveReader {
         let time_ms = facts.time.map_or(base.created_ms, |time| time.ms);
         // After a rotation, the base's seal has revoked CAs or a revoked token. A restore then uses the seal in the
         // data.
-        let seal = self.catalog.keys.seal_of(&found.manifest).filter(|_| !facts.has_replaced_seal);
+        let seal = if facts.has_replaced_seal { None } else { self.catalog.keys.seal_of(&found.manifest) };
         let manifest = describe_result(Manifest { seal, ..found.manifest }, &open.verified, time_ms)?;
         manifest.write(&options.dir)?;
         let when = if facts.time.is_none_or(|time| time.is_late) { "from before" } else { "as of" };
@@ -365,8 +376,10 @@ const INPUT_DIR: &str = "inputs";
 
 /// Returns the manifest of a replayed snapshot. It has the origin and the seal of the base's manifest.
 fn describe_result(base: Manifest, verified: &VerifiedSnapshot, time_ms: u64) -> Result<Manifest, AppError> {
-    let (path, inspection) = (&verified.path, &verified.inspection);
+    let path = &verified.path;
+    let inspection = &verified.inspection;
     let found = std::fs::metadata(path).on("stat", path)?;
+
     Ok(Manifest {
         name: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         size: verified.stored_size,

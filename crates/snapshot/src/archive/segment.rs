@@ -54,7 +54,9 @@ impl RevisionHasher {
 
     /// Returns the digest of the revision that consists of `changes`.
     pub fn of<'a>(changes: impl Iterator<Item = KeyChange<'a>>) -> RevisionDigest {
-        let (mut hasher, mut key, mut value) = (Self::default(), Vec::new(), Vec::new());
+        let mut hasher = Self::default();
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         for change in changes {
             keyspace::encode(&change, &mut key, &mut value);
             hasher.add(&key, &value);
@@ -125,7 +127,9 @@ impl SegmentBuilder {
         self.body.extend_from_slice(&self.name.last_ms.to_be_bytes());
         self.body.push(u8::from(time.is_late));
         self.body.extend_from_slice(&[0; 4]);
-        let (start, mut key, mut value) = (self.body.len(), Vec::new(), Vec::new());
+        let start = self.body.len();
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         for change in changes {
             keyspace::encode(&change, &mut key, &mut value);
             append_record(&mut self.body, &key, &value);
@@ -178,7 +182,8 @@ impl SegmentBuilder {
         if header.len() + self.body.len() + CHECKSUM_BYTES > MAX_SEGMENT_BYTES {
             return Err(io::Error::other("a single revision is larger than the limit of 512 MiB"));
         }
-        let (mut encoder, mut checksum) = (zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?, Context::new(&SHA256));
+        let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
+        let mut checksum = Context::new(&SHA256);
         for part in [&header, &self.body] {
             checksum.update(part);
             encoder.write_all(part)?;
@@ -303,15 +308,18 @@ impl Segment {
         struct Versioned {
             version: u32,
         }
+
         let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
         if serde_json::from_slice(line).is_ok_and(|Versioned { version }| version > SEGMENT_VERSION) {
             return Err(SegmentFault::Unreadable("it was written by a newer version of quorate".to_owned()));
         }
+
         let header: SegmentHeader = serde_json::from_slice(line).map_err(|_| damage("its header is malformed"))?;
         let has_valid_leases = header.leases.values().all(|ttl| (1..=MAX_LEASE_TTL).contains(ttl));
         if !has_valid_leases || header.first < 1 || header.last > keyspace::MAX_REVISION {
             return Err(damage("its header is malformed"));
         }
+
         let mut rest = bytes.get(line.len() + 1..).unwrap_or_default();
         let mut revisions: Vec<(RevisionTime, Range<usize>)> = Vec::new();
         for revision in header.first..=header.last {
@@ -319,11 +327,13 @@ impl Segment {
                 rest.split_first_chunk::<TIMESTAMP_BYTES>().ok_or(damage("it is truncated"))?;
             let time = RevisionTime { ms: u64::from_be_bytes(*time), is_late: flags & 1 == 1 };
             rest = after;
+
             let records = take_field(&mut rest).ok_or(damage("it is truncated"))?;
             ArchivedRevision { revision, time, records }.validate()?;
             let end = bytes.len() - rest.len();
             revisions.push((time, end - records.len()..end));
         }
+
         if !rest.is_empty() || revisions.is_empty() || !revisions.is_sorted_by_key(|(time, _)| time.ms) {
             return Err(damage("its revisions do not match its header"));
         }
@@ -344,7 +354,10 @@ impl Segment {
     /// Returns the digest of `revision`, if it is in this segment or is known to precede it.
     #[must_use]
     pub fn digest(&self, revision: i64) -> Option<RevisionDigest> {
-        let previous = || self.header.previous.clone().filter(|_| revision + 1 == self.header.first);
+        let previous = || {
+            let digest = self.header.previous.as_ref()?;
+            (revision + 1 == self.header.first).then(|| digest.clone())
+        };
         self.revision(revision).map(|found| found.digest()).or_else(previous)
     }
 

@@ -38,7 +38,9 @@ impl ValueSpool {
 
     /// Adds `change`, which is the last write to a key before the revision `deleted_in`.
     pub(super) fn push(&mut self, deleted_in: i64, change: &KeyChange<'_>) -> Result<(), WriteError> {
-        let (mut entry, mut key, mut value) = (deleted_in.to_be_bytes().to_vec(), Vec::new(), Vec::new());
+        let mut entry = deleted_in.to_be_bytes().to_vec();
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         keyspace::encode(change, &mut key, &mut value);
         append_record(&mut entry, &key, &value);
         self.file.write_all(&entry).on("write a temporary file in", &self.dir)
@@ -51,7 +53,9 @@ impl ValueSpool {
 
     fn each(&self, mut see: impl FnMut(i64, &KeyChange<'_>) -> WalkFlow) -> Result<(), BrowseError> {
         let mut file = BufReader::with_capacity(BUFFER_BYTES, self.file.get_ref());
-        let (mut deleted_in, mut key, mut value) = ([0; 8], Vec::new(), Vec::new());
+        let mut deleted_in = [0; 8];
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         let mut read = || {
             file.rewind()?;
             while !file.fill_buf()?.is_empty() {
@@ -76,7 +80,8 @@ impl ValueSpool {
     ) -> Result<BTreeMap<Vec<u8>, SnapshotValue>, BrowseError> {
         // Appending fills the map's nodes, which inserting would leave half empty. The batches grow with the map,
         // because each append rebuilds it.
-        let (mut keys, mut batch) = (BTreeMap::new(), BTreeMap::new());
+        let mut keys = BTreeMap::new();
+        let mut batch = BTreeMap::new();
         self.each(|deleted_in, change| {
             if is_selected(change.record.key, deleted_in) {
                 batch.insert(change.record.key.to_vec(), SnapshotValue::from_change(change, detail));

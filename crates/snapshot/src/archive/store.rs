@@ -244,7 +244,8 @@ impl BucketArchive {
 
     /// Lists the segments of `timeline` that end at the revision `from` or later, without checking their signatures.
     pub(crate) fn pages(&self, timeline: &Timeline, from: i64) -> SegmentPages {
-        let (folder, after) = (self.key(&format!("{timeline}/")), self.key(&format!("{timeline}/{from:019}")));
+        let folder = self.key(&format!("{timeline}/"));
+        let after = self.key(&format!("{timeline}/{from:019}"));
         SegmentPages { objects: self.0.bucket.stream_after(&folder, after), root: self.key(""), cold: Vec::new() }
     }
 
@@ -260,7 +261,8 @@ impl BucketArchive {
         from: i64,
         known: KnownFiles,
     ) -> Result<ArchiveListing, AppError> {
-        let (mut listing, mut pages) = (UncheckedListing::default(), self.pages(timeline, from));
+        let mut listing = UncheckedListing::default();
+        let mut pages = self.pages(timeline, from);
         while let Some(page) = pages.next().await? {
             listing.segments.extend(page);
             check_segment_count(listing.segments.len())?;
@@ -290,7 +292,8 @@ impl BucketArchive {
     /// Downloads a segment. Returns `None` if it no longer exists, or is larger than any segment.
     pub fn read<'a>(&'a self, segment: &'a StoredSegment) -> BoxFuture<'a, Result<Option<Vec<u8>>, S3Error>> {
         Box::pin(async move {
-            let (bucket, key) = (&self.0.bucket, self.key(&segment.name.path()));
+            let bucket = &self.0.bucket;
+            let key = self.key(&segment.name.path());
             if segment.size <= MAX_SINGLE_READ_BYTES {
                 return bucket.read(&key).await;
             }
@@ -299,7 +302,8 @@ impl BucketArchive {
                 Err(error) if error.kind != S3ErrorKind::NoObject => return Err(error),
                 _ => return Ok(None),
             };
-            let (mut stream, mut bytes) = (download::stream(bucket, &object).await?, Vec::new());
+            let mut stream = download::stream(bucket, &object).await?;
+            let mut bytes = Vec::new();
             while let Some(chunk) = stream.next().await? {
                 bytes.extend_from_slice(&chunk);
             }
@@ -334,7 +338,8 @@ impl BucketArchive {
             let manifest = list::at(&path).and_then(|listed| listed.manifest);
             manifest.ok_or(io::Error::from(io::ErrorKind::NotFound)).on("read the manifest of", &path)
         });
-        let (manifest, bucket) = (found.await??, self.bases().bucket);
+        let manifest = found.await??;
+        let bucket = self.bases().bucket;
         let sent = send_snapshot(&bucket, &dir, &manifest, notify, &Arc::default()).await?;
         listing::write_manifest(&bucket, &manifest, &sent).await?;
         Ok(BaseSnapshot { is_local: false, is_archive_base: true, ..base.clone() })

@@ -42,9 +42,11 @@ pub fn complete_timeline(
     end: &ArchivePoint,
     read: impl Fn(i64) -> Result<RecentRecords, AppError>,
 ) -> Result<(), AppError> {
-    let (index, keys) = (local.list()?.index, BackupKeys::load());
+    let index = local.list()?.index;
+    let keys = BackupKeys::load();
     let newest = index.segments_of(&end.timeline).max_by_key(|segment| segment.name.last).map(|segment| &segment.name);
     let Some(newest) = newest.filter(|name| name.last < end.revision) else { return Ok(()) };
+
     let begin = |after, previous| SegmentBuilder::new(end.timeline.clone(), node.to_owned(), after + 1, previous);
     let mut overlap = begin(newest.last - 1, None);
     extend(&mut overlap, &read(newest.last - 1)?, newest.last);
@@ -54,6 +56,7 @@ pub fn complete_timeline(
     if both.is_some_and(|(archived, stored)| keys.differs(&archived, &stored) == Some(true)) {
         return Ok(());
     }
+
     let mut segment = begin(newest.last, stored);
     extend(&mut segment, &read(newest.last)?, end.revision);
     if segment.size() > 0 {
@@ -61,5 +64,6 @@ pub fn complete_timeline(
         let encoded = segment.encode([].into()).and_then(|bytes| ProtectedSegment::new(&segment, bytes, &protection));
         local.write(&encoded.on("write a segment in", &local.root())?)?;
     }
+
     Ok(())
 }

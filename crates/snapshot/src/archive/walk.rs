@@ -120,11 +120,13 @@ impl<'a> HistoryWalk<'a> {
     ) -> Result<Self, AppError> {
         let timeline = reader.select(filter.timeline.as_ref(), "the list of changes")?.head;
         let revision = reader.index().last_revision(&timeline).unwrap_or(0);
-        let (end_ms, now_ms) = (reader.index().last_written_ms(&timeline), clock::unix_millis(clock::now()));
+        let end_ms = reader.index().last_written_ms(&timeline);
+        let now_ms = clock::unix_millis(clock::now());
+
         let is_open_ended =
             filter.timeline.is_none() && *filter.revisions.end() > revision && *filter.times.end() >= end_ms;
         let is_behind = |live: &&ClusterHead| live.cluster_id != timeline.cluster_id || live.revision > revision;
-        let behind = live.filter(|_| is_open_ended).filter(is_behind).map(|live| {
+        let behind = live.filter(|live| is_open_ended && is_behind(live)).map(|live| {
             let is_same = live.cluster_id == timeline.cluster_id;
             HistoryGap {
                 kind: GapKind::Behind,
@@ -135,6 +137,7 @@ impl<'a> HistoryWalk<'a> {
                 to_ms: now_ms,
             }
         });
+
         let position = ArchivePoint { timeline, revision };
         let mut walk = Self {
             reader,
@@ -154,6 +157,7 @@ impl<'a> HistoryWalk<'a> {
             timelines_left: MAX_TIMELINES,
             bytes_read: 0,
         };
+
         walk.enter(position);
         Ok(walk)
     }
@@ -180,7 +184,8 @@ impl<'a> HistoryWalk<'a> {
 
     /// Continues at `point`, or at the end of the period if that is earlier.
     fn enter(&mut self, point: ArchivePoint) {
-        let (until_ms, intervals) = (*self.filter.times.end(), self.reader.catalog.intervals(&point.timeline));
+        let until_ms = *self.filter.times.end();
+        let intervals = self.reader.catalog.intervals(&point.timeline);
         let revision = point.revision.min(*self.filter.revisions.end()).min(intervals.last_before(until_ms));
         self.position.timeline = point.timeline;
         let is_later = self.began_ms() > until_ms.saturating_add(CLOCK_TOLERANCE_MS);
@@ -192,6 +197,7 @@ impl<'a> HistoryWalk<'a> {
         if let Some(gap) = self.behind.take() {
             return Ok(Some(WalkStep::Gap(gap)));
         }
+
         while self.timelines_left > 0 {
             let at_base = self.reader.base_from(&self.position).filter(|base| base.revision == self.position.revision);
             if let Some(base) = at_base {
@@ -200,6 +206,7 @@ impl<'a> HistoryWalk<'a> {
                     return Ok(Some(WalkStep::Base));
                 }
             }
+
             if self.position.revision <= self.floor() {
                 self.leave_timeline();
             } else if let Some(size) = Box::pin(self.announce_segment()).await? {
@@ -212,6 +219,7 @@ impl<'a> HistoryWalk<'a> {
                 return Ok(Some(step));
             }
         }
+
         Ok(None)
     }
 
@@ -272,7 +280,8 @@ impl<'a> HistoryWalk<'a> {
         loop {
             let floor = self.plan_segments().await?;
             if self.fetched.is_empty() {
-                let (limit, mut bytes) = (self.bytes_read.max(MIN_READ_AHEAD_BYTES), 0);
+                let limit = self.bytes_read.max(MIN_READ_AHEAD_BYTES);
+                let mut bytes = 0;
                 let fitting = self.planned.iter().rev().take(MAX_CONCURRENT_READS).take_while(|stored| {
                     bytes += stored.size;
                     bytes <= limit
@@ -282,6 +291,7 @@ impl<'a> HistoryWalk<'a> {
                 let files = join_all(batch.iter().map(|stored| self.reader.fetch(stored))).await;
                 self.fetched = batch.into_iter().zip(files.into_iter().collect::<Result<Vec<_>, _>>()?).collect();
             }
+
             // Segments overlap, so a newer segment may have covered all of this one.
             let Some((stored, file)) = self.fetched.pop_if(|(stored, _)| stored.name.last >= last) else {
                 return Ok(None);
@@ -289,6 +299,7 @@ impl<'a> HistoryWalk<'a> {
             if stored.name.first > last {
                 continue;
             }
+
             let is_continued = |segment: &Segment| self.digest.is_none() || self.digest == segment.digest(last);
             match self.reader.decode(&stored, file).await? {
                 Ok(segment) if !is_continued(&segment) => {
@@ -299,13 +310,15 @@ impl<'a> HistoryWalk<'a> {
                 Ok(segment) => return Ok(Some(self.deliver(&stored, segment, floor))),
                 Err(why) => self.reader.discard(&stored, &why)?,
             }
+
             self.planned.clear();
             self.fetched.clear();
         }
     }
 
     fn deliver(&mut self, stored: &StoredSegment, segment: Segment, floor: i64) -> ChangeChunk {
-        let (first, last) = (stored.name.first.max(floor + 1), self.position.revision);
+        let first = stored.name.first.max(floor + 1);
+        let last = self.position.revision;
         self.latest_ms = segment.revision(first).map_or(self.latest_ms, |oldest| oldest.time.ms);
         (self.position.revision, self.digest) = (first - 1, segment.digest(first - 1));
         self.reader.add_signature_note(self.reader.unsigned_note(None, std::slice::from_ref(stored)));
@@ -331,7 +344,7 @@ impl<'a> HistoryWalk<'a> {
             }
             self.opened = None;
             let open = Box::pin(self.reader.open_base(&base, access.options, access.progress)).await?;
-            let expected = self.digest.as_ref().filter(|_| base.revision == self.position.revision);
+            let expected = if base.revision == self.position.revision { self.digest.as_ref() } else { None };
             let found = expected.and_then(|_| open.as_ref()?.last_digest());
             if found.is_some() && found.as_ref() != expected {
                 self.reader.discard_base(&base, format!("{} has a different history", base.name));
@@ -349,8 +362,10 @@ impl<'a> HistoryWalk<'a> {
             self.jump_to(before);
             return Ok(None);
         }
+
         let ArchivePoint { timeline, revision: last } = self.position.clone();
-        let (floor, index) = (self.floor(), self.reader.index());
+        let floor = self.floor();
+        let index = self.reader.index();
         let of_segments = index.segments_of(&timeline).map(|segment| (segment.name.last, segment.name.last_ms));
         let ends = of_segments.chain(index.bases_of(&timeline).map(|base| (base.revision, base.created_ms)));
         let below = ends.filter(|(revision, _)| (floor..last).contains(revision)).max();
@@ -359,15 +374,21 @@ impl<'a> HistoryWalk<'a> {
             self.jump_to(resumes_at);
             return Ok(None);
         }
+
         let (oldest, is_bumped) =
             self.open_base().await?.map_or((last, false), |open| (open.oldest, open.begins_with_bump));
-        if let Some((open, access)) = self.opened.as_ref().zip(self.access.as_ref()).filter(|_| oldest < last) {
+        if oldest < last
+            && let Some(open) = &self.opened
+            && let Some(access) = &self.access
+        {
             let history = open.history(oldest.max(resumes_at) + 1..=last, access.is_wanted)?;
-            let (first, time) = (history.first, RevisionTime { ms: self.latest_ms, is_late: true });
+            let first = history.first;
+            let time = RevisionTime { ms: self.latest_ms, is_late: true };
             self.jump_to(first - 1);
             let source = ChunkSource::Base(history, time);
             return Ok(Some(WalkStep::Changes(ChangeChunk { timeline, first, last, source })));
         }
+
         // The bump that began a later timeline says nothing about this timeline.
         let is_bumped = is_bumped && self.opened.as_ref().is_some_and(|open| open.base.timeline == timeline);
         let has_parent = self.parent().is_some();
@@ -376,8 +397,9 @@ impl<'a> HistoryWalk<'a> {
         if is_bumped && below.is_none() && (has_parent || !has_earlier) {
             return Ok(None);
         }
+
         let kind = if below.is_some() || has_parent { GapKind::Missing } else { GapKind::Start };
-        let first = below.filter(|_| !is_bumped).map(|_| resumes_at + 1);
+        let first = (below.is_some() && !is_bumped).then(|| resumes_at + 1);
         let from_ms = if kind == GapKind::Start { 0 } else { from_ms };
         Ok(Some(WalkStep::Gap(HistoryGap { kind, timeline, first, last, from_ms, to_ms: self.latest_ms })))
     }

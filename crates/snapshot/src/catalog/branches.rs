@@ -73,7 +73,9 @@ impl Catalog {
         snapshot: &ListedSnapshot,
         is_remote: bool,
     ) -> Result<(), AppError> {
-        let (Some(timeline), Some(manifest)) = (self.timeline_of(snapshot), &snapshot.manifest) else { return Ok(()) };
+        let Some(timeline) = self.timeline_of(snapshot) else { return Ok(()) };
+        let Some(manifest) = &snapshot.manifest else { return Ok(()) };
+
         let point = ArchivePoint { timeline, revision: manifest.revision };
         if self.choice.candidates().iter().any(|own| self.graph.is_diverged(&self.facts, own, &point)) {
             return Err(DivergedSnapshot(escape_control(&snapshot.name)).into());
@@ -87,13 +89,16 @@ impl Catalog {
 
     /// Returns what `segment` reveals about `revision`. A damaged file is reported when it is needed for a replay.
     async fn evidence_in(&self, segment: &StoredSegment, revision: i64) -> Result<Option<RevisionEvidence>, AppError> {
-        let (name, keys, local) = (segment.name.clone(), self.keys.clone(), self.local.clone());
+        let name = segment.name.clone();
+        let keys = self.keys.clone();
+        let local = self.local.clone();
         if name.last == revision && keys.former.is_empty() && keys.check_segment_signature(&name).is_valid() {
             return Ok(Some(RevisionEvidence::EndOf(name)));
         }
-        let downloaded = match self.bucket.as_ref().filter(|_| !segment.is_local) {
-            Some(bucket) => Some(bucket.read(segment).await?.unwrap_or_default()),
-            None => None,
+
+        let downloaded = match &self.bucket {
+            Some(bucket) if !segment.is_local => Some(bucket.read(segment).await?.unwrap_or_default()),
+            _ => None,
         };
         let read = move || keys.evidence(&name, &downloaded.or_else(|| local.read(&name).ok())?, revision);
         Ok(blocking(read).await?)
@@ -111,7 +116,8 @@ impl Catalog {
 
     /// Returns the segments that have other changes at `revision` than `segment` has or continues.
     async fn contradicting(&self, segment: &StoredSegment, revision: i64) -> Result<Vec<StoredSegment>, AppError> {
-        let (all, mut found) = (self.versions_of(&segment.name.timeline, revision), Vec::new());
+        let all = self.versions_of(&segment.name.timeline, revision);
+        let mut found = Vec::new();
         if all.len() > 1
             && let Some(own) = self.evidence_in(segment, revision).await?
         {
@@ -170,6 +176,7 @@ impl Catalog {
     /// Fails if two writers disagree at or before `point`, which quorate has chosen.
     pub(crate) async fn refuse_mixed(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
         let ArchivePoint { timeline, revision } = point;
+
         // One writer's snapshot would otherwise hide where the other writer has stopped.
         let intervals = self.intervals(timeline);
         let mut base = intervals.around_revision(*revision).map_or(0, |after| *after.start());
@@ -181,6 +188,7 @@ impl Catalog {
                 base = *earlier.start();
             }
         }
+
         let mut records = self.settings_records.iter().map(|known| &known.record);
         if !records.any(|record| record.timeline == *timeline && record.machine.is_some()) {
             let since_ms = self.written_ms(point).saturating_sub(MAX_SEARCHED_AGE_MS);
@@ -188,11 +196,13 @@ impl Catalog {
             let oldest = recent.map(|one| one.revision).fold(base, i64::min);
             self.list_range(timeline, &(*intervals.ending_with(oldest).start()..=base)).await?;
         }
+
         let ends = self.disputed_ends(timeline).await?;
         if ends.iter().any(|end| end <= revision) || (!ends.is_empty() && self.is_disputed(timeline, *revision).await?)
         {
             return Err(self.mixed_error(timeline, ends).await);
         }
+
         Ok(())
     }
 
@@ -204,19 +214,23 @@ impl Catalog {
 
     /// Drops the segments that do not lead to `point`, which the operator has named.
     pub(crate) async fn keep_branch_of(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
-        let (timeline, mut revision) = (&point.timeline, point.revision);
+        let timeline = &point.timeline;
+        let mut revision = point.revision;
         let ends = self.disputed_ends(timeline).await?;
         if ends.is_empty() || self.versions_of(timeline, revision).is_empty() {
             return Ok(());
         }
+
         // A base can be from either writer, and the replay only notices that if it applies a segment to it.
         if self.is_disputed(timeline, revision).await? {
             self.facts.index.bases.retain(|base| base.timeline != *timeline || base.revision != revision);
             self.list_around(point).await?;
         }
+
         let Some(mut kept) = self.selected_by(timeline, revision).await? else {
             return Err(self.mixed_error(timeline, ends).await);
         };
+
         let mut branch = std::collections::HashSet::new();
         loop {
             revision = kept.name.first - 1;
@@ -228,6 +242,7 @@ impl Catalog {
             };
             kept = earlier.clone();
         }
+
         self.facts.index.segments.retain(|one| one.name.timeline != *timeline || branch.contains(&one.name));
         Ok(())
     }

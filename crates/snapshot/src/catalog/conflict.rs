@@ -28,23 +28,34 @@ diagnostic! { ConflictProblem {
 impl Catalog {
     /// Returns a warning if a clone may have written `point`.
     pub(crate) fn copy_note(&self, point: &ArchivePoint) -> Option<String> {
-        let history = self.choice.chosen().filter(|_| self.bucket.is_some())?;
-        let revision = self.graph.shared_before_copy(history, point)?.revision;
-        Some(format!("another copy of the cluster may have written the changes after revision {revision}"))
+        let history = self.choice.chosen()?;
+        if self.bucket.is_some()
+            && let Some(shared) = self.graph.shared_before_copy(history, point)
+        {
+            let revision = shared.revision;
+            return Some(format!("another copy of the cluster may have written the changes after revision {revision}"));
+        }
+        None
     }
 
     /// Returns the revision after which the viewer's writes differ from those that lead to `point`, if `point` is on
     /// another timeline of the same cluster ID.
     pub(crate) fn shared_revision(&self, point: &ArchivePoint) -> Option<i64> {
-        let (own, other) = (self.viewer.timeline.as_ref()?, &point.timeline);
+        let own = self.viewer.timeline.as_ref()?;
+        let other = &point.timeline;
+        if own == other || own.cluster_id != other.cluster_id {
+            return None;
+        }
+
         let start_of = |timeline: &Timeline| {
             let bases = self.facts.index.bases_of(timeline).map(|base| base.revision);
             bases.chain(self.graph.summary(timeline).diverged_from().map(|shared| shared.revision)).min()
         };
         let is_parent =
             self.graph.summary(own.max(other)).diverged_from().is_none_or(|one| one.timeline == *own.min(other));
-        let starts = start_of(own.max(other)).into_iter().chain(start_of(own.min(other)).filter(|_| !is_parent));
-        starts.chain([point.revision]).min().filter(|_| own != other && own.cluster_id == other.cluster_id)
+        let earlier_start = if is_parent { None } else { start_of(own.min(other)) };
+        let starts = start_of(own.max(other)).into_iter().chain(earlier_start);
+        starts.chain([point.revision]).min()
     }
 
     /// Returns a report for each conflict of the cluster whose history is `own`.
@@ -52,18 +63,22 @@ impl Catalog {
     pub fn conflicts(&self, own: &History, invocation: &CliInvocation) -> Vec<ErrorReport> {
         let report = |HistoryConflict { cause, other }| {
             let newest = self.newest(&other)?;
+
             // Without the bucket, a clone only sees the past that it shares with its original.
             let is_shared = self.shared_revision(&newest.point) == Some(newest.point.revision);
             if self.bucket.is_none() && (cause == DivergenceCause::Copied || is_shared) {
                 return None;
             }
+
             // A copy may still be writing.
             let is_growing = cause == DivergenceCause::Copied && newest.is_archived;
             let name = if is_growing { format!("@latest:{}", newest.point.timeline) } else { exact_name(&newest) };
             let end = format!("up to revision {} at {}", newest.point.revision, zoned_second(newest.time_ms));
+
             let abandon = invocation.action(&["backups", "abandon", &other.head.to_string()]);
             let abandon = abandon.when(ActionCondition::KeepThisSide);
             let restore = invocation.restore_action(&[&name]).when(ActionCondition::KeepOtherSide);
+
             Some(ErrorReport::of(&match cause {
                 DivergenceCause::WentBack => {
                     let text = format!(
@@ -81,6 +96,7 @@ impl Catalog {
                 }
             }))
         };
+
         self.graph.conflicts(own).into_iter().filter_map(report).collect()
     }
 }

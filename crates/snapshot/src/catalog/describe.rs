@@ -65,8 +65,10 @@ diagnostic!(NotNewest => NewestStateMissing(
 /// Returns a name that always refers to `point`: the name of a snapshot, or `@REVISION:TIMELINE`.
 #[must_use]
 pub fn exact_name(point: &RestorablePoint) -> String {
-    let snapshot = point.snapshot.as_ref().filter(|_| !point.is_archived);
-    snapshot.map_or_else(|| point.point.to_string(), |snapshot| escape_control(&snapshot.name))
+    match &point.snapshot {
+        Some(snapshot) if !point.is_archived => escape_control(&snapshot.name),
+        _ => point.point.to_string(),
+    }
 }
 
 fn abandon_command(timeline: &Timeline) -> String {
@@ -96,7 +98,8 @@ impl Catalog {
     /// nothing newer is known.
     #[must_use]
     pub fn shortfall(&self, history: &History, point: &ArchivePoint, data: &str) -> Option<ErrorReport> {
-        let (data, revision) = (data.to_owned(), point.revision);
+        let data = data.to_owned();
+        let revision = point.revision;
         Some(ErrorReport::of(&match self.graph.shortfall(&self.facts, history, point)? {
             BackupShortfall::Discarded => NotNewest::Discarded { data, head: self.describe_timeline(&history.head) },
             BackupShortfall::Gap { known } if known.timeline == point.timeline => {
@@ -174,9 +177,10 @@ impl Catalog {
         let snapshots =
             self.facts.snapshots.iter().filter(|one| !one.is_damaged && !one.is_archive_base && !one.is_safety_copy);
         let placed = snapshots.filter_map(|one| Some(((self.graph.position_in(history, one)?, one.created_ms), one)));
-        let snapshot = placed.max_by_key(|(order, _)| *order).filter(|_| newest.is_archived);
+        let snapshot = if newest.is_archived { placed.max_by_key(|(order, _)| *order) } else { None };
         let snapshot = snapshot.map(|(_, one)| format!(" (newest snapshot {})", escape_control(&one.name)));
-        let (name, time) = (exact_name(&newest), zoned_second(newest.time_ms));
+        let name = exact_name(&newest);
+        let time = zoned_second(newest.time_ms);
         format!("{timeline}, ends with {name} at {time}{}", snapshot.unwrap_or_default())
     }
 
@@ -315,7 +319,8 @@ impl Catalog {
     #[must_use]
     pub fn rollback_note(&self, history: &History) -> Option<String> {
         let before = self.graph.newest_on(&self.facts, self.graph.rolled_back(history)?)?;
-        let (name, time) = (exact_name(&before), zoned_second(before.time_ms));
+        let name = exact_name(&before);
+        let time = zoned_second(before.time_ms);
         Some(format!("etcd was wiped or went back to older data after {time}. The data from before is {name}"))
     }
 
@@ -323,7 +328,8 @@ impl Catalog {
     #[must_use]
     pub fn newer_point_note(&self, history: &History, point: &ArchivePoint) -> Option<String> {
         let newest = self.newest(history)?;
-        let (name, time) = (self.advised_name(history, &newest), zoned_second(newest.time_ms));
+        let name = self.advised_name(history, &newest);
+        let time = zoned_second(newest.time_ms);
         if newest.point.timeline != point.timeline {
             return Some(format!(
                 "the cluster was restored or reset after this snapshot. Its newest state is {name}, from {time}"
@@ -378,12 +384,14 @@ impl Catalog {
             },
             |snapshot| snapshot.is_local,
         );
+
         let is_unverified = |name: &String| {
             !self
                 .snapshots
                 .iter()
                 .any(|found| found.listed.name == *name && found.listed.status == SnapshotStatus::Good)
         };
+
         Some(KnownSnapshot {
             is_newest_state: self.choice.chosen() == Some(history),
             name: self.advised_name(history, &newest),

@@ -159,8 +159,11 @@ impl Catalog {
         // Read this before the listing, because the server may write its pending records in the meantime.
         let served_in = data.clone();
         let (served, local) = blocking(move || (served::load(&served_in), stores::list_local(&dirs))).await?;
-        let (is_restore_unrecorded, local) = (served.is_restore_unrecorded(&owner.cluster_id), local?);
-        let (mut remote, mut bucket_failure) = (None, None);
+        let is_restore_unrecorded = served.is_restore_unrecorded(&owner.cluster_id);
+        let local = local?;
+
+        let mut remote = None;
+        let mut bucket_failure = None;
         if let Some(connecting) = bucket {
             let listing = async {
                 let bucket = BucketArchive(S3Store::new(connecting.await?, &data));
@@ -173,8 +176,10 @@ impl Catalog {
                 Err(_) => bucket_failure = Some(ErrorReport::of(&LocateError::Timeout)),
             }
         }
+
         let mut catalog = blocking(move || Self::of_files(local, remote, &owner, token, &data)).await?;
-        (catalog.bucket_failure, catalog.served) = (bucket_failure, served);
+        catalog.bucket_failure = bucket_failure;
+        catalog.served = served;
         catalog.viewer.is_restore_unrecorded |= is_restore_unrecorded;
         catalog.complete().await?;
         Ok(catalog)
@@ -191,10 +196,14 @@ impl Catalog {
         let LocalFiles { mut listing, records: local_records, directories } = local;
         let (remote, bucket) = remote.unzip();
         let BucketFiles { listing: there, records: bucket_records, objects, cold, listed } = remote.unwrap_or_default();
+
         let reports = bucket_records.iter().filter(|file| file.record.divergence.is_some());
         let signed = reports.filter(|file| file.check_signature(&BackupKeys::load()).is_valid());
-        stores::drop_diverged(&mut listing, signed.chain(&local_records).filter(|_| bucket.is_some()));
+        if bucket.is_some() {
+            stores::drop_diverged(&mut listing, signed.chain(&local_records));
+        }
         listing.extend(there);
+
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
         let listing = listing.check(&KnownFiles::default());
         let is_empty = listing.snapshots.is_empty() && local_records.is_empty() && bucket_records.is_empty();
@@ -205,12 +214,14 @@ impl Catalog {
             BackupKeys::load()
         });
         let check = SegmentCheck::new(&listing, keys.clone());
+
         let to_facts = |found: &FoundSnapshot| {
             let FoundSnapshot { is_local, is_archive_base, .. } = *found;
             Some(SnapshotFacts { is_local, is_archive_base, ..facts_of(&found.listed, &keys)? })
         };
         let snapshots = listing.snapshots.iter().filter_map(to_facts).collect();
         let dirs = directories.iter().map(|(dir, _)| dir.display().to_string());
+
         let mut catalog = Self {
             facts: BackupFacts { snapshots, index: listing.index, ..BackupFacts::default() },
             graph: TimelineGraph::default(),
@@ -237,8 +248,10 @@ impl Catalog {
             served: ServedTimelines::default(),
             member_ids: owner.lives.iter().map(|life| life.member_id.clone()).collect(),
         };
+
         catalog.add_records();
         catalog.graph = TimelineGraph::new(&catalog.facts);
+
         let histories = catalog.graph.histories();
         let is_unsigned = |history: &History| !history.past.iter().any(|timeline| catalog.graph.is_opened(timeline));
         if histories.len() > 1 || histories.iter().any(is_unsigned) {
@@ -247,6 +260,7 @@ impl Catalog {
             catalog.facts.authorities = authority::look_up(&catalog.snapshots, password.as_ref(), &catalog.keys);
             catalog.graph = TimelineGraph::new(&catalog.facts);
         }
+
         catalog.viewer = catalog.viewer_of(owner, data);
         catalog.drop_strangers_from_ignored();
         catalog
@@ -257,7 +271,9 @@ impl Catalog {
         for (file, place) in files.chain(self.bucket_records.iter().map(|file| (file, "in the bucket"))) {
             let signature = file.check_signature(&self.keys);
             let known = KnownRecord { id: file.id.clone(), record: file.record.clone(), trust: signature.into() };
-            match signature.doubt().filter(|_| self.is_enforced) {
+
+            let doubt = if self.is_enforced { signature.doubt() } else { None };
+            match doubt {
                 None if known.record.reason == RecordReason::Configured => self.settings_records.push(known),
                 None if self.facts.records.contains(&known) => {}
                 None => self.facts.records.push(known),
@@ -267,7 +283,9 @@ impl Catalog {
                     let Some(timeline) = replaced.find(|one| self.facts.index.bases_of(one).next().is_some()) else {
                         continue;
                     };
-                    let (shown, timeline) = (format!("the timeline record {} {place}", file.id), timeline.clone());
+
+                    let shown = format!("the timeline record {} {place}", file.id);
+                    let timeline = timeline.clone();
                     self.ignored.push(IgnoredFile {
                         shown,
                         timeline,
@@ -282,7 +300,8 @@ impl Catalog {
     }
 
     fn viewer_of(&self, owner: &SnapshotOwner, data: &DataDir) -> Viewer {
-        let (served, id) = (served::load(data), &owner.cluster_id);
+        let served = served::load(data);
+        let id = &owner.cluster_id;
         let is_own = |timeline: &Timeline| timeline.cluster_id == *id;
         let timeline =
             served.current.clone().filter(is_own).or_else(|| self.graph.timelines().rfind(|one| is_own(one)).cloned());
@@ -311,6 +330,7 @@ impl Catalog {
     async fn complete(&mut self) -> Result<(), AppError> {
         let count = self.facts.index.segments.len();
         self.list_tails().await?;
+
         let histories = self.graph.histories();
         // Segments without a base are only a loss if a client has written in them.
         let lacks_base = |history: &History| {
@@ -323,7 +343,9 @@ impl Catalog {
         if has_keyless || self.facts.index.segments.len() != count {
             self.graph = TimelineGraph::new(&self.facts);
         }
+
         self.choice = self.graph.choose(&self.viewer);
+
         let histories = self.graph.histories();
         let unsaved = histories.iter().flat_map(|history| {
             history.past.iter().take_while(|timeline| self.graph.newest_on(&self.facts, timeline).is_none())
@@ -332,6 +354,7 @@ impl Catalog {
         for parent in parents {
             self.list_around(&parent).await?;
         }
+
         Ok(())
     }
 
@@ -363,7 +386,10 @@ impl Catalog {
     pub fn history_with(&self, timeline: &Timeline) -> Option<History> {
         let mut all = self.graph.histories().into_iter().filter(|history| history.contains(timeline));
         let own = self.choice.chosen().filter(|history| history.contains(timeline));
-        own.cloned().or_else(|| all.next().filter(|_| all.next().is_none()))
+        own.cloned().or_else(|| {
+            let only = all.next()?;
+            all.next().is_none().then_some(only)
+        })
     }
 
     /// Returns the seals in the snapshots that are newer than `restored` in `history`, newest first.

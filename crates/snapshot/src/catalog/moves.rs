@@ -63,7 +63,9 @@ impl Catalog {
 
     /// Checks whether the viewer is one of the machines that `moves` have led to, or is serving together with them.
     fn has_taken_part(&self, moves: &[ClusterMove<'_>]) -> bool {
-        let (Some(last), own) = (moves.last(), &self.served.machine_start) else { return false };
+        let Some(last) = moves.last() else { return false };
+
+        let own = &self.served.machine_start;
         let has_moved = own.moved_at.is_some() && own.time_ms.saturating_add(MAX_START_SPREAD_MS) >= last.start.time_ms;
         let has_served = self.viewer.served.contains(&last.point.timeline.cluster_id);
         // On a timeline that the viewer has left, it can no longer answer a copy by starting a new timeline.

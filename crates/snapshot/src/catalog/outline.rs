@@ -63,14 +63,19 @@ impl Catalog {
         bucket: &BucketArchive,
         timeline: &Timeline,
     ) -> Result<Vec<StoredSegment>, AppError> {
-        let (path, now_ms) = (cache_path(bucket, timeline), clock::unix_millis(clock::now()));
+        let path = cache_path(bucket, timeline);
+        let now_ms = clock::unix_millis(clock::now());
         let keys: Vec<&str> = self.keys.token_keys().map(|key| key.id().as_str()).collect();
         let trust = if self.is_enforced { keys.join(" ") } else { "all".to_owned() };
+
         let file = path.clone();
         let cached: Option<CachedOutline> =
             blocking(move || serde_json::from_slice(&std::fs::read(file?).ok()?).ok()).await?;
         let cached = cached.filter(|cached| cached.trust == trust && now_ms.abs_diff(cached.listed_ms) < CACHE_TTL_MS);
-        let (mut outline, mut check, mut count) = (Vec::new(), self.check.clone(), 0);
+
+        let mut outline = Vec::new();
+        let mut check = self.check.clone();
+        let mut count = 0;
         if let Some(cached) = &cached {
             let first = bucket.pages(timeline, 0).next().await?.unwrap_or_default();
             let oldest = first.first().map_or(0, |segment| segment.name.last);
@@ -79,14 +84,17 @@ impl Catalog {
             };
             outline.extend(cached.entries.iter().filter_map(parse).filter(|entry| entry.name.last >= oldest));
         }
+
         let mut pages = bucket.pages(timeline, outline.last().map_or(0, |entry| entry.name.last + 1));
         while let Some(page) = pages.next().await? {
             count += page.len();
             check.split(page).index.segments.into_iter().for_each(|segment| add_to_outline(&mut outline, segment));
             check_segment_count(outline.len())?;
         }
+
         let is_long = count >= MIN_CACHED_SEGMENTS;
-        if let Some(path) = path.filter(|_| is_long || (cached.is_some() && count > 0)) {
+        let should_cache = is_long || (cached.is_some() && count > 0);
+        if should_cache && let Some(path) = path {
             let entries = outline.iter().map(|entry| (entry.name.path(), entry.size)).collect();
             let file = CachedOutline { listed_ms: cached.map_or(now_ms, |cached| cached.listed_ms), trust, entries };
             // A missing cache only slows down the next outline.
@@ -96,29 +104,41 @@ impl Catalog {
             })
             .await;
         }
+
         Ok(outline)
     }
 
     /// Applies the retention period to the bucket's files on `prunable`, and to the files of those timelines' clusters
     /// that lack a valid signature. The catalog must list only the bucket, and is out of date afterwards.
     pub async fn prune_bucket(&self, prunable: &BTreeSet<Timeline>, retention_ms: u64) -> Result<(), AppError> {
-        let (Some(bucket), current) = (&self.bucket, self.viewer.timeline.as_ref()) else { return Ok(()) };
-        let (now_ms, limits) = (clock::unix_millis(clock::now()), ArchiveLimits { retention_ms, max_bytes: u64::MAX });
+        let Some(bucket) = &self.bucket else { return Ok(()) };
+
+        let current = self.viewer.timeline.as_ref();
+        let now_ms = clock::unix_millis(clock::now());
+        let limits = ArchiveLimits { retention_ms, max_bytes: u64::MAX };
         let is_ours = |timeline: &Timeline| prunable.iter().any(|one| one.cluster_id == timeline.cluster_id);
+
         // The bases and the end of each timeline decide what retention keeps.
         let ends = prunable.iter().filter_map(|one| self.facts.index.segments_of(one).max_by_key(|end| end.name.last));
         let mut frame = ArchiveIndex { segments: ends.cloned().collect(), bases: self.facts.index.bases.clone() };
         frame.retain_timelines(|timeline| prunable.contains(timeline));
         let plan = prune(&frame, current, now_ms, limits);
         let expired = |ignored| trust::expired(ignored, &plan.kept, now_ms.saturating_sub(retention_ms));
+
         let ours: Vec<&Timeline> = self.listed.keys().filter(|timeline| is_ours(timeline)).collect();
         for timeline in ours {
-            let (mut pages, mut check) = (bucket.pages(timeline, 0), self.check.clone());
+            let mut pages = bucket.pages(timeline, 0);
+            let mut check = self.check.clone();
             while let Some(page) = pages.next().await? {
                 let checked = check.split(page);
-                let (mut doomed, mut segments) = (expired(checked.ignored), checked.index.segments);
-                let (newest, mut with_page) = (segments.last().cloned(), frame.clone());
-                segments.retain(|_| prunable.contains(timeline));
+                let mut doomed = expired(checked.ignored);
+                let mut segments = checked.index.segments;
+
+                let newest = segments.last().cloned();
+                let mut with_page = frame.clone();
+                if !prunable.contains(timeline) {
+                    segments.clear();
+                }
                 with_page.segments.retain(|end| !segments.contains(end));
                 with_page.segments.extend(segments.iter().cloned());
                 let pruned = prune(&with_page, current, now_ms, limits).pruned.segments.into_iter();
@@ -126,12 +146,14 @@ impl Catalog {
                     one.name.timeline == *timeline && Some(&one.name) <= newest.as_ref().map(|last| &last.name)
                 };
                 doomed.segments.extend(pruned.filter(in_page));
+
                 bucket.remove(&doomed).await?;
                 if newest.is_some_and(|newest| !doomed.segments.contains(&newest)) {
                     break;
                 }
             }
         }
+
         // Delete the bases last, because a timeline without a base would have to be listed in full.
         let mut ignored = self.ignored_bases.clone();
         ignored.retain_timelines(is_ours);

@@ -50,7 +50,8 @@ impl NewestFiles {
                 return Ok(false);
             }
         } else {
-            let (bucket, prefix) = (&self.bucket.0.bucket, self.bucket.0.bucket.key(""));
+            let bucket = &self.bucket.0.bucket;
+            let prefix = self.bucket.0.bucket.key("");
             let is_snapshot = |one: &&ListedObject| one.key != prefix && !one.key.starts_with(&bucket.key("."));
             listed.extend(bucket.list(&prefix, true).await?.iter().filter(is_snapshot).map(describe_object));
         }
@@ -90,8 +91,11 @@ impl Catalog {
     /// own base can stand in for a snapshot, unless the segments end before that snapshot.
     #[must_use]
     pub fn needs_retrieval(&self, history: &History) -> bool {
-        let (Some(bucket), Some(newest)) = (&self.bucket, self.newest(history)) else { return false };
-        let (index, point) = (&self.facts.index, &newest.point);
+        let Some(bucket) = &self.bucket else { return false };
+        let Some(newest) = self.newest(history) else { return false };
+
+        let index = &self.facts.index;
+        let point = &newest.point;
         let first = choose_base(index, point).map_or(point.revision, |base| base.revision) + 1;
         let is_cold = |one: &&StoredSegment| !one.is_local && self.cold.contains(&bucket.key(&one.name.path()));
         if index.cover(&point.timeline, first, point.revision).segments.iter().any(is_cold) {
@@ -118,7 +122,7 @@ impl Catalog {
     #[must_use]
     pub fn newest_files(&self, timeline: &Timeline, has_segments: bool) -> Option<NewestFiles> {
         let (folder, name) = self.first_object(&self.graph.newest_on(&self.facts, timeline)?)?;
-        let tail = self.intervals(timeline).tail().filter(|_| has_segments);
+        let tail = if has_segments { self.intervals(timeline).tail() } else { None };
         let from = tail.map(|tail| ArchivePoint { timeline: timeline.clone(), revision: *tail.start() });
         let listed = match from {
             Some(_) => self.facts.index.segments_of(timeline).map(|segment| segment.name.path()).collect(),

@@ -34,27 +34,33 @@ impl Catalog {
         timeline: &Timeline,
         wanted: &RangeInclusive<i64>,
     ) -> Result<(), AppError> {
-        let (Some(bucket), Some(listed)) = (self.bucket.clone(), self.listed.get(timeline).cloned()) else {
-            return Ok(());
-        };
+        let Some(bucket) = self.bucket.clone() else { return Ok(()) };
+        let Some(listed) = self.listed.get(timeline).cloned() else { return Ok(()) };
+
         for range in unlisted(wanted, &listed) {
             // Neighbouring ranges share the segments that straddle their border.
             let is_listed = |segment: &StoredSegment| {
                 listed.iter().any(|other| segment.name.last >= *other.start() && segment.name.first <= *other.end())
             };
-            let (mut pages, mut is_past) = (bucket.pages(timeline, *range.start()), false);
+
+            let mut pages = bucket.pages(timeline, *range.start());
+            let mut is_past = false;
             while !is_past && let Some(mut page) = pages.next().await? {
                 is_past = page.last().is_some_and(|segment| segment.name.first > *range.end());
                 page.retain(|segment| segment.name.first <= *range.end() && !is_listed(segment));
+
                 let checked = self.check.split(page);
                 self.facts.index.segments.extend(checked.index.segments);
                 check_segment_count(self.facts.index.segments.len())?;
+
                 let named: HashSet<&String> = self.ignored.iter().map(|file| &file.shown).collect();
                 let new: Vec<_> = checked.doubts.into_iter().filter(|file| !named.contains(&file.shown)).collect();
                 self.ignored.extend(new.into_iter().take(MAX_IGNORED_FILES.saturating_sub(self.ignored.len())));
             }
+
             self.listed.entry(timeline.clone()).or_default().push(range);
         }
+
         Ok(())
     }
 
@@ -143,16 +149,19 @@ impl Catalog {
     async fn is_keyless(&self, timeline: &Timeline) -> Option<bool> {
         let mut segments: Vec<StoredSegment> = self.facts.index.segments_of(timeline).cloned().collect();
         segments.retain(|segment| segment.is_local);
-        if let Some(bucket) = self.bucket.as_ref().filter(|_| self.listed.contains_key(timeline)) {
+        if let Some(bucket) = &self.bucket
+            && self.listed.contains_key(timeline)
+        {
             segments.extend(self.check.clone().split(bucket.pages(timeline, 0).next().await.ok()??).index.segments);
         }
         if segments.len() > MAX_KEYLESS_SEGMENTS || segments.iter().any(|one| one.size > MAX_KEYLESS_SEGMENT_BYTES) {
             return None;
         }
+
         for stored in segments {
-            let file = match self.bucket.as_ref().filter(|_| !stored.is_local) {
-                Some(bucket) => Box::pin(bucket.read(&stored)).await.ok()??,
-                None => self.local.read(&stored.name).ok()?,
+            let file = match &self.bucket {
+                Some(bucket) if !stored.is_local => Box::pin(bucket.read(&stored)).await.ok()??,
+                _ => self.local.read(&stored.name).ok()?,
             };
             let segment = self.keys.open_segment(&stored.name, &file).ok()?;
             let mut changes = segment.revisions().flat_map(|revision| revision.changes());

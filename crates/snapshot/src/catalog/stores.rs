@@ -42,7 +42,8 @@ pub(super) fn list_local(dirs: &[PathBuf]) -> Result<LocalFiles, AppError> {
             let ordinary = files.listing.snapshots.iter().filter(|found| !found.is_archive_base);
             ordinary.map(|found| found.listed.clone()).collect()
         } else {
-            let (snapshots, mut more) = (list::list(dir)?, UncheckedListing::default());
+            let snapshots = list::list(dir)?;
+            let mut more = UncheckedListing::default();
             more.add_snapshots(snapshots.clone(), true, false);
             files.listing.snapshots.extend(more.snapshots.into_iter().map(|mut found| {
                 found.base = None;
@@ -63,7 +64,11 @@ pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iter
         let bases = local.snapshots.iter().filter_map(|found| Some(&found.base.as_ref()?.timeline));
         let is_own =
             bases.chain(local.segments.iter().map(|one| &one.name.timeline)).any(|one| *one == record.timeline);
-        let Some(ArchivePoint { timeline, revision }) = record.parent.as_ref().filter(|_| is_own) else { continue };
+        if !is_own {
+            continue;
+        }
+
+        let Some(ArchivePoint { timeline, revision }) = &record.parent else { continue };
         local.segments.retain(|one| one.name.timeline != *timeline || one.name.last <= *revision);
         local.snapshots.retain(|one| {
             one.base.as_ref().is_none_or(|base| base.timeline != *timeline || base.revision <= *revision)
@@ -86,35 +91,42 @@ pub(super) struct BucketFiles {
 
 /// Lists `bucket`. `local` has the local snapshots, which can also be the base of the bucket's segments.
 pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing) -> Result<BucketFiles, AppError> {
-    let (store, of_bases) = (&bucket.0, bucket.bases());
+    let store = &bucket.0;
+    let of_bases = bucket.bases();
     let (objects, bases, records, timelines) = tokio::try_join!(
         async { Ok::<_, AppError>(listing::list(&store.bucket, store.cache.as_deref()).await?) },
         async { Ok(listing::list(&of_bases.bucket, of_bases.cache.as_deref()).await?) },
         async { Ok(records::read_bucket(store).await?) },
         async { Ok(bucket.timelines().await?) },
     )?;
+
     let mut listing = UncheckedListing::default();
     listing.add_snapshots(objects.iter().map(|object| object.listed.clone()).collect(), false, false);
     let mut cold: BTreeSet<_> =
         objects.iter().chain(&bases).filter(|one| one.object.is_cold).map(|one| one.object.key.clone()).collect();
     listing.add_snapshots(bases.into_iter().map(|base| base.listed).collect(), false, true);
+
     // A planted base must not hide the segments before it, so check the signatures first.
     let snapshots = local.snapshots.iter().chain(&listing.snapshots).cloned().collect();
     let checked = blocking(move || UncheckedListing { segments: Vec::new(), snapshots }.check(&KnownFiles::default()));
     let checked = checked.await?;
+
     let tail = |timeline: Timeline| {
         let newest = |index| BaseIntervals::of(index, &timeline).tail().map(|tail| *tail.start());
         let from = newest(&checked.index).or_else(|| newest(&checked.ignored));
         list_tail(bucket, timeline, from)
     };
     let tails: Vec<_> = timelines.into_iter().map(tail).collect();
-    let (mut tails, mut listed) = (stream::iter(tails).buffered(MAX_CONCURRENT_LISTINGS), BTreeMap::new());
+    let mut tails = stream::iter(tails).buffered(MAX_CONCURRENT_LISTINGS);
+
+    let mut listed = BTreeMap::new();
     while let Some(TimelineTail { timeline, from, segments, cold_keys }) = tails.try_next().await? {
         cold.extend(cold_keys);
         listing.segments.extend(segments);
         check_segment_count(listing.segments.len())?;
         listed.insert(timeline, vec![from..=END]);
     }
+
     Ok(BucketFiles { listing: bucket.learn_keys(listing).await?, records, objects, cold, listed })
 }
 
@@ -130,8 +142,9 @@ async fn list_tail(bucket: &BucketArchive, timeline: Timeline, base: Option<i64>
     let mut tail = TimelineTail { timeline, from: base.unwrap_or(0), segments: Vec::new(), cold_keys: Vec::new() };
     let mut pages = bucket.pages(&tail.timeline, tail.from);
     while let Some(page) = pages.next().await? {
-        if let Some(last) =
-            tail.segments.last().filter(|_| base.is_none() && tail.segments.len() > MAX_BASELESS_SEGMENTS)
+        if base.is_none()
+            && tail.segments.len() > MAX_BASELESS_SEGMENTS
+            && let Some(last) = tail.segments.last()
         {
             tail.from = last.name.last;
             tail.segments.retain(|segment| segment.name.last >= tail.from);

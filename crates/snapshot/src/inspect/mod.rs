@@ -68,6 +68,7 @@ pub(crate) fn inspect_with_limits<I: ReadAt + ?Sized>(
     if let Some(missing) = schema::ETCD_BUCKETS.iter().find(|bucket| !buckets.contains_key(bucket.as_bytes())) {
         return Err(DatabaseCorruption::new(0, format!("the required bucket `{missing}` is missing")).into());
     }
+
     let marks = MetaBucket::read(&database)?;
     let all_pages = database.meta().high_water_mark * 2;
     let keys = KeyHasher::default();
@@ -78,12 +79,15 @@ pub(crate) fn inspect_with_limits<I: ReadAt + ?Sized>(
     if is_cancelled {
         return Err(ReadError::Cancelled);
     }
+
     let pages = walked?;
     records.finish_first_pass();
     marks.check(&found, records.last_revision())?;
+
     let mut notify = |read| progress(pages.used_pages + read, all_pages);
     let has_kubernetes_keys = records.has_kubernetes_keys;
     let counted = records.run_extra_passes(&database, &marks, &keys, &mut notify)?;
+
     Ok(DatabaseSummary {
         revision: counted.revision,
         compact_revision: marks.compact_revision(),
@@ -162,7 +166,8 @@ impl<'p> FirstPass<'p> {
         progress: &'p mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Self {
         let records = RecordChecker::new(limits);
-        let (found, bucket) = (DatabaseSummary::default(), BucketKind::Other);
+        let found = DatabaseSummary::default();
+        let bucket = BucketKind::Other;
         Self { found, marks, keys, records, bucket, progress, is_cancelled: false }
     }
 
@@ -171,6 +176,7 @@ impl<'p> FirstPass<'p> {
         if self.bucket != BucketKind::Other && value.len() > MAX_VALUE_BYTES {
             return Err("an etcd metadata record is too large");
         }
+
         let found = &mut self.found;
         match self.bucket {
             BucketKind::Lease => {
@@ -208,6 +214,7 @@ impl<'p> FirstPass<'p> {
             BucketKind::Removed => drop(schema::member_id(key)?),
             BucketKind::Cluster | BucketKind::Key | BucketKind::Other => {}
         }
+
         Ok(())
     }
 }

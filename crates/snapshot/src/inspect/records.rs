@@ -122,6 +122,7 @@ impl RecordChecker {
         let compact = marks.compact_revision();
         let is_old = compact.is_some_and(|compact| main <= compact);
         let is_settled = marks.is_compacted(main);
+
         self.check_no_revision_gap(&record, is_old, compact, offset)?;
         if record.is_tombstone && is_settled && Some(main) != marks.finished_compaction() {
             return Err(DatabaseCorruption::new(
@@ -129,6 +130,7 @@ impl RecordChecker {
                 "found a tombstone that a finished compaction should have removed",
             ));
         }
+
         let hash = keys.hash(record.key);
         if is_settled {
             self.once.add(hash);
@@ -137,6 +139,7 @@ impl RecordChecker {
         } else {
             self.newest.add(hash, self.place, record.is_put(), &mut self.superseded);
         }
+
         self.add_to_totals(&record, pair, is_old, compact, offset);
         Ok(())
     }
@@ -153,19 +156,22 @@ impl RecordChecker {
         compact: Option<i64>,
         offset: u64,
     ) -> Result<(), DatabaseCorruption> {
-        let (now, last) = (record.revision, self.last);
+        let now = record.revision;
+        let last = self.last;
         if now <= last {
             return Err(DatabaseCorruption::new(offset, "a revision occurs twice"));
         }
         if is_old {
             return Ok(());
         }
+
         if record.is_revision_bump() {
             return Err(DatabaseCorruption::new(
                 offset,
                 "a record has no value, but is not a revision bump from a restore",
             ));
         }
+
         let next = if now.main == last.main {
             Revision { main: last.main, sub: last.sub + 1 }
         } else {
@@ -199,6 +205,7 @@ impl RecordChecker {
             self.old_all = add(self.old_all);
             self.old_puts = add(self.old_puts);
         }
+
         self.old += u64::from(is_old);
         self.has_raise |= record.is_revision_bump();
         self.has_kubernetes_keys |= record.key.starts_with(crate::kubernetes::REGISTRY_PREFIX.as_bytes());
@@ -229,7 +236,9 @@ impl RecordChecker {
         progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<KeyCounts, ReadError> {
         let mut alive = self.newest.live_keys();
-        let (mut gone, mut kept) = (0, None);
+        let mut gone = 0;
+        let mut kept = None;
+
         loop {
             let once = std::mem::replace(&mut self.once, UniqueKeys::new(0, KeyShard::ALL));
             let next_once = once.shard().next().map(|share| UniqueKeys::new(self.limits.once, share));
@@ -237,6 +246,7 @@ impl RecordChecker {
             if !wanted.is_empty() {
                 database.walk_bucket(KEY_BUCKET, &mut DuplicateFinder { marks, keys, wanted, seen: Vec::new() })?;
             }
+
             let next_newest = self.newest.shard().next().map(|share| NewestRecords::new(self.limits.newest, share));
             let is_any_superseded = (self.settled > 0 && !self.newest.is_empty()) || self.superseded.count() > 0;
             let is_hashed = kept.is_none() && next_newest.is_none();
@@ -245,6 +255,7 @@ impl RecordChecker {
             if !is_needed {
                 break;
             }
+
             let hash = is_hashed.then(|| RunningCrc::from_bytes(KEY_BUCKET));
             let superseded = std::mem::take(&mut self.superseded);
             let mut again = ExtraPass {
@@ -265,6 +276,7 @@ impl RecordChecker {
                 return Err(ReadError::Cancelled);
             }
             walked?;
+
             let ExtraPass { next_newest, next_once, superseded, gone: gone_now, hash, .. } = again;
             kept = kept.or(hash);
             gone += gone_now;
@@ -274,8 +286,10 @@ impl RecordChecker {
             alive += self.newest.live_keys();
             self.once = next_once.unwrap_or_else(|| UniqueKeys::new(0, KeyShard::NONE));
         }
+
         let is_something_left = self.early_deletion.is_some() || self.superseded.count() > 0;
         marks.check_compaction_complete(self.last.main, is_something_left)?;
+
         let keys = self.settled_keys - gone + alive;
         // etcd treats a record that only bumps the revision as a key with an empty name, which clients never see. If
         // there are no keys at all, etcd hashes every old record.
@@ -312,12 +326,14 @@ impl BucketVisitor for ExtraPass<'_> {
         if self.is_cancelled {
             return Ok(WalkFlow::Break(()));
         }
+
         let record = keyspace::record(key, value).map_err(|what| DatabaseCorruption::new(offset, what))?;
         let main = record.revision.main;
         let is_old = self.marks.compact_revision().is_some_and(|compact| main <= compact);
         if !is_old && self.next_newest.is_none() {
             return Ok(WalkFlow::Break(()));
         }
+
         let place = self.place;
         self.place += 1;
         if self.marks.is_compacted(main) {
@@ -332,6 +348,7 @@ impl BucketVisitor for ExtraPass<'_> {
         } else if let Some(newest) = &mut self.next_newest {
             newest.add(self.keys.hash(record.key), place, record.is_put(), &mut self.superseded);
         }
+
         if let Some(hash) = &mut self.hash
             && is_old
             && !record.is_tombstone
@@ -339,6 +356,7 @@ impl BucketVisitor for ExtraPass<'_> {
         {
             *hash = hash.append(key).append(value);
         }
+
         Ok(CONTINUE)
     }
 

@@ -157,11 +157,13 @@ impl SelectedSnapshots {
                 None => None,
             };
         }
+
         if names.iter().any(|name| !name.contains('/'))
             && let Some(store) = stores.remote(local).await?
         {
             found.remote.push(StoreMatches::load(store).await?);
         }
+
         let is_configured = !found.remote.is_empty();
         for name in names {
             let (is_there, places) = if is_url(name) {
@@ -175,18 +177,20 @@ impl SelectedSnapshots {
                 return Err(found.not_found_error(name, &places, act).into());
             }
         }
+
         Ok(found)
     }
 
     /// Selects `name` in the local store, and in the configured bucket if `is_configured` is true. Returns whether any
     /// store has the snapshot, and the locations that were searched.
     fn select_by_name(&mut self, name: &str, is_configured: bool) -> (bool, Vec<String>) {
-        let (mut is_there, mut places) = (false, Vec::new());
+        let mut is_there = false;
+        let mut places = Vec::new();
         if let Some(local) = &mut self.local {
             is_there |= local.select(name);
             places.push(local.store.place());
         }
-        if let Some(remote) = self.remote.first_mut().filter(|_| is_configured) {
+        if is_configured && let Some(remote) = self.remote.first_mut() {
             is_there |= remote.select(name);
             places.push(remote.store.place());
         }
@@ -197,7 +201,8 @@ impl SelectedSnapshots {
     /// locations that were searched.
     fn select_by_path(&mut self, stores: &SnapshotStores, named: &str) -> (bool, Vec<String>) {
         let path = std::path::absolute(locate::path_of(named)).unwrap_or_default();
-        let name = path.file_name().filter(|_| path.parent() == Some(stores.dir.as_path()));
+        let is_in_dir = path.parent() == Some(stores.dir.as_path());
+        let name = if is_in_dir { path.file_name() } else { None };
         let is_there = match (&mut self.local, name) {
             (Some(local), Some(name)) => local.select(&name.to_string_lossy()),
             _ => false,
@@ -299,7 +304,8 @@ async fn set_holds_in_store(place: &StoreMatches<impl SnapshotStore>, held: bool
         }
         match place.store.hold(listed, held).await {
             Ok(()) => {
-                let (name, location) = (listed.name.clone(), place.store.location(&listed.name));
+                let name = listed.name.clone();
+                let location = place.store.location(&listed.name);
                 done.items.push(HeldSnapshot { name, location });
             }
             Err(failure) => done.failed = Some(failure),

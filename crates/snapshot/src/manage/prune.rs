@@ -121,8 +121,10 @@ async fn prune_stores(
     let is_ruled = command.rules != RetentionPolicy::default();
     let policy = || if is_ruled { command.rules } else { command.configured };
     let now = clock::unix_seconds(clock::now());
+
     // Report invalid S3 settings before deleting anything in the local directory.
     snapshot_stores.check_remote(command.local)?;
+
     if let Some(local) = snapshot_stores.local(command.local)? {
         pruned.places.push(local.place());
         let scope = (owner, other_than, RetentionScope::Server);
@@ -138,6 +140,7 @@ async fn prune_stores(
         )
         .await?;
     }
+
     if let Some(remote) = snapshot_stores.remote(command.local).await? {
         pruned.places.push(remote.place());
         if awaits_move_confirmation(&snapshot_stores.locator(false, |_| {})).await? {
@@ -147,6 +150,7 @@ async fn prune_stores(
             ));
             return Ok(());
         }
+
         let policy = policy();
         // `etcd-s3-retention` applies to the bucket in addition to the rules in the request.
         let policy = match (snapshot_stores.s3.retention, snapshot_stores.is_overridden("etcd-s3-retention")) {
@@ -158,10 +162,12 @@ async fn prune_stores(
             (Some(count), _) => RetentionPolicy { last: policy.last.max(Some(count)), ..policy },
             (None, _) => policy,
         };
+
         let scope = (owner, other_than, RetentionScope::Cluster);
         let stores = named.is_none().then(|| snapshot_stores.locator(false, |_| {}));
         prune_store(&remote, stores, &command.base, scope, (&policy, now), (&[], command.dry_run), pruned).await?;
     }
+
     Ok(())
 }
 
@@ -189,6 +195,7 @@ pub async fn take_other_histories(
         let is_ours = origin.cluster_id == owner.cluster_id || owner.of(&origin).is_own();
         !origin.cluster_id.is_empty() && is_ours && external_manifest(listed).is_none()
     };
+
     // A server only takes a snapshot with a lower revision than before if it is a clone or an image of itself.
     let last = all.iter().rfind(|listed| is_ours(listed) && listed.origin().node == owner.node);
     let last = last.and_then(|listed| listed.manifest.clone()).filter(|last| last.timeline.is_some());
@@ -199,8 +206,10 @@ pub async fn take_other_histories(
         })
     };
     let mut taken: Vec<ListedSnapshot> = all.extract_if(.., is_ahead).collect();
+
     let current = served::load(&stores.data).current.filter(|current| current.cluster_id == owner.cluster_id);
-    let (first, current) = (Timeline::first(&owner.cluster_id).to_string(), current.map(|one| one.to_string()));
+    let first = Timeline::first(&owner.cluster_id).to_string();
+    let current = current.map(|one| one.to_string());
     let is_inherited = |listed: &ListedSnapshot| {
         let timeline = listed.manifest.as_ref().and_then(|manifest| manifest.timeline.as_ref()).unwrap_or(&first);
         is_ours(listed)
@@ -209,6 +218,7 @@ pub async fn take_other_histories(
     if owner.cluster_id.is_empty() || !all.iter().any(is_inherited) {
         return Ok(taken);
     }
+
     let catalog = stores.catalog().await?;
     catalog.require_all_stores()?;
     let prunable = catalog.prunable();
@@ -235,6 +245,7 @@ async fn prune_store(
         // With `--node`, exclude this server's own snapshots, because it may have the same node name.
         all.retain(|listed| !other_than.of(&listed.origin()).is_own());
     }
+
     let namesakes = renamed(&all, base, owner).namesakes;
     if namesakes > 0 {
         let plural = if namesakes == 1 { "" } else { "s" };
@@ -245,6 +256,7 @@ async fn prune_store(
             node = owner.node,
         ));
     }
+
     let others = match &stores {
         Some(stores) => take_other_histories(&mut all, stores).await?,
         None => Vec::new(),
@@ -255,6 +267,7 @@ async fn prune_store(
     decided.extend(
         snapshots_in_scope(&others, base, owner, scope).into_iter().rev().map(|listed| (listed.clone(), kept())),
     );
+
     if decided.is_empty()
         && all.iter().any(|listed| listed.origin().node == ONE_SHOT_NODE)
         && owner.node != ONE_SHOT_NODE
@@ -264,13 +277,16 @@ async fn prune_store(
     if decided.len() <= 1 {
         pruned.notes.extend(dated_names_note(&all, base, owner));
     }
+
     for (listed, verdict) in &mut decided {
         if matches!(verdict, RetentionDecision::Drop(_)) && pending.contains(&listed.name) {
             *verdict = RetentionDecision::Keep("waiting to be uploaded".to_owned());
         }
     }
+
     let dropped = names_to_delete(&decided);
     let removed = if dry_run || dropped.is_empty() { None } else { Some(store.remove(&dropped).await?) };
+
     let outcome = |name: &String| -> Option<(PruneAction, String)> {
         let removed = removed.as_ref()?;
         if let Some((_, why)) = removed.kept.iter().find(|(kept, _)| kept == name) {
@@ -291,6 +307,7 @@ async fn prune_store(
         }
     });
     pruned.items.extend(items);
+
     let failed = removed.and_then(|removed| removed.failed);
     pruned.failed = pruned.failed.take().or(failed);
     Ok(())
@@ -332,6 +349,7 @@ pub async fn apply_retention(
     if let Some(warning) = signature::changed_token_warning(all, &owner.cluster_id, &store.place()) {
         tracing::warn!("{warning}");
     }
+
     let decided = plan_retention(all, base, owner, scope, policy, clock::unix_seconds(clock::now()));
     let mut dropped = names_to_delete(&decided);
     let is_operators =
@@ -341,6 +359,7 @@ pub async fn apply_retention(
     if dropped.is_empty() {
         return RetentionOutcome::default();
     }
+
     let place = store.place();
     let removed = match store.remove(&dropped).await {
         Ok(removed) => removed,
@@ -349,6 +368,7 @@ pub async fn apply_retention(
             return RetentionOutcome { deleted: 0, failure: Some(failure.to_report()) };
         }
     };
+
     for name in &removed.gone {
         tracing::info!(
             event = "snapshot-deleted",
@@ -363,6 +383,7 @@ pub async fn apply_retention(
     if let Some(failure) = &removed.failed {
         log_failure!(error, failure.to_report(), place, "cannot delete some older snapshots");
     }
+
     RetentionOutcome { deleted: removed.gone.len(), failure: removed.failed.map(|failure| failure.to_report()) }
 }
 
@@ -448,12 +469,14 @@ fn plan_retention(
     let trust = ListingTrust::of(all);
     let ignored: HashMap<&str, &'static str> =
         all.iter().zip(&trust.ignored).filter_map(|(listed, why)| Some((listed.name.as_str(), (*why)?))).collect();
+
     let trusted: Vec<&ListedSnapshot> = trust.filter(all).collect();
     let newest = trusted.iter().copied().rev().find_map(external_manifest).map(|manifest| manifest.cluster_id.as_str());
     let cluster_id = Some(owner.cluster_id.as_str()).filter(|id| !id.is_empty()).or(newest).unwrap_or_default();
     let history = ExternalHistory::of(trusted, cluster_id);
     let earlier: HashSet<&str> = history.before_rollback().iter().map(|listed| listed.name.as_str()).collect();
     let is_external = trust.filter(all).filter_map(external_manifest).any(|manifest| manifest.cluster_id == cluster_id);
+
     let unopened: HashSet<&String> = signature::of_other_tokens(all).into_iter().map(|listed| &listed.name).collect();
     let to_candidate = |listed: &&ListedSnapshot| {
         let candidate = to_retention_candidate(listed, scope);
@@ -466,6 +489,7 @@ fn plan_retention(
         };
         RetentionCandidate { suspect: candidate.suspect.or(protection), ..candidate }
     };
+
     // Snapshots without a quorum are counted separately, so that they cannot push out the snapshots before them.
     let (stale, fresh): (Vec<&ListedSnapshot>, Vec<_>) =
         ours.into_iter().partition(|listed| listed.manifest.as_ref().is_some_and(Manifest::lacks_quorum));
@@ -476,6 +500,7 @@ fn plan_retention(
         let verdicts = authenticity::plan_retention(&candidates, &ignored, policy, now);
         decided.extend(series.into_iter().cloned().zip(verdicts));
     }
+
     // Without this snapshot, the rollback would become invisible once etcd has passed its earlier revision.
     let marker = history.first_after_rollback().map(|listed| &listed.name);
     for (listed, verdict) in &mut decided {
@@ -483,12 +508,13 @@ fn plan_retention(
             *verdict = RetentionDecision::Keep("it is the first snapshot since etcd went back".to_owned());
         }
     }
+
     decided.sort_by(|(one, _), (other, _)| (other.created, &other.name).cmp(&(one.created, &one.name)));
     decided
 }
 
 fn to_retention_candidate(listed: &ListedSnapshot, scope: RetentionScope) -> RetentionCandidate {
-    let manifest = listed.manifest.as_ref().filter(|_| scope == RetentionScope::Cluster);
+    let manifest = if scope == RetentionScope::Cluster { listed.manifest.as_ref() } else { None };
     let local = DateTime::<Local>::from(UNIX_EPOCH + Duration::from_secs(listed.created));
     let week = local.iso_week();
     RetentionCandidate {

@@ -76,10 +76,11 @@ impl StoredKeyFiles {
         // Load the keys again, because they now include those from the store.
         let keys = BackupKeys::load();
         // If the token has just been rotated, the old token must not get any keys that came after it.
-        let former = keys.former.iter().filter(|_| keys.is_current(token.key.id()));
+        let former = if keys.is_current(token.key.id()) { keys.former.as_slice() } else { &[] };
         let lists_post_quantum = keys.settings.recipients.iter().any(BackupRecipient::is_post_quantum)
             || self.opened.iter().any(|file| file.lists_post_quantum);
-        let wanted = KeyFile { keys: former.chain([&token.key]).cloned().collect(), lists_post_quantum };
+        let wanted = KeyFile { keys: former.iter().chain([&token.key]).cloned().collect(), lists_post_quantum };
+
         // A failure is not fatal, because an emergency snapshot is taken when the data directory is gone.
         if let Some(Err(error)) = token.data.as_ref().map(|data| key_file::store_keys(data, &wanted.keys)) {
             log_failure!(warn, AppError::from(error).to_report(), "cannot store the backup keys on this server");
@@ -181,7 +182,8 @@ pub(crate) async fn learn_from_bucket_for(bucket: &Bucket, manifests: Vec<&Manif
 /// Returns the current token if the stores need a key file for it. Without encryption, that is only the case after a
 /// rotation, so that the signatures of earlier backups can still be checked.
 fn token_to_publish(keys: &BackupKeys) -> Option<&SigningToken> {
-    keys.token.as_ref().filter(|_| keys.settings.mode == EncryptionMode::Token || !keys.former.is_empty())
+    let needs_key_file = keys.settings.mode == EncryptionMode::Token || !keys.former.is_empty();
+    if needs_key_file { keys.token.as_ref() } else { None }
 }
 
 /// Makes sure that the snapshot directory `dir` has a key file for the current token, if it needs one.

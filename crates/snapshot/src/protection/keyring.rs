@@ -158,8 +158,14 @@ impl Drop for LentIdentities {
 pub fn create_scratch_file() -> Result<(File, PathBuf), WriteError> {
     let own = with_keyring(|keyring| keyring.data.as_ref().map(DataDir::db));
     let create = |dir: PathBuf| durable::create_anonymous(&dir).map(|file| (file, dir));
-    let own = own.filter(|_| environment::var("TMPDIR").is_none_or(str::is_empty));
-    own.and_then(|dir| create(dir).ok()).map_or_else(|| create(quorate_base::host::temp_dir()), Ok)
+
+    if let Some(dir) = own
+        && environment::var("TMPDIR").is_none_or(str::is_empty)
+        && let Ok(created) = create(dir)
+    {
+        return Ok(created);
+    }
+    create(quorate_base::host::temp_dir())
 }
 
 /// The token that signs new backups.
@@ -193,20 +199,25 @@ impl BackupKeys {
     }
 
     fn read(keyring: Keyring) -> Self {
-        let (settings, is_unconfigured) = (keyring.settings(), keyring.is_unconfigured());
+        let settings = keyring.settings();
+        let is_unconfigured = keyring.is_unconfigured();
         let Keyring { data, given, prefers_given, last_read, learned, lent, .. } = keyring;
+
         // A rotation stores the old key before it replaces the token, so read them in the opposite order.
         let own = data.as_ref().and_then(|data| token::load(data).ok()).filter(|found| !found.reveal().is_empty());
         if own.is_some() && own != last_read {
             with_keyring(|keyring| keyring.last_read.clone_from(&own));
         }
         let own = own.or(last_read);
+
         let stored = data.as_ref().and_then(|data| key_file::stored_keys(data).ok()).unwrap_or_default();
+
         let is_outdated = |given: &Secret| {
             data.as_ref().is_some_and(|data| matches!(token::current_token_if_former(data, given), Ok(Some(_))))
         };
         let given = given.filter(|given| !is_outdated(given)).and_then(|given| token::password_in(&given).ok());
         let given = given.filter(|given| own.as_ref().is_none_or(|own| prefers_given && own != given));
+
         let derive =
             |password: Secret, data| Some(SigningToken { key: TokenKey::derive(&password).ok()?, password, data });
         let own = own.and_then(|password| derive(password, data));
@@ -216,6 +227,7 @@ impl BackupKeys {
             }
             None => (own, stored, Vec::new()),
         };
+
         let current = token.as_ref().map(|token| &token.key);
         for (opened_by, key) in learned {
             if current.into_iter().chain(&former).any(|known| *known.id() == opened_by) && !former.contains(&key) {
@@ -223,6 +235,7 @@ impl BackupKeys {
             }
         }
         former.retain(|key| Some(key) != current);
+
         Self { settings, token, former, unrelated, lent, is_unconfigured }
     }
 

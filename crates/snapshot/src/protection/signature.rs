@@ -45,6 +45,7 @@ fn signed_fields(name: &str, manifest: &Manifest) -> Vec<String> {
         optional(manifest.compact_revision.map(|revision| revision.to_string())),
         optional(manifest.seal.as_ref().map(|seal| hex::encode(seal.sha256()))),
     ];
+
     let lineage = manifest.lineage.iter().flat_map(|life| [life.cluster_id.clone(), life.member_id.clone()]);
     let keys = manifest.encryption.iter().flat_map(|found| &found.keys).map(|key| key.id.as_str().to_owned());
     let external = manifest.external.iter().flat_map(|origin| {
@@ -52,6 +53,7 @@ fn signed_fields(name: &str, manifest: &Manifest) -> Vec<String> {
         [origin.has_quorum.to_string(), origin.raft_index.to_string()].into_iter().chain(members)
     });
     let keys = keys.chain(manifest.encryption.iter().filter_map(|found| found.seal.clone()));
+
     for list in [lineage.collect::<Vec<_>>(), keys.collect(), external.collect()] {
         fields.push(list.len().to_string());
         fields.extend(list);
@@ -95,7 +97,8 @@ impl BackupKeys {
     /// Returns a warning for a snapshot that is about to be used although its signature does not vouch for it.
     #[must_use]
     pub fn signature_warning(&self, name: &str, manifest: Option<&Manifest>) -> Option<String> {
-        let (state, name) = (self.check_signature(name, manifest), escape_control(name));
+        let state = self.check_signature(name, manifest);
+        let name = escape_control(name);
         if self.token.is_some() {
             return state.doubt().map(|why| format!("cannot confirm that this cluster saved {name}, because {why}"));
         }

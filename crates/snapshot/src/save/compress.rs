@@ -183,6 +183,7 @@ fn read_back(path: &Path, packing: Compression, key: Option<&FileKey>) -> io::Re
             for_each_chunk(File::open(&path)?, |bytes| context.update(bytes))?;
             Ok(hex::encode(context.finish().as_ref()))
         });
+
         let mut content = ContentChecksum::default();
         let mut add = |bytes: &[u8]| content.add(bytes);
         match (packing, key) {
@@ -199,6 +200,7 @@ fn read_back(path: &Path, packing: Compression, key: Option<&FileKey>) -> io::Re
                 for_each_chunk(archive.by_index(0).map_err(io::Error::other)?, &mut add)?;
             }
         }
+
         let hash = hash.join().map_err(|_| io::Error::other("a worker thread panicked"))??;
         Ok((content, hash))
     })

@@ -71,6 +71,7 @@ pub fn copy(
     faults::point("snapshot::copy").map_err(|source| ReadError::Io { offset: 0, source })?;
     let reached = BoltDatabase::open(live, live.size(), LengthCheck::Exact)?.reachable_pages()?;
     sink.begin(live.size() + TRAILER_BYTES)?;
+
     let (inspection, mut context) = std::thread::scope(|scope| {
         let (chunks, waiting) = mpsc::sync_channel::<Vec<u8>>(MAX_QUEUED_CHUNKS);
         let hasher = scope.spawn(move || {
@@ -80,8 +81,10 @@ pub fn copy(
             }
             context
         });
+
         write_pages(live, sink, &reached, job, &chunks)?;
         drop(chunks);
+
         let inspection = if let Some(file) = sink.file() {
             // Confirm that every page came from the file that etcd has pinned.
             live.check()?;
@@ -93,6 +96,7 @@ pub fn copy(
         };
         Ok::<_, CopyError>((inspection, hasher.join().map_err(|_| CopyError::WorkerPanicked)?))
     })?;
+
     let trailer = context.clone().finish();
     sink.write(trailer.as_ref())?;
     context.update(trailer.as_ref());
@@ -113,23 +117,28 @@ fn write_pages(
         if job.is_cancelled() {
             return Err(CopyError::Cancelled);
         }
+
         let wanted = usize::try_from(live.size() - at).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         let mut chunk = vec![0; wanted];
         let read = live.read_exact_at(&mut chunk, at);
         read.map_err(|source| ReadError::Io { offset: at, source })?;
+
         let pages = chunk.chunks_mut(usize::try_from(page_size).unwrap_or(CHUNK_BYTES));
         for (id, page) in (at / page_size..).zip(pages) {
             if !reached.is_marked(id) {
                 page.fill(0);
             }
         }
+
         sink.write(&chunk)?;
         at += wanted as u64;
         job.set_done(at);
         chunks.send(chunk).map_err(|_| CopyError::WorkerPanicked)?;
+
         if sink.file().is_some_and(|file| live.is_writing_beside(file)) {
             sink.yield_disk();
         }
     }
+
     Ok(())
 }

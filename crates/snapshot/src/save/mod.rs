@@ -72,10 +72,12 @@ pub async fn save(
         Ok(())
     })
     .await?;
+
     let unprotected = request.clone();
     let request = &blocking(move || ProtectedRequest::prepare(unprotected)).await??;
     let expected = facts.db_size;
     check_space(&request.dir, expected)?;
+
     let begun = clock::now();
     let copied = match &request.live {
         Some(source) if expected > pinned_database::MAX_STREAMED_BYTES => {
@@ -87,7 +89,9 @@ pub async fn save(
         Some(made) => made,
         None => write_from_stream(request, client, expected, &mut progress).await?,
     };
-    let (request, facts) = (request.clone(), facts.clone());
+
+    let request = request.clone();
+    let facts = facts.clone();
     Ok(at_low_priority(move || verify_and_publish(&request, &facts, made, begun)).await?)
 }
 
@@ -171,16 +175,20 @@ async fn try_direct_copy(
         );
         Ok(None)
     };
+
     let (raw, mut sink) = open_outputs(request, false)?;
     let mut held = match PinnedDatabase::pin(client, &source.data).await {
         Ok(held) => held,
         Err(why) => return fail(why.into()),
     };
-    let (pin, job) = (held.take_pin(), request.job.clone());
+    let pin = held.take_pin();
+
+    let job = request.job.clone();
     let copying = spawn_low_priority({
         let job = job.clone();
         move || copy::copy(&held, &mut sink, &job).map(|found| (sink, found))
     });
+
     let mut copying = std::pin::pin!(copying);
     let done = loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut copying).await {
@@ -195,6 +203,7 @@ async fn try_direct_copy(
         }
     };
     drop(pin);
+
     match done {
         Ok((sink, (inspection, sha256))) if (source.is_same)() => {
             Ok(Some(UnfinishedSnapshot { raw, sink, sha256, inspection: Some(inspection) }))
@@ -232,6 +241,7 @@ fn sync_and_inspect(
     let UnfinishedSnapshot { raw, mut sink, sha256, inspection } = made;
     let path = raw.as_ref().map_or(request.dir.as_path(), PendingFile::path);
     step(request, "received", path)?;
+
     let database_size = sink.written() - TRAILER_BYTES;
     let packer = sink.take_compressor();
     // Sync and inspect in parallel. Syncing does not change the contents, and both steps must succeed.
@@ -248,15 +258,18 @@ fn sync_and_inspect(
         };
         (storing.join().unwrap_or(Err(SaveError::WorkerPanicked)), inspected)
     });
+
     let stored = stored?;
     step(request, "synced", path)?;
     let inspection = inspected?;
     step(request, "verified", path)?;
+
     let (draft, stored_size, sha256) = match (stored, raw) {
         (Some(packed), _) => (packed.draft, packed.stored_size, packed.sha256),
         (None, Some(raw)) => (raw, sink.written(), sha256),
         (None, None) => return Err(SaveError::WorkerPanicked),
     };
+
     let path = draft.path().to_path_buf();
     Ok((
         draft,

@@ -60,6 +60,7 @@ pub(super) fn write_manifest(
 ) -> Result<Manifest, SaveError> {
     let found =
         std::fs::metadata(path).map_err(|source| WriteError { act: "stat", path: path.to_path_buf(), source })?;
+
     let inspection = &verified.inspection;
     let timeline = request.timeline.as_ref().filter(|timeline| timeline.cluster_id == facts.cluster_id);
     let mut manifest = Manifest {
@@ -103,6 +104,7 @@ pub(super) fn write_manifest(
         signature: None,
     };
     manifest.signature = request.protection.signer.as_ref().map(|key| signature::sign(&manifest, key));
+
     step(request, "described", path)?;
     manifest.write(&request.dir)?;
     Ok(manifest)

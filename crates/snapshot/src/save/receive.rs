@@ -36,13 +36,16 @@ pub(super) async fn receive(
         message = pinned_database::next_message(&mut stream) => message.map_err(broken(0))?,
         () = job.cancelled() => return Err(SaveError::Cancelled),
     };
+
     let size = next.as_ref().map_or(0, |first| first.blob().len() as u64 + first.remaining_bytes() + TRAILER_BYTES);
     let (queue, waiting) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let writer = spawn_low_priority(move || write_stream(sink, size, waiting));
+
     let mut received: u64 = 0;
     while let Some(message) = next {
         received += message.blob().len() as u64;
         progress(received, (received + message.remaining_bytes()).max(expected));
+
         let forward = async {
             // If the writer has failed, its error is returned below.
             if queue.send(message).await.is_ok() { pinned_database::next_message(&mut stream).await } else { Ok(None) }
@@ -57,6 +60,7 @@ pub(super) async fn receive(
             }
         };
     }
+
     drop(queue);
     writer.await.unwrap_or(Err(SaveError::WorkerPanicked))
 }

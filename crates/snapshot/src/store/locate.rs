@@ -121,7 +121,9 @@ impl SnapshotLocator {
         dirs: Vec<PathBuf>,
         bucket: Option<BoxFuture<'_, Result<Bucket, AppError>>>,
     ) -> Result<Catalog, AppError> {
-        let (owner, token, data) = (self.owner.clone(), self.whose.token(), self.data.clone());
+        let owner = self.owner.clone();
+        let token = self.whose.token();
+        let data = self.data.clone();
         Catalog::open(CatalogQuery { dirs, bucket, owner, token, data }).await
     }
 
@@ -169,8 +171,10 @@ impl SnapshotLocator {
                 (listed.name, listed.manifest)
             }
         };
+
         let keys = BackupKeys::load();
         let state = keys.check_signature(&name, manifest.as_ref());
+
         // A full name, as quorate composes it with an extension, cannot also be a base name or lack its extension.
         let is_full_name = snapshot_name::taken_at(named).is_some() && snapshot_name::stem(named) != named;
         // Credentials may allow reading this object, but not listing the bucket.
@@ -182,6 +186,7 @@ impl SnapshotLocator {
         {
             return self.select_newest_good(catalog, named, log).await;
         }
+
         if let (SignatureState::Invalid, LocatedSnapshot::Remote(there)) = (state, &found) {
             return Err(InvalidSignature(there.url()).into());
         }
@@ -190,6 +195,7 @@ impl SnapshotLocator {
             let checked = blocking(move || verify::check_signed_sha256(&file, || trailer::file_sha256(&file))).await?;
             SnapshotSource::file(path, self.snapshot_dir()).checked(checked.map_err(AppError::from)).await?;
         }
+
         log.warn(keys.signature_warning(&name, manifest.as_ref()));
         Ok(SearchMatch { snapshot: found, catalog: None })
     }
@@ -238,6 +244,7 @@ impl SnapshotLocator {
             if snapshot_name::taken_at(named).is_some() && crate::share::check(dir).is_err() {
                 continue;
             }
+
             let Some(path) = existing_path(&dir.join(named))? else { continue };
             let found = dir::resolved(&path);
             let is_damaged =
@@ -246,8 +253,11 @@ impl SnapshotLocator {
             if found != path && list::at(&found).is_none_or(|listed| is_damaged(&listed)) {
                 continue;
             }
+
             if index > 0 {
-                let (own, owner, base) = (self.dirs[0].clone(), self.owner.clone(), named.to_owned());
+                let own = self.dirs[0].clone();
+                let owner = self.owner.clone();
+                let base = named.to_owned();
                 let later = move |than: u64| {
                     let is_later = |listed: &ListedSnapshot| {
                         let origin = listed.origin();
@@ -256,13 +266,16 @@ impl SnapshotLocator {
                     };
                     Ok::<_, AppError>(list::list(&own)?.iter().any(is_later))
                 };
+
                 let created = list::at(&found).map_or(0, |listed| listed.created);
                 if blocking(move || later(created)).await?? {
                     continue;
                 }
             }
+
             return Ok(Some(found));
         }
+
         Ok(None)
     }
 

@@ -126,7 +126,8 @@ impl RemoteSnapshot {
         if self.remote.size == 0 || self.manifest.as_ref().is_some_and(|manifest| manifest.encryption.is_none()) {
             return Ok(None);
         }
-        let (mut object, mut start) = (download::stream(&self.store.bucket, &self.remote).await?, Vec::new());
+        let mut object = download::stream(&self.store.bucket, &self.remote).await?;
+        let mut start = Vec::new();
         while start.len() < MAX_HEADER_SEARCH_BYTES
             && let Some(chunk) = object.next().await?
         {
@@ -172,10 +173,12 @@ impl RemoteSnapshot {
                 return;
             }
         };
+
         // The object may have been replaced since it was downloaded.
         let is_same_version = |etag: &str| etag.is_empty() || self.remote.etag.is_empty() || etag == self.remote.etag;
         let found = all.iter().find(|found| found.listed.name == self.name && is_same_version(&found.object.etag));
         let Some(found) = found.filter(|found| found.listed.status != SnapshotStatus::Corrupt) else { return };
+
         let finding = match finding {
             Some(finding) => finding,
             None => match s3::verify::verify(&self.store.bucket, found, |_| {}).await {
@@ -183,6 +186,7 @@ impl RemoteSnapshot {
                 _ => return,
             },
         };
+
         s3::verify::record_corrupt(&self.store, &all, found, finding).await;
     }
 
@@ -231,8 +235,10 @@ impl RemoteSnapshot {
     ) -> Result<PathBuf, AppError> {
         durable::create_dir_all(dir, PRIVATE_DIR_MODE)?;
         let to = dir.join(Path::new(&self.name).file_name().unwrap_or_default());
+
         tracing::info!(from = self.url(), size = self.remote.size, "downloading the snapshot");
         let begun = clock::monotonic();
+
         let done = Arc::new(AtomicU64::new(0));
         let downloading = download::download_and_hash(&self.store.bucket, &self.remote, &to, &done);
         let mut downloading = std::pin::pin!(downloading);
@@ -251,6 +257,7 @@ impl RemoteSnapshot {
                 }
             }
         }
+
         tracing::info!(took_ms = begun.elapsed().as_millis(), "downloaded the snapshot and verified its checksum");
         Ok(to.clone())
     }

@@ -155,10 +155,12 @@ impl ScopeQuery<'_> {
     /// # Errors
     /// If the name could refer to the snapshots of several clusters.
     pub(super) fn resolve(&self) -> Result<ResolvedScope, AppError> {
-        let (history, takes_unplaced) = (self.choose_history()?, self.takes_all_unplaced()?);
+        let history = self.choose_history()?;
+        let takes_unplaced = self.takes_all_unplaced()?;
         let is_member = history
             .as_ref()
             .is_some_and(|history| history.past.iter().any(|timeline| timeline.cluster_id == self.owner.cluster_id));
+
         let is_for_cluster = |listed: &ListedSnapshot| {
             let automatic = [
                 NamePrefix::after_rotation(),
@@ -169,12 +171,14 @@ impl ScopeQuery<'_> {
             listed.origin().slot.is_some() || automatic.iter().any(|base| self.has_base(listed, &base.to_string()))
         };
         let is_preferred = |listed: &ListedSnapshot| self.is_own(listed) || (is_member && is_for_cluster(listed));
+
         let has_preferred = history
             .iter()
             .flat_map(|history| self.in_history(history))
             .any(|listed| is_preferred(listed) && (!self.is_safety_copy(listed) || self.is_meant(listed)));
         let takes_all =
             self.may_use_others() && (matches!(self.whose, SearchScope::Cluster(_)) || !is_member || !has_preferred);
+
         let counts = |listed: &&ListedSnapshot| match &history {
             _ if listed.origin().cluster_id.is_empty() => takes_unplaced || self.is_own(listed),
             Some(history) => self.catalog.position_of(history, listed).is_some() && (takes_all || is_preferred(listed)),

@@ -108,9 +108,9 @@ impl StoreCandidates {
 
     /// Compares a local snapshot with the SHA-256 in its signed manifest. Returns a description of the problem.
     async fn check_signed_contents(&self, index: usize) -> Result<Option<String>, AppError> {
-        let (SearchedStore::Here { dir, .. }, Some(manifest)) = (&self.place, &self.all[index].manifest) else {
-            return Ok(None);
-        };
+        let SearchedStore::Here { dir, .. } = &self.place else { return Ok(None) };
+        let Some(manifest) = &self.all[index].manifest else { return Ok(None) };
+
         let path = dir.join(&self.all[index].name);
         let found = blocking(move || trailer::file_sha256(&path).map_err(|source| OpenError::Read { path, source }));
         Ok((found.await?? != manifest.sha256).then(|| "it is not the file that was signed".to_owned()))
@@ -218,15 +218,18 @@ pub(super) async fn newest_good(
         known.iter().flat_map(|known| (0..known.all.len()).map(move |index| (known, index))).collect();
     let trust = ListingTrust::of(known.iter().flat_map(|known| &known.all));
     let origins: Vec<(&StoreCandidates, usize)> = trust.filter(everything.iter().copied()).collect();
+
     let ignored_since = |since| describe_ignored(&everything, &trust, word, since);
     let signature_warning =
         |listed: &ListedSnapshot| BackupKeys::load().signature_warning(&listed.name, listed.manifest.as_ref());
+
     let all: Vec<&ListedSnapshot> = origins.iter().map(|(known, index)| &known.all[*index]).collect();
     let ResolvedScope { history, counts } =
         match (ScopeQuery { catalog, owner, whose: scope, all: &all, word }).resolve() {
             Err(_) if find_with_extension(&origins, word).is_some() => ResolvedScope::default(),
             resolved => resolved?,
         };
+
     let to_candidate = |(index, (known, at)): (usize, &(&StoreCandidates, usize))| {
         let is_here = matches!(known.place, SearchedStore::Here { .. });
         let mut candidate = to_select_candidate(&known.all[*at], is_here, owner);
@@ -238,45 +241,60 @@ pub(super) async fn newest_good(
     };
     let candidates: Vec<SelectCandidate> = origins.iter().enumerate().map(to_candidate).collect();
     let positions: Vec<_> = all.iter().map(|listed| catalog.position_of(history.as_ref()?, listed)).collect();
+
     let mut why = Vec::new();
     let steps = plan::attempts_in_history(&candidates, word, now, |index| positions[index]);
     if let Some(index) = first_usable(steps, &origins, trust.is_enforced, log, &mut why).await? {
-        let ((known, at), candidate) = (origins[index], &candidates[index]);
+        let (known, at) = origins[index];
+        let candidate = &candidates[index];
         let revision = candidate.revision.map_or_else(String::new, |revision| format!(", revision {revision}"));
         for line in ignored_since(candidate.created) {
             log.skipped(&line);
         }
+
         log.warn(has_newer_unknown_key(&everything, &trust, all[index]).then(|| OUTDATED_TOKEN_WARNING.to_owned()));
-        let (shown, taken) = (escape_control(word), format_ago(candidate.created, now));
+        let shown = escape_control(word);
+        let taken = format_ago(candidate.created, now);
         log.chosen(format!("using {} for `{shown}` (taken {taken}{revision})", known.location(at)));
         log.warn(signature_warning(all[index]));
+
         let is_of_head = |history: &&History| catalog.timeline_of(all[index]).as_ref() == Some(&history.head);
         let rollback = || catalog.rollback_note(history.as_ref().filter(is_of_head)?);
         log.warn(external::selection_warning(&all, all[index]).or_else(rollback));
         log.warn(history.iter().flat_map(|history| catalog.rival_notes(history)));
+
         let passed = find_passed_over(&candidates, &positions, index, word, now);
-        if let Some(other) = passed.filter(|_| !matches!(scope, SearchScope::Server)) {
-            let ((known, at), taken) = (origins[other], format_ago(candidates[other].created, now));
+        if let Some(other) = passed
+            && !matches!(scope, SearchScope::Server)
+        {
+            let (known, at) = origins[other];
+            let taken = format_ago(candidates[other].created, now);
             let what = if candidates[other].is_own { "is dated later, but has older data" } else { "is newer" };
-            let (location, node) = (known.location(at), known.node_name(at));
+            let location = known.location(at);
+            let node = known.node_name(at);
             log.skipped(&format!(
                 "{location}, which {what} (taken {taken} by {node}); to use it, specify it by this name"
             ));
         }
+
         return known.to_located(at).await;
     }
+
     let shown: Vec<String> = known.iter().map(StoreCandidates::display_name).collect();
     let list = if known.iter().any(|known| matches!(known.place, SearchedStore::Here { .. })) {
         LIST_COMMAND
     } else {
         LIST_S3_COMMAND
     };
+
     // Only a name with a time in it can select an unsigned snapshot, because any other name may be a base name.
-    let unsigned = || find_with_extension(&everything, word).filter(|_| snapshot_name::taken_at(word).is_some());
+    let has_time = snapshot_name::taken_at(word).is_some();
+    let unsigned = || if has_time { find_with_extension(&everything, word) } else { None };
     let by_name = find_with_extension(&origins, word).or_else(unsigned);
     if by_name.is_none() {
         why.extend(ignored_since(0));
     }
+
     if !why.is_empty() {
         return Err(LocateError::NoneGood { name: escape_control(word), places: shown, why, list }.into());
     }
@@ -285,13 +303,15 @@ pub(super) async fn newest_good(
         log.warn(signature_warning(&known.all[at]));
         return known.to_located(at).await;
     }
+
     let hint = other_server_hint(catalog, &origins, word).or_else(|| no_match_hint(&candidates, word, owner));
     Err(not_found(catalog, word, hint, list).into())
 }
 
 /// Returns the error for a name that matches no snapshot. For `latest`, it points to the archive if that has keys.
 fn not_found(catalog: &Catalog, word: &str, hint: Option<String>, list: &'static str) -> LocateError {
-    let (places, mut histories) = (catalog.places.clone(), catalog.choice.candidates().iter());
+    let places = catalog.places.clone();
+    let mut histories = catalog.choice.candidates().iter();
     let has_keys = |history: &History| catalog.graph.holds_keys(history);
     let is_archived =
         histories.any(|one| has_keys(one) && catalog.newest(one).is_some_and(|newest| newest.snapshot.is_none()));
@@ -313,11 +333,13 @@ async fn first_usable(
     let name_of = |index: usize| origins[index].0.all[origins[index].1].name.as_str();
     // The first snapshot that could not be read. Another store may still have a readable copy of it.
     let mut unreadable: Option<(&str, AppError)> = None;
+
     for attempt in steps {
         let (SelectionStep::Take(next) | SelectionStep::Skip(next, _) | SelectionStep::Verify(next, _)) = &attempt;
         if unreadable.as_ref().is_some_and(|(name, _)| *name != name_of(*next)) {
             break;
         }
+
         let (index, problem) = match attempt {
             SelectionStep::Take(index) => (index, None),
             SelectionStep::Skip(index, why) => (index, Some(why.to_owned())),
@@ -338,6 +360,7 @@ async fn first_usable(
                 }
             }
         };
+
         let (known, at) = origins[index];
         if let Some(problem) = problem {
             let line = format!("{}: {}", known.location(at), escape_control(&problem));
@@ -347,6 +370,7 @@ async fn first_usable(
         }
         return Ok(Some(index));
     }
+
     unreadable.map_or(Ok(None), |(_, failure)| Err(failure))
 }
 
@@ -370,7 +394,8 @@ fn describe_ignored(all: &[(&StoreCandidates, usize)], trust: &ListingTrust, wor
 /// Checks whether an ignored snapshot from the same cluster is newer than `chosen` and signed with an unknown token. An
 /// outdated token is a far more likely cause of that than a planted file.
 fn has_newer_unknown_key(all: &[(&StoreCandidates, usize)], trust: &ListingTrust, chosen: &ListedSnapshot) -> bool {
-    let (keys, cluster_id) = (trust.is_enforced.then(BackupKeys::load), chosen.origin().cluster_id);
+    let keys = trust.is_enforced.then(BackupKeys::load);
+    let cluster_id = chosen.origin().cluster_id;
     let continues = |manifest: &Manifest| {
         manifest.cluster_id == cluster_id || manifest.lineage.iter().any(|life| life.cluster_id == cluster_id)
     };
@@ -399,8 +424,10 @@ fn find_passed_over(
 ) -> Option<usize> {
     /// The servers of a cluster take a scheduled snapshot within this many seconds of each other.
     const SAME_SLOT_SECONDS: u64 = 600;
+
     let order = |index: usize| Some((positions[index]?, candidates[index].created));
     let (position, created) = order(chosen)?;
+
     let is_passed_over = |index: &usize| {
         let candidate = &candidates[*index];
         let is_alike = (word == LATEST && !candidate.is_safety_copy) || candidate.base.as_deref() == Some(word);
@@ -416,6 +443,7 @@ fn find_passed_over(
             && candidate.created <= now
             && order(*index).is_some_and(is_expected)
     };
+
     (0..candidates.len()).filter(is_passed_over).max_by_key(|index| order(*index))
 }
 

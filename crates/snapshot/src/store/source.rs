@@ -67,7 +67,8 @@ impl SnapshotSource {
         Box::pin(async move {
             match self {
                 Self::File { path, snapshot_dir } => {
-                    let (path, snapshot_dir) = (path.clone(), snapshot_dir.clone());
+                    let path = path.clone();
+                    let snapshot_dir = snapshot_dir.clone();
                     // The caller is about to report its own error, which matters more than a worker that panicked.
                     let _ = blocking(move || verification_record::record_if_corrupt(&path, &snapshot_dir)).await;
                 }

@@ -78,7 +78,11 @@ impl MetadataCache {
     /// Writes the cache file if anything has changed. A failure is only logged, because it merely slows down the next
     /// listing.
     pub(super) fn save(self) {
-        let Some(path) = self.path.filter(|_| self.is_changed) else { return };
+        if !self.is_changed {
+            return;
+        }
+        let Some(path) = self.path else { return };
+
         let file = CacheFile { version: CACHE_VERSION, known: self.known, index: self.index };
         let bytes = serde_json::to_vec(&file).unwrap_or_default();
         let written = path.parent().map_or(Ok(false), |dir| durable::create_dir(dir, PRIVATE_DIR_MODE));

@@ -85,9 +85,11 @@ pub fn check(bucket: &Bucket) -> BoxFuture<'_, Vec<CheckStep>> {
         let mut check = BucketCheck { bucket, steps: Vec::new() };
         // Use a random key, because other checks may be running at the same time.
         let random = u64::from_le_bytes(quorate_base::random::random_bytes::<8>().unwrap_or_default());
-        let (now, prefix) = (clock::unix_seconds(clock::now()), bucket.target().prefix());
+        let now = clock::unix_seconds(clock::now());
+        let prefix = bucket.target().prefix();
         let key = format!("{prefix}{TEST_OBJECT_PREFIX}{now}-{random:016x}");
         let _ = check.run(&key).await;
+
         let written = [key.clone(), format!("{key}-parts")];
         let is_written = check.steps.iter().any(|step| step.name == "put" && step.verdict == StepResult::Good);
         if is_written {
@@ -113,6 +115,7 @@ pub fn check(bucket: &Bucket) -> BoxFuture<'_, Vec<CheckStep>> {
                 Err(error) => check.record_failure("delete", &error),
             }
         }
+
         check.steps
     })
 }
@@ -147,21 +150,26 @@ impl BucketCheck<'_> {
     }
 
     async fn run(&mut self, key: &str) -> Option<()> {
-        let (bucket, target) = (self.bucket, self.bucket.target());
+        let bucket = self.bucket;
+        let target = self.bucket.target();
         self.check_dns().await;
+
         let identity = bucket.identity().await;
         let (access_key, source) = self.require_success("credentials", identity)?;
         self.record_success("credentials", format!("{}, from {}", abbreviate_key(&access_key), source));
         self.check_bucket_access().await?;
+
         let listed = bucket.list(&target.prefix(), true).await;
         let listed = self.require_success("list", listed)?;
         let count = listed.len();
         self.record_success("list", format!("{count} {} in the folder", if count == 1 { "object" } else { "objects" }));
         self.delete_leftovers(&listed).await;
+
         let content = b"quorate tests this store".to_vec();
         let put = bucket.write(key, content.clone(), "text/plain").await;
         self.require_success("put", put)?;
         self.record_success("put", format!("wrote a test object: {TEST_OBJECT_PREFIX}…"));
+
         let read = bucket.read(key).await;
         match self.require_success("get", read)? {
             Some(read) if read == content => self.record_success("get", "the content matches what was written"),
@@ -174,6 +182,7 @@ impl BucketCheck<'_> {
                 return None;
             }
         }
+
         let again = bucket.write(key, b"again".to_vec(), "text/plain").await;
         let read = bucket.read(key).await;
         match (self.require_success("overwrite", again), self.require_success("overwrite", read)) {
@@ -185,6 +194,7 @@ impl BucketCheck<'_> {
             }
             _ => {}
         }
+
         self.check_multipart_upload(&format!("{key}-parts")).await;
         self.check_versioning().await;
         self.check_object_lock().await;
@@ -226,13 +236,16 @@ impl BucketCheck<'_> {
     /// Sends `HeadBucket` to check TLS, the credentials, the region and the store's clock. Returns `None` if the bucket
     /// is unusable.
     async fn check_bucket_access(&mut self) -> Option<()> {
-        let (bucket, target) = (self.bucket, self.bucket.target());
+        let bucket = self.bucket;
+        let target = self.bucket.target();
+
         let clock_of = std::sync::Arc::new(parking_lot::Mutex::new(None));
         let seen = clock_of.clone();
         let asked = clock::now();
         let request = bucket.client.head_bucket().bucket(&target.bucket).customize();
         let request = request.interceptor(DateInterceptor(seen));
         let done = request.send().await.map_err(|error| bucket.request_error("reach", "", &error));
+
         let tls = match (target.is_plain, target.skip_verify) {
             (true, _) => ("plain HTTP: snapshots can be read and changed in transit", StepResult::Note),
             (_, true) => ("the certificate is not verified", StepResult::Note),
@@ -242,10 +255,12 @@ impl BucketCheck<'_> {
         if is_reached {
             self.record_step("tls", tls.0, tls.1, None);
         }
+
         let date = clock_of.lock().take();
         if let Some(theirs) = date {
             self.check_clock_skew(asked, theirs);
         }
+
         match done {
             Ok(found) => {
                 let signed_for = found_region(target).unwrap_or_else(|| target.region.clone());
@@ -273,6 +288,7 @@ impl BucketCheck<'_> {
                 return None;
             }
         }
+
         Some(())
     }
 
@@ -296,12 +312,15 @@ impl BucketCheck<'_> {
     }
 
     async fn check_multipart_upload(&mut self, key: &str) {
-        let (bucket, target) = (self.bucket, self.bucket.target());
+        let bucket = self.bucket;
+        let target = self.bucket.target();
+
         let done = async {
             let request = bucket.client.create_multipart_upload().bucket(&target.bucket).key(key);
             let created = with_storage_class!(request, target).send().await;
             let created = created.map_err(|error| bucket.request_error("start the upload of", key, &error))?;
             let id = created.upload_id().unwrap_or_default().to_owned();
+
             let sent = async {
                 let mut parts = Vec::new();
                 for (number, size) in [(1, MIN_PART_BYTES), (2, 1)] {
@@ -313,6 +332,7 @@ impl BucketCheck<'_> {
                     let sent = sent.map_err(|error| bucket.request_error("upload a part of", key, &error))?;
                     parts.push(CompletedPart::builder().part_number(number).set_e_tag(sent.e_tag).build());
                 }
+
                 let all = CompletedMultipartUpload::builder().set_parts(Some(parts)).build();
                 let request = bucket.client.complete_multipart_upload().bucket(&target.bucket).key(key);
                 let request = with_customer_key!(request.upload_id(&id).multipart_upload(all), target);
@@ -320,6 +340,7 @@ impl BucketCheck<'_> {
                     request.send().await.map_err(|error| bucket.request_error("complete the upload of", key, &error)),
                 )
             };
+
             let sent: Result<(), S3Error> = sent.await;
             if sent.is_err() {
                 let _ = upload::abort(bucket, key, &id).await;
@@ -327,6 +348,7 @@ impl BucketCheck<'_> {
             sent?;
             head(bucket, key).await
         };
+
         match done.await {
             Ok(found) if found.content_length() != Some(i64::try_from(MIN_PART_BYTES + 1).unwrap_or(0)) => {
                 let why = "the stored object does not have the size that was uploaded";
@@ -355,6 +377,7 @@ impl BucketCheck<'_> {
     async fn check_versioning(&mut self) {
         const ADD_RULES: &str = "make sure that lifecycle rules expire noncurrent versions and remove expired delete \
                                  markers";
+
         let bucket = self.bucket;
         let found = match bucket.client.get_bucket_versioning().bucket(&bucket.target().bucket).send().await {
             Ok(found) => found,
@@ -363,6 +386,7 @@ impl BucketCheck<'_> {
                 return self.record_unknown_feature("versioning", &error, "s3:GetBucketVersioning");
             }
         };
+
         let (state, meaning, next) = match found.status() {
             Some(BucketVersioningStatus::Enabled) => (
                 FeatureState::On,
@@ -383,6 +407,7 @@ impl BucketCheck<'_> {
     /// deletes without a version ID (Amazon S3 user guide, "Managing delete markers with Object Lock").
     async fn check_object_lock(&mut self) {
         const NOT_CONFIGURED: [&str; 2] = ["ObjectLockConfigurationNotFoundError", "ObjectLockConfigurationNotFound"];
+
         let bucket = self.bucket;
         let lock = match bucket.client.get_object_lock_configuration().bucket(&bucket.target().bucket).send().await {
             Ok(found) => found.object_lock_configuration.filter(|lock| lock.object_lock_enabled().is_some()),
@@ -394,6 +419,7 @@ impl BucketCheck<'_> {
                 None
             }
         };
+
         let (state, meaning, next) = match lock {
             None => (FeatureState::Off, "the bucket does not use Object Lock", None),
             Some(lock) if lock.rule().and_then(|rule| rule.default_retention()).is_some() => (
@@ -474,6 +500,7 @@ fn iam_policy(bucket: &str, prefix: &str, encryption: Option<&S3Encryption>) -> 
             "Condition": { "StringLike": { "s3:prefix": [format!("{prefix}*")] } },
         }),
     ];
+
     if let Some(S3Encryption::Kms(key)) = encryption {
         // IAM grants access to a key only by the key's own ARN, not by its ID or an alias.
         let arn = key.as_deref().filter(|key| key.starts_with("arn:") && key.contains(":key/"));
@@ -483,6 +510,7 @@ fn iam_policy(bucket: &str, prefix: &str, encryption: Option<&S3Encryption>) -> 
             "Resource": arn.unwrap_or("the ARN of the key"),
         }));
     }
+
     let policy = serde_json::json!({ "Version": "2012-10-17", "Statement": statements });
     serde_json::to_string_pretty(&policy).unwrap_or_default()
 }

@@ -58,12 +58,14 @@ pub(super) fn client(target: &S3Target, asked: RequestTarget) -> Result<SharedHt
             return client_with_verifier(proxy.as_ref(), Arc::new(given));
         }
     }
+
     let mut trusted = TrustStore::empty().with_native_roots(has_system_roots());
     for pem in &target.cas {
         trusted.add_pem_certificate(pem.clone());
     }
     let tls = TlsContext::builder().with_trust_store(trusted).build();
     let tls = tls.map_err(|error| S3Error::client_setup(target, S3ErrorKind::Tls, error.to_string()))?;
+
     let proxy = match &proxy {
         None => ProxyConfig::disabled(),
         Some(way) => {
@@ -76,6 +78,7 @@ pub(super) fn client(target: &S3Target, asked: RequestTarget) -> Result<SharedHt
             if asked == RequestTarget::Credentials { set.no_proxy(METADATA_ADDRESSES) } else { set }
         }
     };
+
     Ok(Builder::new().build_with_connector_fn(move |settings, components| {
         let mut connector = Connector::builder().enable_tcp_nodelay(true).proxy_config(proxy.clone());
         connector.set_connector_settings(settings.cloned());

@@ -71,7 +71,8 @@ impl CachedCredentials {
     pub async fn new(target: &S3Target, provider: Option<SharedCredentialsProvider>) -> Result<Self, S3Error> {
         let from = if let Some(keys) = &target.keys {
             let token = keys.session_token.as_ref().map(|token| token.reveal().to_owned());
-            let (access_key, secret_key) = (keys.access_key.reveal(), keys.secret_key.reveal());
+            let access_key = keys.access_key.reveal();
+            let secret_key = keys.secret_key.reveal();
             let mut given = Credentials::new(access_key, secret_key, token, None, ACCESS_KEY_OPTION);
             given.set_property(CredentialSource(keys.source.to_owned()));
             SharedCredentialsProvider::new(given)

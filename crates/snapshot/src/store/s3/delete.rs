@@ -23,6 +23,7 @@ impl Bucket {
                 let wanted = wanted.map_err(|error| {
                     S3Error::new("delete from", self.target.to_string(), S3ErrorKind::Other, error.to_string())
                 })?;
+
                 // Older stores reject this request without a checksum, and support only MD5.
                 let request = self.client.delete_objects().bucket(&self.target.bucket).delete(wanted).customize();
                 let request = request.mutate_request(|request| {
@@ -41,8 +42,10 @@ impl Bucket {
                         continue;
                     }
                 };
+
                 for error in done.errors() {
-                    let (code, said) = (error.code().unwrap_or_default(), error.message().unwrap_or_default());
+                    let code = error.code().unwrap_or_default();
+                    let said = error.message().unwrap_or_default();
                     let kind = match code {
                         // The object is already gone.
                         "NoSuchKey" => continue,
@@ -55,6 +58,7 @@ impl Bucket {
                         .push((key.to_owned(), S3Error::new("delete", self.url(key), kind, format!("{code}: {said}"))));
                 }
             }
+
             Ok(refused)
         })
     }

@@ -90,7 +90,7 @@ pub async fn head(bucket: &Bucket, key: &str) -> Result<RemoteObject, S3Error> {
         key: key.to_owned(),
         size: found.content_length().and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
         etag: crate::store::s3::unquote_etag(found.e_tag()),
-        crc64nvme: found.checksum_crc64_nvme().filter(|_| is_of_all).map(str::to_owned),
+        crc64nvme: if is_of_all { found.checksum_crc64_nvme().map(str::to_owned) } else { None },
         metadata: found.metadata().cloned().unwrap_or_default(),
         ..RemoteObject::default()
     })
@@ -137,12 +137,16 @@ pub(crate) async fn download_and_hash(
         parts: vec![None; usize::try_from(parts.count).unwrap_or(0)],
     };
     let (file, record) = resume_or_restart(to, (&partial, &record_path), record, parts).await?;
+
     let here: u64 = part_indices(&record, true).map(|index| parts.range(index).1).sum();
     done.store(here, Ordering::Relaxed);
+
     let dir = to.parent().unwrap_or(Path::new("."));
     let needed = (remote.size - here).saturating_add(RESERVED_FREE_BYTES);
     OutOfSpace::check("the download", needed, host::free_bytes(dir), dir, RESUME_HINT)?;
-    let (state, file) = (watch::Sender::new(record), Arc::new(file));
+
+    let state = watch::Sender::new(record);
+    let file = Arc::new(file);
     let fetching = async {
         let fetched = fetch_missing_parts(bucket, remote, parts, (&file, &partial), (&state, &record_path), done).await;
         // Save the progress even after a failure, so that the next attempt can resume.
@@ -150,7 +154,8 @@ pub(crate) async fn download_and_hash(
         flatten_save_result(saved.await, &|| worker_panicked(bucket, remote))?;
         fetched
     };
-    let expected_sha256 = remote.sha256.as_ref().filter(|_| !remote.matches_manifest);
+
+    let expected_sha256 = if remote.matches_manifest { None } else { remote.sha256.as_ref() };
     let hashing = async {
         if expected_sha256.is_none() {
             return Ok(None);
@@ -158,6 +163,7 @@ pub(crate) async fn download_and_hash(
         Ok(Some(hash_arriving_parts(&file, parts, state.subscribe()).await.map_err(read_error(&partial))?))
     };
     let ((), hashes) = tokio::try_join!(fetching, hashing)?;
+
     let sha256 = hashes.map(|hashes| hex::encode(hashes.whole)).zip(expected_sha256);
     let sha256_mismatch = sha256.filter(|(found, expected)| found != *expected).map(|(found, expected)| {
         format!(
@@ -167,6 +173,7 @@ pub(crate) async fn download_and_hash(
     let crc = combined_checksum(&state.borrow(), parts);
     let expected_crc = remote.crc64nvme.as_ref().filter(|expected| **expected != crc);
     let crc_mismatch = expected_crc.map(|expected| format!("its CRC-64/NVME is {crc}, expected {expected}"));
+
     if let Some(why) = crc_mismatch.or(sha256_mismatch) {
         // The mismatch is the error to report. If these files remain, the next attempt checks them again.
         let _ = durable::remove_file(&record_path);
@@ -174,6 +181,7 @@ pub(crate) async fn download_and_hash(
         let url = bucket.url(&remote.key);
         return Err(S3Error::new("verify the download from", url, S3ErrorKind::ChecksumMismatch, why).into());
     }
+
     // Keep the state file, so that nothing has to be downloaded again if a later step fails.
     durable::rename(&partial, to)?;
     Ok(hashes)
@@ -189,7 +197,8 @@ async fn hash_arriving_parts(
     for (position, index) in (0..parts.count).enumerate() {
         let has_arrived = |state: &DownloadState| state.parts.get(position).is_some_and(Option::is_some);
         state.wait_for(has_arrived).await.map(drop).map_err(io::Error::other)?;
-        let (file, (start, length)) = (file.clone(), parts.range(index));
+        let file = file.clone();
+        let (start, length) = parts.range(index);
         let hashing = tokio::task::spawn_blocking(move || {
             let read = trailer::for_each_chunk_in(&file, start..start + length, |chunk| {
                 hash.update(chunk);
@@ -213,11 +222,14 @@ async fn resume_or_restart(
     if to.is_file() {
         durable::rename(to, partial)?;
     }
+
     let (file, record) = resume(partial, record_path, fresh.clone())?;
     if part_indices(&record, false).next().is_some() {
         return Ok((file, record));
     }
-    let (read, size) = (file.try_clone().map_err(read_error(partial))?, record.size);
+
+    let read = file.try_clone().map_err(read_error(partial))?;
+    let size = record.size;
     let summed = tokio::task::spawn_blocking(move || {
         let mut sum = Crc::new(CrcAlgorithm::Crc64Nvme);
         trailer::for_each_chunk(&read, size, |piece| {
@@ -227,9 +239,11 @@ async fn resume_or_restart(
         Ok::<_, io::Error>(base64::encode(sum.finalize().to_be_bytes()))
     });
     let summed = summed.await.map_err(|_| read_error(partial)(io::Error::other("a worker thread panicked")))?;
+
     if summed.is_ok_and(|summed| summed == combined_checksum(&record, parts)) {
         return Ok((file, record));
     }
+
     durable::remove_file(record_path)?;
     Ok(resume(partial, record_path, fresh)?)
 }
@@ -276,7 +290,9 @@ fn spawn_save_progress(
     record_path: &Path,
     record: DownloadState,
 ) -> JoinHandle<Result<(), WriteError>> {
-    let (file, partial, record_path) = (file.clone(), partial.to_path_buf(), record_path.to_path_buf());
+    let file = file.clone();
+    let partial = partial.to_path_buf();
+    let record_path = record_path.to_path_buf();
     tokio::task::spawn_blocking(move || {
         durable::sync(&file, &partial)?;
         durable::write_file(&record_path, &serde_json::to_vec(&record).unwrap_or_default(), PRIVATE_FILE_MODE)
@@ -310,16 +326,21 @@ async fn fetch_missing_parts(
     let mut since = 0;
     let gone = || worker_panicked(bucket, remote);
     let mut keeping = None;
+
     loop {
         while under_way.len() < parts.concurrency
             && let Some(index) = wanted.pop()
         {
-            let (bucket, remote, file, done) = (bucket.clone(), remote.clone(), file.clone(), done.clone());
+            let bucket = bucket.clone();
+            let remote = remote.clone();
+            let file = file.clone();
+            let done = done.clone();
             let partial = partial.to_path_buf();
             under_way.spawn(async move {
                 fetch_part(&bucket, &remote, parts.range(index), &file, &partial, &done).await.map(|sum| (index, sum))
             });
         }
+
         let Some(fetched) = under_way.join_next().await else {
             return match keeping {
                 Some(keeping) => flatten_save_result(keeping.await, &gone),
@@ -332,6 +353,7 @@ async fn fetch_missing_parts(
                 *part = Some(sum);
             }
         });
+
         since += 1;
         if since >= PARTS_PER_SYNC {
             since = 0;
@@ -356,6 +378,7 @@ async fn fetch_part(
     let mut sum = Crc::new(CrcAlgorithm::Crc64Nvme);
     let mut at = 0;
     let mut attempt = 0;
+
     while at < length {
         let before = at;
         let failed = match request_range(bucket, remote, start + at, length - at).await {
@@ -379,12 +402,14 @@ async fn fetch_part(
             // The SDK has already retried this request.
             Err(error) => return Err(error.into()),
         };
+
         attempt = if at - before >= MIN_PROGRESS_BYTES { 1 } else { attempt + 1 };
         if attempt >= MAX_ATTEMPTS {
             return Err(failed.into());
         }
         tokio::time::sleep(RETRY_BACKOFF.nth_delay(attempt)).await;
     }
+
     Ok(sum.finalize())
 }
 
@@ -431,6 +456,7 @@ async fn request_range(
     let request =
         if length < remote.size { request.range(format!("bytes={start}-{}", start + length - 1)) } else { request };
     let request = with_customer_key!(request, &bucket.target);
+
     let quoted = (!remote.etag.is_empty()).then(|| format!("\"{}\"", remote.etag));
     let mut found = request.clone().set_if_match(quoted).send().await;
     let response = found.as_ref().err().and_then(SdkError::raw_response);
@@ -438,6 +464,7 @@ async fn request_range(
         // Some stores compare the header with the ETag without its quotes. A replaced object matches neither form.
         found = request.if_match(&remote.etag).send().await;
     }
+
     let found = found.map_err(|error| {
         let error = bucket.request_error("download", &remote.key, &error);
         if error.kind == S3ErrorKind::Replaced {
@@ -450,6 +477,7 @@ async fn request_range(
         }
         error
     })?;
+
     let url = bucket.url(&remote.key);
     if start > 0 && found.content_range().is_none_or(|range| !range.starts_with(&format!("bytes {start}-"))) {
         return Err(S3Error::new(
@@ -459,6 +487,7 @@ async fn request_range(
             "the object store does not support range requests",
         ));
     }
+
     Ok(DownloadStream {
         body: found.body,
         timeout: bucket.target.timeout,

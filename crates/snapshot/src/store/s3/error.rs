@@ -130,7 +130,7 @@ impl S3Error {
     {
         let (kind, mut why) = classify(target, error);
         let is_about_request = !matches!(kind, S3ErrorKind::Proxy | S3ErrorKind::NoCredentials);
-        if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_about_request) {
+        if is_about_request && let Some(proxy) = proxy::proxy_host(target) {
             why = format!("{why}; the request went through the proxy {proxy}");
         }
         let store_code = error.as_service_error().and_then(|error| error.code()).map(str::to_owned);
@@ -288,7 +288,8 @@ where
     match error {
         SdkError::TimeoutError(_) => (S3ErrorKind::Timeout, format!("{} did not respond in time", target.host)),
         SdkError::ServiceError(service) => {
-            let (meta, raw) = (service.err().meta(), service.raw());
+            let meta = service.err().meta();
+            let raw = service.raw();
             let request = meta.request_id().map_or_else(String::new, |id| format!(" (request {id})"));
             classify_response(target, raw, meta.code(), meta.message(), &request)
         }
@@ -309,13 +310,15 @@ fn classify_response(
     let region = raw.headers().get("x-amz-bucket-region").and_then(region_name);
     let code = code.unwrap_or_default();
     let message_text = message.unwrap_or_default();
+
     // A response from the store has an error code or a request ID. A proxy can respond in the store's place only over
     // plain HTTP.
     let is_anonymous = code.is_empty() && !raw.headers().contains_key("x-amz-request-id");
     let is_refusal = status == 407 || (matches!(status, 401 | 403) && is_anonymous && target.is_plain);
-    if let Some(proxy) = proxy::proxy_host(target).filter(|_| is_refusal) {
+    if is_refusal && let Some(proxy) = proxy::proxy_host(target) {
         return (S3ErrorKind::Proxy, format!("the proxy {proxy} returned {status} for a request to {}", target.host));
     }
+
     let is_other_region = |named: &String| *named != target.region && Some(named) != target.environment_region.as_ref();
     let kind = match (code, status) {
         ("NoSuchBucket", _) => S3ErrorKind::NoBucket,
@@ -351,6 +354,7 @@ fn classify_response(
         (_, 429 | 500..) => S3ErrorKind::Throttled,
         _ => S3ErrorKind::Other,
     };
+
     let what = match (code, message_text) {
         ("", "") if raw.status().is_success() => {
             format!("{} returned {status} with an invalid response", target.host)
@@ -359,6 +363,7 @@ fn classify_response(
         (code, "") => format!("{} returned {status}, {code}", target.host),
         (code, message_text) => format!("{} returned {status}, {code}: {message_text}", target.host),
     };
+
     let more = match &kind {
         S3ErrorKind::OtherRegion(Some(region)) => {
             format!("; the bucket is in {region}, but etcd-s3-region is {}", target.region)
@@ -369,6 +374,7 @@ fn classify_response(
         }
         _ => String::new(),
     };
+
     (kind, format!("{what}{more}{request}"))
 }
 
@@ -420,9 +426,11 @@ fn transport_error<E: Error + 'static>(target: &S3Target, error: &SdkError<E, Ht
     let message_text = root_cause(error);
     let context = DisplayErrorContext(error).to_string().to_lowercase();
     let host = &target.host;
+
     if ["credential", "loading identity", "no providers in chain"].iter().any(|word| context.contains(word)) {
         return (S3ErrorKind::NoCredentials, format!("no credentials: {message_text}"));
     }
+
     if ["certificate", "unknownissuer", "tls", "handshake", "invalidcontenttype", "corrupt message"]
         .iter()
         .any(|word| all.contains(word))
@@ -432,20 +440,24 @@ fn transport_error<E: Error + 'static>(target: &S3Target, error: &SdkError<E, Ht
         }
         return (S3ErrorKind::Tls, message_text);
     }
-    let through = proxy::proxy_host(target).filter(|_| all.contains("connect"));
-    if let Some(proxy) = through {
+
+    if all.contains("connect")
+        && let Some(proxy) = proxy::proxy_host(target)
+    {
         return (S3ErrorKind::Proxy, format!("cannot connect to {host} through the proxy {proxy}: {message_text}"));
     }
     if all.contains("proxy") || all.contains("tunnel") {
         let proxy = proxy::proxy_host(target).map(|proxy| format!(" {proxy}")).unwrap_or_default();
         return (S3ErrorKind::Proxy, format!("the proxy{proxy} refused the connection to {host}: {message_text}"));
     }
+
     if all.contains("timed out") || all.contains("timeout") || all.contains("minimum throughput") {
         return (S3ErrorKind::Timeout, format!("{host} did not respond in time: {message_text}"));
     }
     if all.contains("dns") || all.contains("lookup") || all.contains("name or service") {
         return (S3ErrorKind::Unreachable, format!("cannot resolve {host}: {message_text}"));
     }
+
     (S3ErrorKind::Unreachable, format!("the connection to {host} failed: {message_text}"))
 }
 

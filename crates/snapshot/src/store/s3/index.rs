@@ -42,6 +42,7 @@ pub async fn record(
     let mut attempt = 1;
     loop {
         let before = bucket.read_version(&key).await?;
+
         let mut remembered = MetadataCache::open(cache);
         let mut index = remembered.index().clone();
         let (bytes, condition) = match before {
@@ -52,6 +53,7 @@ pub async fn record(
         index.merge(serde_json::from_slice(&bytes).unwrap_or_default());
         found.iter().cloned().for_each(|finding| index.add(finding));
         index.drop_obsolete(&is_there);
+
         let bytes = serde_json::to_vec(&index).unwrap_or_default();
         match bucket.write_if(&key, bytes, JSON_CONTENT_TYPE, &condition).await {
             // Another server has updated the index in the meantime.

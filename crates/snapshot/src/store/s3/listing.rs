@@ -65,6 +65,7 @@ pub fn list<'a>(bucket: &'a Bucket, cache: Option<&'a Path>) -> BoxFuture<'a, Re
         let prefix = bucket.target().prefix();
         let metadata = format!("{prefix}{METADATA_PREFIX}");
         let (objects, metadata_objects) = tokio::try_join!(bucket.list(&prefix, true), bucket.list(&metadata, true))?;
+
         let mut cache = MetadataCache::open(cache);
         let metadata_objects: HashMap<&str, &ListedObject> =
             metadata_objects.iter().filter_map(|object| Some((object.key.strip_prefix(&metadata)?, object))).collect();
@@ -73,6 +74,7 @@ pub fn list<'a>(bucket: &'a Bucket, cache: Option<&'a Path>) -> BoxFuture<'a, Re
             .filter_map(|object| Some((object.key.strip_prefix(&prefix)?, object)))
             .filter(|(name, _)| !name.is_empty() && !name.starts_with('.'))
             .collect();
+
         let manifest_object = |name: &str| metadata_objects.get(format!("{name}.json").as_str()).copied();
         let wanted = named
             .iter()
@@ -88,16 +90,19 @@ pub fn list<'a>(bucket: &'a Bucket, cache: Option<&'a Path>) -> BoxFuture<'a, Re
                 None => drop(unread.insert(object.key)),
             }
         }
+
         let known = |object: &ListedObject| {
             let value = cache.get(&object.key, &object.version()).cloned();
             value.or_else(|| unread.contains(&object.key).then_some(Value::Null))
         };
+
         let mut index = cache.index().clone();
         let written =
             metadata_objects.get(index::INDEX_NAME).and_then(|object| serde_json::from_value(known(object)?).ok());
         index.merge(written.unwrap_or_default());
         let names: HashSet<&str> = named.iter().map(|(name, _)| *name).collect();
         index.drop_obsolete(|name| names.contains(name));
+
         let mut all: Vec<BucketSnapshot> = named
             .iter()
             .map(|(name, object)| {
@@ -109,9 +114,11 @@ pub fn list<'a>(bucket: &'a Bucket, cache: Option<&'a Path>) -> BoxFuture<'a, Re
         all.sort_by(|left, right| {
             (left.listed.created, &left.listed.name).cmp(&(right.listed.created, &right.listed.name))
         });
+
         cache.set_index(index);
         cache.retain(&metadata_objects.values().map(|object| object.key.as_str()).collect::<HashSet<_>>());
         cache.save();
+
         key_files::learn_from_bucket_for(bucket, all.iter().filter_map(|one| one.listed.manifest.as_ref()).collect())
             .await?;
         Ok(all)
@@ -162,6 +169,7 @@ fn build_entry(
     let is_same = read.as_ref().is_some_and(|read| {
         (object.etag.is_empty() || read.object.etag == object.etag) && read.manifest.size == object.size
     });
+
     let status = match (&found, &read) {
         _ if is_unreadable => SnapshotStatus::Unreadable,
         (Some(found), _) if found.outcome() == SnapshotStatus::Good => SnapshotStatus::Good,
@@ -170,10 +178,12 @@ fn build_entry(
         (None, Some(_)) => SnapshotStatus::Changed,
         (None, None) => SnapshotStatus::Unverified,
     };
+
     let crc64nvme = read
         .as_ref()
         .filter(|read| is_same && !read.object.crc64nvme.is_empty())
         .map(|read| read.object.crc64nvme.clone());
+
     let manifest = read.map(|read| {
         let verification = found.cloned().or(read.manifest.verification);
         Manifest { held: is_held, verification, ..read.manifest }
@@ -188,6 +198,7 @@ fn build_entry(
             ..Manifest::default()
         })
     });
+
     let written =
         manifest.as_ref().and_then(|manifest| clock::parse_rfc3339(&manifest.created)).map(clock::unix_seconds);
     let created = written.or_else(|| quorate_plan::snapshot_name::taken_at(name)).unwrap_or(object.modified);
@@ -208,6 +219,7 @@ async fn read_all(
     let mut under_way = JoinSet::new();
     let mut by_task = HashMap::new();
     let mut collected = 0;
+
     loop {
         while under_way.len() < MAX_CONCURRENT_READS
             && let Some(object) = wanted.pop()
@@ -218,7 +230,9 @@ async fn read_all(
                 read.push((object, None));
                 continue;
             }
-            let (bucket, key) = (bucket.clone(), object.key.clone());
+
+            let bucket = bucket.clone();
+            let key = object.key.clone();
             let task = under_way.spawn(async move {
                 match bucket.read(&key).await {
                     // One unreadable manifest must not make the whole listing fail.
@@ -228,13 +242,16 @@ async fn read_all(
             });
             by_task.insert(task.id(), object);
         }
+
         let Some(done) = under_way.join_next_with_id().await else { return Ok(read) };
         let (id, done) = match done {
             Ok((id, done)) => (id, done?),
             // If a task has panicked, treat its object as unreadable.
             Err(lost) => (lost.id(), Some(None)),
         };
-        let (Some(object), Some(bytes)) = (by_task.remove(&id), done) else { continue };
+
+        let Some(object) = by_task.remove(&id) else { continue };
+        let Some(bytes) = done else { continue };
         collected += bytes.as_ref().map_or(0, Vec::len);
         read.push((object, bytes.map(|bytes: Vec<u8>| serde_json::from_slice(&bytes).unwrap_or(Value::Null))));
     }

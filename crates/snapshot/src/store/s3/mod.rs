@@ -173,10 +173,12 @@ impl Bucket {
     pub async fn prepare(target: S3Target, provider: Option<SharedCredentialsProvider>) -> Result<Self, S3Error> {
         let credentials = CachedCredentials::new(&target, provider).await?;
         let http = connector::client(&target, RequestTarget::Store)?;
+
         let timeouts = TimeoutConfig::builder()
             .connect_timeout(target.timeout.min(CONNECT_TIMEOUT))
             .operation_attempt_timeout(target.timeout)
             .build();
+
         let mut config = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
             .http_client(http)
@@ -195,12 +197,14 @@ impl Bucket {
             )
             .retry_config(RetryConfig::standard().with_max_attempts(MAX_ATTEMPTS).with_max_backoff(MAX_RETRY_DELAY))
             .timeout_config(timeouts);
+
         if let Some(url) = &target.endpoint {
             config = config.endpoint_url(url);
         }
         if let Some(search) = region::RegionSearch::new(&target) {
             config = config.interceptor(search.clone()).retry_classifier(search);
         }
+
         Ok(Self { client: Client::from_conf(config.build()), target, credentials })
     }
 

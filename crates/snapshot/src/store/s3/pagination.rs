@@ -88,21 +88,27 @@ impl ObjectPages {
         if self.is_done {
             return Ok(None);
         }
-        let (bucket, prefix) = (&self.bucket, self.prefix.as_str());
+
+        let bucket = &self.bucket;
+        let prefix = self.prefix.as_str();
         let request = bucket.client.list_objects_v2().bucket(&bucket.target.bucket).prefix(prefix);
-        let request = request.set_start_after(self.after.clone().filter(|_| self.token.is_none()));
+        let start_after = if self.token.is_some() { None } else { self.after.clone() };
+        let request = request.set_start_after(start_after);
         let request = request.set_delimiter(self.within.then(|| "/".to_owned()));
         let page = Box::pin(request.set_continuation_token(self.token.clone()).send()).await;
         let page = page.map_err(|error| bucket.request_error("list", prefix, &error))?;
+
         let folders = page.common_prefixes().iter().filter_map(|folder| folder.prefix().map(str::to_owned));
         let mut found = ObjectPage { objects: Vec::new(), folders: folders.collect() };
         let mut bytes = found.folders.iter().map(String::len).sum();
         for object in page.contents() {
-            let (Some(key), Some(size)) = (object.key(), object.size()) else { continue };
+            let Some(key) = object.key() else { continue };
+            let Some(size) = object.size() else { continue };
             // Some stores also return keys that do not match the prefix exactly, or ignore `start-after`.
             if !key.starts_with(prefix) || Some(key) <= self.after.as_deref() {
                 continue;
             }
+
             let etag = unquote_etag(object.e_tag());
             bytes += key.len() + etag.len() + size_of::<ListedObject>();
             found.objects.push(ListedObject {
@@ -113,13 +119,16 @@ impl ObjectPages {
                 modified: object.last_modified().map_or(0, |at| u64::try_from(at.secs()).unwrap_or(0)),
             });
         }
-        let next = page.next_continuation_token().filter(|_| page.is_truncated() == Some(true));
+
+        let next = if page.is_truncated() == Some(true) { page.next_continuation_token() } else { None };
         if let Some(next) = next {
             self.guard
                 .record_page(page.contents().len() + page.common_prefixes().len(), bytes, next)
                 .map_err(|why| S3Error::new("list", bucket.url(prefix), S3ErrorKind::InvalidResponse, why))?;
         }
-        (self.is_done, self.token) = (next.is_none(), next.map(str::to_owned));
+
+        self.is_done = next.is_none();
+        self.token = next.map(str::to_owned);
         Ok(Some(found))
     }
 
@@ -135,7 +144,9 @@ impl ObjectPages {
 
 impl Bucket {
     fn pages(&self, prefix: &str, within: bool) -> ObjectPages {
-        let (bucket, prefix, guard) = (self.clone(), prefix.to_owned(), PaginationGuard::default());
+        let bucket = self.clone();
+        let prefix = prefix.to_owned();
+        let guard = PaginationGuard::default();
         ObjectPages { bucket, prefix, within, after: None, token: None, is_done: false, guard }
     }
 

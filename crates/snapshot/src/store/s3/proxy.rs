@@ -52,7 +52,8 @@ pub(super) fn proxy(target: &S3Target) -> Option<Intercept> {
 #[must_use]
 pub fn environment_proxy(endpoint: &Uri) -> Option<Intercept> {
     let no_proxy = ["NO_PROXY", "no_proxy"].into_iter().find_map(environment::var).unwrap_or_default();
-    Matcher::from_env().intercept(endpoint).filter(|_| !is_exempt(endpoint, no_proxy))
+    let proxy = Matcher::from_env().intercept(endpoint)?;
+    if is_exempt(endpoint, no_proxy) { None } else { Some(proxy) }
 }
 
 /// Returns true if `no_proxy` exempts the endpoint. It adds the forms that Go programs such as k3s accept and

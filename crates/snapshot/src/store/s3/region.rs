@@ -103,7 +103,8 @@ pub(super) struct RegionSearch {
 impl RegionSearch {
     /// Returns `None` if `target` has only one possible region.
     pub(super) fn new(target: &S3Target) -> Option<Self> {
-        let (from_environment, default) = (target.environment_region.clone()?, target.region.clone());
+        let from_environment = target.environment_region.clone()?;
+        let default = target.region.clone();
         let is_aws = target.endpoint.is_none();
         // With another provider, the variable is more likely to describe the machine than the bucket.
         let (preferred, fallback) = if is_aws { (from_environment, default) } else { (default, from_environment) };

@@ -26,9 +26,9 @@ pub async fn send_snapshot(
         size: manifest.size,
         sha256: manifest.sha256.clone(),
         key: bucket.key(&manifest.name),
-        content_type: match Compression::named(&manifest.compression).filter(|_| manifest.encryption.is_none()) {
-            Some(Compression::Zip) => "application/zip",
-            Some(Compression::Zstd) => "application/zstd",
+        content_type: match Compression::named(&manifest.compression) {
+            Some(Compression::Zip) if manifest.encryption.is_none() => "application/zip",
+            Some(Compression::Zstd) if manifest.encryption.is_none() => "application/zstd",
             _ => "application/octet-stream",
         },
         metadata: HashMap::from([
@@ -40,9 +40,11 @@ pub async fn send_snapshot(
             ("quorate-etcd-version".into(), manifest.etcd_version.clone()),
         ]),
     };
+
     if let Some(other) = upload::conflicting_object(bucket, &sending, &manifest.name).await {
         return Err(other);
     }
+
     let sent = upload::upload(bucket, &sending, notify, done).await;
     if matches!(&sent, Err(error) if error.kind == S3ErrorKind::ChecksumMismatch) {
         // Delete the mismatched object, so that it cannot be mistaken for a snapshot.

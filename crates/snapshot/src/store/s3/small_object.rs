@@ -48,6 +48,7 @@ impl Bucket {
                 return if error.kind == S3ErrorKind::NoObject { Ok(None) } else { Err(error) };
             }
         };
+
         let etag = unquote_etag(found.e_tag());
         let mut body = found.body;
         let mut bytes = Vec::new();
@@ -103,6 +104,7 @@ impl Bucket {
             }
             WriteCondition::Missing => vec![ConditionHeader::IfNoneMatch],
         };
+
         for header in headers {
             match self.put(key, &bytes, content_type, Some(header)).await {
                 Err(error) if error.kind == S3ErrorKind::Unsupported => break,
@@ -115,6 +117,7 @@ impl Bucket {
                 done => return done,
             }
         }
+
         self.put(key, &bytes, content_type, None).await
     }
 

@@ -119,6 +119,7 @@ pub async fn conflicting_object(bucket: &Bucket, sending: &UploadRequest, name: 
         // Some stores do not keep object metadata.
         None => listing::read_manifest(bucket, name).await.ok()?.map(|described| described.manifest.sha256),
     };
+
     let is_same = match theirs.filter(|sha256| !sha256.is_empty()) {
         Some(theirs) => theirs == sending.sha256,
         // The object may come from an upload that was interrupted before its manifest was written, so compare the
@@ -136,6 +137,7 @@ pub async fn conflicting_object(bucket: &Bucket, sending: &UploadRequest, name: 
             Err(_) => return None,
         },
     };
+
     let why = "a different snapshot with this name already exists in the bucket, and was not overwritten";
     (!is_same).then(|| S3Error::new("upload", bucket.url(&sending.key), S3ErrorKind::NameConflict, why))
 }
@@ -284,20 +286,25 @@ fn spawn_reader(
     parts: MultipartLayout,
 ) -> (MultipartLayout, mpsc::Receiver<Part>, ReaderTask) {
     let (sender, receiver) = mpsc::channel(1);
-    let (path, url) = (sending.path.clone(), bucket.url(&sending.key));
+
+    let path = sending.path.clone();
+    let url = bucket.url(&sending.key);
     let reader = tokio::task::spawn_blocking(move || {
         let failed = |error: std::io::Error| {
             S3Error::new("upload", url.clone(), S3ErrorKind::Other, format!("cannot read {}: {error}", path.display()))
         };
+
         let file = File::open(&path).map_err(failed)?;
         let mut sums = UploadChecksums::new();
         // SHA-256 is the slowest checksum, so it gets its own thread.
         let (to_hash, hashing) = spawn_hasher().map_err(failed)?;
+
         for index in 0..parts.count {
             let (start, length) = parts.range(index);
             let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
             file.read_exact_at(&mut bytes, start).map_err(failed)?;
             let bytes = Bytes::from(bytes);
+
             let is_hashed = to_hash.send(bytes.clone()).is_ok();
             let md5 = sums.add(&bytes);
             let number = i32::try_from(index + 1).unwrap_or(i32::MAX);
@@ -305,10 +312,12 @@ fn spawn_reader(
                 break;
             }
         }
+
         drop(to_hash);
         sums.sha256 = hashing.join().map_err(|_| failed(std::io::Error::other("a worker thread panicked")))?;
         Ok(sums)
     });
+
     (parts, receiver, reader)
 }
 
@@ -348,10 +357,14 @@ fn send_parts<'a>(
     Box::pin(async move {
         let (parts, receiver, reader) = spawn_reader(bucket, sending, parts);
         let receiver = Arc::new(Mutex::new(receiver));
+
         let mut senders = JoinSet::new();
         for _ in 0..parts.concurrency {
-            let (bucket, receiver, done) = (bucket.clone(), receiver.clone(), done.clone());
-            let (key, id) = (sending.key.clone(), id.to_owned());
+            let bucket = bucket.clone();
+            let receiver = receiver.clone();
+            let done = done.clone();
+            let key = sending.key.clone();
+            let id = id.to_owned();
             senders.spawn(async move {
                 let mut sent = Vec::new();
                 loop {
@@ -369,16 +382,19 @@ fn send_parts<'a>(
                             .send()
                     });
                     let answer = answer.await?;
+
                     done.fetch_add(length, Ordering::Relaxed);
                     let completed = CompletedPart::builder().part_number(part.number).set_e_tag(answer.e_tag);
                     sent.push(completed.build());
                 }
             });
         }
+
         let mut completed = Vec::new();
         while let Some(sent) = senders.join_next().await {
             completed.extend(sent.unwrap_or_else(|_| Err(worker_panicked(bucket, sending)))?);
         }
+
         let sums = finish_reading(bucket, sending, reader).await?;
         completed.sort_by_key(CompletedPart::part_number);
         Ok((sums, completed))
@@ -431,10 +447,12 @@ async fn verify_stored_object(
     let differs = |why: String| {
         S3Error::new("verify the upload to", bucket.url(&sending.key), S3ErrorKind::ChecksumMismatch, why)
     };
+
     let size = found.content_length().and_then(|size| u64::try_from(size).ok()).unwrap_or(0);
     if size != sending.size {
         return Err(differs(format!("{} bytes were sent, but the stored object has {size}", sending.size)));
     }
+
     let etag = unquote_etag(found.e_tag());
     let crc64nvme = sums.crc64();
     let good =
@@ -442,17 +460,23 @@ async fn verify_stored_object(
     let compared = |theirs: &str, ours: &str, name: &str| {
         if theirs == ours { good(name) } else { Err(differs(format!("its {name} is {theirs}, expected {ours}"))) }
     };
+
     let is_of_all = found.checksum_type() != Some(&ChecksumType::Composite);
-    if let Some(theirs) = found.checksum_crc64_nvme().filter(|_| is_of_all) {
+    if is_of_all && let Some(theirs) = found.checksum_crc64_nvme() {
         return compared(theirs, &crc64nvme, "CRC-64/NVME");
     }
-    if let Some(theirs) = found.checksum_crc32_c().filter(|_| is_of_all && !is_in_parts) {
+    if is_of_all
+        && !is_in_parts
+        && let Some(theirs) = found.checksum_crc32_c()
+    {
         return compared(theirs, &base64::encode(sums.crc32c.to_be_bytes()), "CRC-32C");
     }
+
     // A different ETag is not an error, because the store may not derive ETags from MD5s.
     if etag == sums.etag(is_in_parts) {
         return good("MD5");
     }
+
     let read = download::compute_object_checksum(bucket, &sending.key, sending.size).await?;
     compared(&read, &crc64nvme, "content")
 }

@@ -58,7 +58,8 @@ impl Body for ProgressBody {
 
 /// Returns a request body that the SDK can send repeatedly, and that updates `progress` as it is consumed.
 pub(super) fn retryable_body(bytes: &Bytes, progress: &Arc<TransferProgress>) -> ByteStream {
-    let (bytes, progress) = (bytes.clone(), progress.clone());
+    let bytes = bytes.clone();
+    let progress = progress.clone();
     ByteStream::new(SdkBody::retryable(move || {
         progress.left.store(bytes.len() as u64, Ordering::Relaxed);
         progress.moves.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +76,8 @@ pub(super) async fn with_stall_timeout<T>(
     timeout: Duration,
 ) -> Option<T> {
     let mut sent = std::pin::pin!(sent);
-    let (mut seen, mut since) = (0, clock::monotonic());
+    let mut seen = 0;
+    let mut since = clock::monotonic();
     loop {
         if let Ok(done) = tokio::time::timeout(CHECK_INTERVAL.min(timeout), &mut sent).await {
             return Some(done);

@@ -108,10 +108,13 @@ pub async fn verify(
         ..RemoteObject::default()
     };
     let mut coming = download::stream(bucket, &remote).await?;
+
     let (sender, from) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let reading =
         tokio::task::spawn_blocking(move || verify_stream::verify(ChannelReader { from, rest: Bytes::new() }));
-    let (mut came, mut broke) = (0, None);
+
+    let mut came = 0;
+    let mut broke = None;
     loop {
         let next = match coming.next().await {
             Ok(Some(bytes)) => {
@@ -125,6 +128,7 @@ pub async fn verify(
                 Err(())
             }
         };
+
         let is_over = next.is_err();
         let is_gone = sender.send(next).await.is_err();
         if is_over || is_gone {
@@ -132,16 +136,19 @@ pub async fn verify(
         }
     }
     drop(sender);
+
     let read = reading.await.map_err(|_| RemoteVerifyError::WorkerPanicked)?;
     if let Some(error) = broke {
         return Err(error.into());
     }
+
     let corrupt = |what: String| RemoteVerifyError::Corrupt { url: url.clone(), what };
     let streamed = read.map_err(|error| match error {
         StreamError::Corrupt(what) => corrupt(what),
         StreamError::Foreign(format) => RemoteVerifyError::Foreign { url: url.clone(), format },
         StreamError::Read(source) => corrupt(source.to_string()),
     })?;
+
     let expected =
         found.listed.manifest.as_ref().map(|manifest| manifest.sha256.as_str()).filter(|text| !text.is_empty());
     if expected.is_some_and(|expected| expected != streamed.sha256) {
@@ -150,6 +157,7 @@ pub async fn verify(
     if expected.is_none() && streamed.encryption == StreamEncryption::Unopened {
         return Err(KeyMissing::new(&url, None).into());
     }
+
     Ok(streamed)
 }
 
